@@ -35,7 +35,7 @@ pub(crate) mod usage;
 use std::{
     sync::{
         Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Instant,
 };
@@ -94,8 +94,6 @@ pub struct Store {
     recheck: Arc<Notify>,
     /// The latest [`Health::data_losses`].
     data_losses: AtomicU64,
-    /// The latest [`Health::is_sharded`].
-    is_sharded: AtomicBool,
 }
 
 impl Store {
@@ -113,7 +111,6 @@ impl Store {
             metrics: OnceLock::new(),
             recheck: Arc::default(),
             data_losses: AtomicU64::new(0),
-            is_sharded: AtomicBool::new(false),
         }
     }
 
@@ -140,16 +137,11 @@ impl Store {
         };
         match result {
             // The retries of lost keys are expected now, and a bypass would execute them again.
-            Err(StoreError::Unreachable(_)) if self.is_quarantined() => {
+            Err(StoreError::Unreachable(_)) if self.is_suspended_for(SuspendReason::DataLoss) => {
                 Err(StoreError::Suspended(SuspendReason::DataLoss))
             }
             result => result,
         }
-    }
-
-    fn is_quarantined(&self) -> bool {
-        self.suspensions.is_suspended_for(SuspendReason::DataLoss)
-            || self.backend().is_ok_and(Backend::has_quarantined_shard)
     }
 
     async fn write(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
@@ -178,10 +170,11 @@ impl Store {
         // A large `change` holds a permit that other large writes wait for.
         drop(change);
         drop(pending_usage);
-        if is_estimated && self.usage.is_check_due() {
+        // A check also reports the data loss that makes a claim unsafe.
+        if (is_estimated && self.usage.is_check_due()) || matches!(written, Err(StoreError::UnsafeClaim(_))) {
             self.recheck.notify_one();
         }
-        let current = match written.inspect_err(|error| self.adopt_suspension(error))? {
+        let current = match written? {
             Written::Created => return Ok(SwapResult::created(expect)),
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
@@ -190,19 +183,6 @@ impl Store {
             }
         };
         Ok(SwapResult::refused(expect, write, current))
-    }
-
-    /// If `error` reports a suspension in the backend, applies it to all claims, unless only a shard is affected.
-    fn adopt_suspension(&self, error: &StoreError) {
-        // Only health checks end a suspension, and `metrics` is set when they start.
-        let has_health_checks = self.metrics.get().is_some();
-        if let StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) = error
-            && has_health_checks
-            && !self.is_sharded.load(Relaxed)
-        {
-            self.suspensions.suspend_silently(*reason);
-            self.recheck.notify_one();
-        }
     }
 
     /// Checks the result of a claim against a suspension that began while it was being written.
@@ -332,12 +312,13 @@ impl Store {
         self.suspensions.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
-    /// Returns whether `reason` is one of the reasons for which new claims are suspended.
+    /// Returns whether `reason` is one of the reasons for which some or all new claims are suspended.
     pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
         self.suspensions.is_suspended_for(reason)
+            || self.backend().is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
-    /// Starts recording `metrics`, and suspending claims on data loss or low capacity.
+    /// Starts recording `metrics`, and suspending claims on low capacity.
     ///
     /// Runs one check before returning, then checks in the background until the store is dropped. Claims are suspended
     /// until a check has succeeded.
@@ -367,7 +348,6 @@ impl Store {
         let Ok(health) = result else { return };
         self.usage.finish_check(health.space);
         self.data_losses.store(health.data_losses, Relaxed);
-        self.is_sharded.store(health.is_sharded, Relaxed);
         tracker.apply(&health, &self.suspensions);
     }
 
@@ -425,7 +405,7 @@ pub(crate) mod tests {
 
     use super::{
         backend::{Row, RowPage},
-        health::{DataLoss, LowCapacity},
+        health::LowCapacity,
         memory::MemoryBackend,
         *,
     };
@@ -514,8 +494,8 @@ pub(crate) mod tests {
             faults.ping_error.map_or(Ok(()), |error| Err(error()))
         }
 
-        fn has_quarantined_shard(&self) -> bool {
-            self.1.lock().has_quarantined_shard
+        fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+            reason == SuspendReason::DataLoss && self.1.lock().has_quarantined_shard
         }
     }
 
@@ -654,14 +634,11 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn suspension_by_the_backend_applies_to_all_claims_unless_it_is_sharded() {
-        for is_sharded in [false, true] {
-            let health = Health { is_sharded, ..Health::default() };
-            let (store, faults) = checked(Some(health.clone()), health).await;
-            faults.lock().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
-            assert!(is_suspended(&try_claim(&store, 1, 1).await, SuspendReason::DataLoss));
-            assert_eq!(store.suspensions.reason(), (!is_sharded).then_some(SuspendReason::DataLoss));
-        }
+    async fn suspension_by_the_backend_does_not_apply_to_other_claims() {
+        let (store, faults) = checked(Some(Health::default()), Health::default()).await;
+        faults.lock().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
+        assert!(is_suspended(&try_claim(&store, 1, 1).await, SuspendReason::DataLoss));
+        assert_eq!(store.suspensions.reason(), None);
     }
 
     #[tokio::test(start_paused = true)]
@@ -681,13 +658,10 @@ pub(crate) mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn quarantine_expires_but_low_capacity_lasts_until_cleared() {
-        let data_loss = Some(DataLoss { message: "a test".to_owned(), quarantine_left: Duration::from_secs(60) });
+    async fn low_capacity_lasts_until_cleared() {
         let low_capacity = Some(LowCapacity { reason: SuspendReason::LowDisk, message: "a test".to_owned() });
-        let (lost, low) = (Health { data_loss, ..Health::default() }, Health { low_capacity, ..Health::default() });
-        let (store, faults) = checked(Some(lost), low).await;
-        assert_eq!(reason_after(58, &store).await, Some(SuspendReason::DataLoss));
-        assert_eq!(reason_after(2, &store).await, Some(SuspendReason::LowDisk));
+        let (store, faults) = checked(Some(Health::default()), Health { low_capacity, ..Health::default() }).await;
+        assert_eq!(reason_after(60, &store).await, Some(SuspendReason::LowDisk));
         faults.lock().health = Some(Health::default());
         assert_eq!(reason_after(1, &store).await, None);
     }

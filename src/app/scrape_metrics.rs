@@ -16,7 +16,7 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
     metrics.register_sampler(move || {
         let Some(store) = store.upgrade() else { return Vec::new() };
         let sample = |reason: SuspendReason| {
-            let suspended = if store.suspensions().is_suspended_for(reason) { 1.0 } else { 0.0 };
+            let suspended = if store.is_suspended_for(reason) { 1.0 } else { 0.0 };
             let help = "1 if new keys are being rejected for this reason, otherwise 0";
             Sample::gauge("oncegate_store_claims_suspended", help, suspended).with_label("reason", reason.label())
         };

@@ -15,6 +15,7 @@ use super::{
     error::StoreError,
     health::Health,
     listing::{Cursor, IndexProgress, Page},
+    suspension::SuspendReason,
 };
 use crate::idempotency::{
     ClaimToken, Record, RecordId,
@@ -51,7 +52,7 @@ pub trait Backend: Send + Sync + 'static {
     /// are stored afterwards, or `None` if there are none. The value is opaque and never expires.
     async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError>;
 
-    /// Reports data loss and low capacity. Called about once per second by a running proxy, and never by `doctor`.
+    /// Looks for data loss and low capacity. Called about once per second by a running proxy, and never by `doctor`.
     async fn health(&self) -> Result<Health, StoreError>;
 
     /// Checks that the backend is reachable and accepts writes. Used for readiness.
@@ -59,8 +60,8 @@ pub trait Backend: Send + Sync + 'static {
         self.health().await.map(drop)
     }
 
-    /// Returns whether any shard is quarantined, without I/O. [`Health::data_loss`] covers only the whole store.
-    fn has_quarantined_shard(&self) -> bool {
+    /// Returns, without I/O, whether the backend itself refuses some claims for `reason`, as it does in a quarantine.
+    fn is_suspended_for(&self, _reason: SuspendReason) -> bool {
         false
     }
 

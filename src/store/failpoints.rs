@@ -11,6 +11,7 @@ use bytes::Bytes;
 use super::{
     Cursor, Health, IndexProgress, StoreError,
     backend::{Backend, Change, NewRow, Part, Row, RowPage, Selection, When, Written},
+    suspension::SuspendReason,
 };
 use crate::{
     failpoint::{self, Defect, Point, Stage},
@@ -66,8 +67,8 @@ impl Backend for Failpoints {
         self.0.ping().await
     }
 
-    fn has_quarantined_shard(&self) -> bool {
-        self.0.has_quarantined_shard()
+    fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+        self.0.is_suspended_for(reason)
     }
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {

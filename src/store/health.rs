@@ -16,26 +16,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Health {
     /// Time until claims may start on a store that was found empty, or zero.
     pub grace_period: Duration,
-    /// Set while new claims are suspended because the store lost records.
-    pub data_loss: Option<DataLoss>,
-    /// Set while the store has too little space for new claims.
+    /// Set while the store has too little space for new claims, unless the backend refuses them itself.
     pub low_capacity: Option<LowCapacity>,
     /// The usage and size limit, or `None` if the store has no limit or frees space by eviction.
     pub space: Option<Space>,
     /// How many data losses this instance has detected, or learned of from other instances.
     pub data_losses: u64,
-    /// Whether records are spread over shards that fail independently. If so, a claim that the backend refuses with
-    /// [`StoreError::Suspended`](super::StoreError::Suspended) says nothing about other claims.
-    pub is_sharded: bool,
-}
-
-/// A report that the store lost records before they expired.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DataLoss {
-    /// The cause and remedy, for the log.
-    pub message: String,
-    /// Time until new claims may resume.
-    pub quarantine_left: Duration,
 }
 
 /// A report that the store is nearly out of space.
@@ -52,29 +38,17 @@ pub struct LowCapacity {
 pub(super) struct HealthTracker {
     /// When claims may start on a store that was found empty.
     grace_until: Option<Instant>,
-    /// When claims may resume after a data loss.
-    quarantine_until: Option<Instant>,
 }
 
 impl HealthTracker {
-    /// Returns the time until the next check, which is early if a timed suspension ends before the regular one.
+    /// Returns the time until the next check, which is early if the grace period ends before the regular one.
     pub(super) fn next_check(&self) -> Duration {
         let now = Instant::now();
-        let ends = [self.grace_until, self.quarantine_until].into_iter().flatten().filter(|end| *end > now);
-        ends.fold(CHECK_INTERVAL, |delay, end| delay.min(end - now))
+        self.grace_until.filter(|end| *end > now).map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - now))
     }
 
     pub(super) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
         let now = Instant::now();
-        let data_loss = health.data_loss.as_ref();
-        // A report can extend a timed suspension, but not shorten it. `max` prefers any time to `None`.
-        self.quarantine_until = self.quarantine_until.max(data_loss.map(|loss| now + loss.quarantine_left));
-        if self.quarantine_until.is_some_and(|end| end > now) {
-            suspensions.suspend(SuspendReason::DataLoss, data_loss.map_or("the store lost data", |loss| &loss.message));
-        } else {
-            suspensions.resume(SuspendReason::DataLoss);
-        }
-
         for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
             match &health.low_capacity {
                 Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),

@@ -104,6 +104,13 @@ impl RedisBackend {
                 Err(StoreError::Suspended(SuspendReason::DataUnverified)) => {
                     Box::pin(self.monitor.verify(key.partition, route.deadline)).await?;
                 }
+                // The partition may have lost an earlier record of this key while the claim was being written.
+                Ok(written)
+                    if self.monitor.admit(key.partition) == Err(SuspendReason::DataLoss)
+                        && change.row.as_ref().is_some_and(|row| is_held_by(&key.id, &written, row.record.token)) =>
+                {
+                    return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
+                }
                 result => return result,
             }
         }
@@ -144,7 +151,7 @@ impl RedisBackend {
             }
             admission.map_or(Ok(()), |admission| self.monitor.confirm_claim(partition, admission, rest.last()))?;
             if admission.is_some_and(|admission| admission.is_migrating) {
-                Box::pin(self.monitor.confirm_migration(partition)).await?;
+                Box::pin(self.monitor.check_migrations()).await;
             }
         } else {
             // The pipeline indexed this attempt although it lost to an existing record.
@@ -268,11 +275,13 @@ impl Backend for RedisBackend {
 
     async fn ping(&self) -> Result<(), StoreError> {
         self.router.ping().await?;
-        self.monitor.shard_suspension().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        let most_severe_first = [SuspendReason::DataLoss, SuspendReason::DataUnverified, SuspendReason::Full];
+        let reason = most_severe_first.into_iter().find(|reason| self.is_suspended_for(*reason));
+        reason.map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
-    fn has_quarantined_shard(&self) -> bool {
-        self.monitor.shard_suspension() == Some(SuspendReason::DataLoss)
+    fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+        self.router.partitions.iter().any(|partition| self.monitor.admit(partition) == Err(reason))
     }
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {

@@ -4,6 +4,7 @@
 //! executions still renew and complete, and existing records are still returned unless record IDs may be wrong.
 //!
 //! The `health` and `id_settings` modules decide when to call [`Suspensions::suspend`] and [`Suspensions::resume`].
+//! The Redis backend suspends its partitions itself.
 
 use std::{
     collections::BTreeMap,

@@ -47,7 +47,6 @@ use super::{
 };
 use crate::store::{
     Health, StoreError,
-    health::DataLoss,
     suspension::{SuspendReason, Suspensions},
 };
 
@@ -95,7 +94,7 @@ pub(super) struct Admission {
     pub(super) connection: u64,
     /// It reads this epoch.
     epoch: Epoch,
-    /// If set, it also passes [`Monitor::confirm_migration`].
+    /// If set, [`Monitor::check_migrations`] follows it, because the migration may have been interrupted.
     pub(super) is_migrating: bool,
 }
 
@@ -190,25 +189,28 @@ impl Monitor {
         Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
     }
 
-    /// Fails with `UnsafeClaim` if the partition's migration was interrupted before a claim was written.
-    pub(super) async fn confirm_migration(&self, partition: &Partition) -> Result<(), StoreError> {
-        self.check_migrations().await;
-        if self.state(partition).is_split { Err(StoreError::UnsafeClaim(SuspendReason::DataLoss)) } else { Ok(()) }
-    }
-
     /// Starts a quarantine after a claim was lost during its execution.
     pub(super) async fn report_missing_record(&self, partition: &Partition) {
         // The claim may have been evicted, which this setting accepts. The epoch still reveals a flush.
         if self.router.settings.allow_eviction {
             return;
         }
+        // If the whole partition was lost, the record says nothing about the rest of its server.
+        let is_partition_lost = self.is_lost(partition).await;
+        let suspects = match self.router.primary_of(partition) {
+            Some(primary) if !is_partition_lost => primary.partitions,
+            Some(_) | None => vec![partition],
+        };
+        self.report_loss(&suspects, LossCause::RecordMissing);
+    }
+
+    /// Returns whether the partition is quarantined, or no longer has the epoch that this instance knows.
+    async fn is_lost(&self, partition: &Partition) -> bool {
         let stored = self.router.route(&partition.prefix).command(Cmd::get(&partition.epoch_key)).await;
         let known = *self.state(partition);
-        let is_partition_lost = known.active_quarantine().is_some()
-            || stored.ok().zip(known.epoch).is_some_and(|(stored, known)| !epoch::is_current(&stored, known));
-        // If the whole partition was lost, the record says nothing about the rest of its server.
-        let primary = self.router.primary_of(partition).filter(|_| !is_partition_lost);
-        self.report_loss(&primary.map_or(vec![partition], |primary| primary.partitions), LossCause::RecordMissing);
+        let has_other_epoch =
+            matches!((stored, known.epoch), (Ok(stored), Some(epoch)) if !epoch::is_current(&stored, epoch));
+        has_other_epoch || known.active_quarantine().is_some()
     }
 
     /// Quarantines `partitions` in this instance. The next poll stores the quarantine for the others.
@@ -230,13 +232,6 @@ impl Monitor {
         self.claims.lock()
     }
 
-    /// Returns the most restrictive suspension of any partition in a sharded store. A single primary's suspensions
-    /// apply to the whole store, so [`check`](Self::check) reports them instead.
-    pub(super) fn shard_suspension(&self) -> Option<SuspendReason> {
-        let reasons = self.router.partitions.iter().filter_map(|partition| self.admit(partition).err());
-        self.router.is_sharded().then(|| reasons.min())?
-    }
-
     /// Polls all primaries and returns the store's health. An unreachable primary blocks only its own partitions.
     pub(super) async fn check(&self) -> Result<Health, StoreError> {
         let starts_at = match self.starts_at.get() {
@@ -256,28 +251,18 @@ impl Monitor {
             return Err(error.unwrap_or_else(|| StoreError::Unreachable("no node is known".into())));
         }
 
-        let (now, is_sharded) = (Instant::now(), self.router.is_sharded());
         let quarantine = self.partitions.iter().filter_map(|state| state.lock().quarantine).max_by_key(|q| q.until);
         let spaces = results.iter().flatten().filter_map(|capacity| capacity.space);
-        let mut health = Health {
-            grace_period: starts_at.saturating_duration_since(now),
+        Ok(Health {
+            grace_period: starts_at.saturating_duration_since(Instant::now()),
             space: spaces.max_by(|one, other| one.ratio().total_cmp(&other.ratio())),
             data_losses: self.losses.lock().count(quarantine, self.router.settings.quarantine),
-            is_sharded,
-            ..Health::default()
-        };
-        if !is_sharded {
-            health.low_capacity = results.into_iter().flatten().find_map(|capacity| capacity.low);
-            health.data_loss = quarantine.filter(|quarantine| now < quarantine.until).map(|quarantine| DataLoss {
-                message: quarantine.cause.message().to_owned(),
-                quarantine_left: quarantine.until - now,
-            });
-        }
-        Ok(health)
+            low_capacity: None,
+        })
     }
 
     /// Updates which partitions of a cluster are split. Callers that wait at the same time share one check.
-    async fn check_migrations(&self) {
+    pub(super) async fn check_migrations(&self) {
         let called_at = Instant::now();
         let (migrations, checked_at) = &mut *self.migrations.lock().await;
         if !self.router.is_sharded() || *checked_at > called_at {

@@ -111,7 +111,7 @@ impl Router {
         Route { router: self, destination, deadline, purpose: Purpose::Other, size: Size::Small, connection: None }
     }
 
-    /// Returns whether the partitions can fail independently.
+    /// Returns whether this is a cluster, in which a command must not cover several partitions.
     pub(super) fn is_sharded(&self) -> bool {
         matches!(self.nodes, Nodes::Cluster(_))
     }

@@ -34,7 +34,7 @@ const MAX_CLAIMS_PER_POLL: usize = 24;
 pub(super) struct Server {
     /// Locked for the whole of a poll, so that waiting claims share one.
     pub(super) history: tokio::sync::Mutex<History>,
-    /// Logs the suspensions of a shard. Claims do not read it.
+    /// Logs the suspensions of its partitions. Claims do not read it.
     log: Suspensions,
 }
 
@@ -53,9 +53,7 @@ impl Monitor {
         let polled = self.poll(primary, &mut history).await;
         let capacity = history.capacity.clone();
         drop(history);
-        if self.router.is_sharded() {
-            self.log_suspensions(primary, &server.log, &capacity);
-        }
+        self.log_suspensions(primary, &server.log, &capacity);
         let (partition, reading) = polled?;
         self.raise_counter(partition, reading).await.map(|()| capacity)
     }
