@@ -2,6 +2,7 @@
 
 use std::{
     io::{BufRead, BufReader, Write},
+    net::SocketAddr,
     os::unix::process::CommandExt,
     process::{Child, Command, Stdio},
     sync::Mutex,
@@ -50,12 +51,8 @@ impl App for Bank {
         let mut process = self.process.lock().unwrap();
         *process = None;
         while_down();
-        let mut gunicorn = tools::python();
-        gunicorn
-            .args(["-m", "gunicorn", "bank", "--chdir=../apps", "--threads=4", "--timeout=0", "--no-control-socket"])
-            .args(["--log-level=critical", "--bind", &self.port.address.to_string()])
-            .env("BANK_DATABASE_PORT", self.database.port().to_string());
-        *process = Some(Gunicorn(gunicorn.process_group(0).spawn().unwrap()));
+        let mut gunicorn = Gunicorn::command("bank", self.port.address);
+        *process = Some(Gunicorn::start(gunicorn.env("BANK_DATABASE_PORT", self.database.port().to_string())));
         wait_until_up(&self.address(), || "gunicorn did not start".to_owned());
     }
 
@@ -72,7 +69,22 @@ impl App for Bank {
 }
 
 /// gunicorn and its worker, killed with SIGKILL on drop.
-struct Gunicorn(Child);
+pub(crate) struct Gunicorn(Child);
+
+impl Gunicorn {
+    /// Returns the command that serves `module`, which is in this directory.
+    pub(crate) fn command(module: &str, address: SocketAddr) -> Command {
+        let mut command = tools::python();
+        command
+            .args(["-m", "gunicorn", module, "--chdir=../apps", "--threads=4", "--timeout=0", "--no-control-socket"])
+            .args(["--log-level=critical", "--bind", &address.to_string()]);
+        command
+    }
+
+    pub(crate) fn start(command: &mut Command) -> Self {
+        Self(command.process_group(0).spawn().unwrap())
+    }
+}
 
 impl Drop for Gunicorn {
     fn drop(&mut self) {

@@ -12,12 +12,12 @@ use crate::support::{
     client::{Client, Req, Response},
     http1::Address,
     proxy::Proxy,
-    upstream::{Exchange, Script, Upstream},
+    upstream::{Exchange, Request, Script, Upstream},
 };
 
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// An application that responds with 500 if its database stays locked for 200 ms.
+/// An application that reports an error if its database stays locked for 200 ms.
 pub(crate) trait App: Send + Sync + 'static {
     fn address(&self) -> Address;
 
@@ -26,6 +26,15 @@ pub(crate) trait App: Send + Sync + 'static {
 
     /// Locks the database until the result is dropped.
     fn lock(&self, lock: Lock) -> impl Sized;
+
+    /// Returns the number of the operation that `request` is an attempt of, unless it is other traffic.
+    fn operation(request: &Request) -> Option<usize> {
+        request.operation().parse().ok()
+    }
+
+    fn is_success(response: &Response) -> bool {
+        response.status == 201
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,7 +117,7 @@ impl<A: App> Faults<A> {
     fn relay(&self, exchange: &mut Exchange) {
         let request = [&exchange.request.head.raw[..], &exchange.request.body.bytes].concat();
         let forward = || try_send(&self.app.address(), &request);
-        let operation = exchange.request.operation().parse().ok();
+        let operation = A::operation(&exchange.request);
         let pending = operation.filter(|operation| !self.injected.lock().unwrap().contains_key(operation));
         let Some((operation, fault)) = pending.and_then(|operation| Some((operation, planned_fault(operation)?)))
         else {
@@ -118,7 +127,7 @@ impl<A: App> Faults<A> {
         let Ok(_exclusive) = self.exclusive.try_lock() else { return respond(exchange, None) };
         if matches!(fault, Fault::AppKilledAfterCommit | Fault::ResponseDropped | Fault::ProxyKilledAfterCommit) {
             let response = forward();
-            if response.as_ref().is_none_or(|response| response.status != 201) {
+            if !response.as_ref().is_some_and(A::is_success) {
                 return respond(exchange, response);
             }
         }

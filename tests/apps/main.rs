@@ -1,5 +1,5 @@
-//! oncegate in front of unmodified applications: Debian's Redmine, and a Django API on PostgreSQL. Run these tests with
-//! `tests/run apps`.
+//! oncegate in front of unmodified applications: Debian's Redmine, a Django API on PostgreSQL, and the SOAP and GraphQL
+//! servers in [`single_url`]. Run these tests with `tests/run apps`.
 //!
 //! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends steady traffic. Nobody
 //! resolves a record. [`browser`] uses Redmine's web interface instead.
@@ -17,6 +17,7 @@ mod bank;
 mod browser;
 mod faults;
 mod redmine;
+mod single_url;
 
 use std::{
     collections::BTreeSet,
@@ -104,7 +105,7 @@ impl<A: App> Deployment<A> {
         }
     }
 
-    /// Runs one client for each operation, and returns the body of its 201, or `None` if it gave up after `patience`.
+    /// Runs one client for each operation, and returns its successful body, or `None` if it gave up after `patience`.
     fn run(
         &self,
         name: &str,
@@ -124,7 +125,7 @@ impl<A: App> Deployment<A> {
             });
             let results = parallel(OPERATIONS, |number| {
                 thread::sleep(ARRIVAL_INTERVAL * u32::try_from(number).unwrap());
-                send_with_retries(address, &operation(number).key(&number.to_string()), patience)
+                send_with_retries::<A>(address, &operation(number).key(&number.to_string()), patience)
             });
             is_finished.store(true, SeqCst);
             results
@@ -140,16 +141,15 @@ impl<A: App> Deployment<A> {
     }
 }
 
-/// Retries after a connection failure, a 409 or a 5xx. Returns the final response and the number of attempts.
-fn send_with_retries(address: &Address, request: &Req, patience: Duration) -> (Option<Response>, usize) {
+/// Retries after a connection failure, a 409, a 5xx or an error inside a 200. Returns the final response and the number
+/// of attempts.
+fn send_with_retries<A: App>(address: &Address, request: &Req, patience: Duration) -> (Option<Response>, usize) {
     let (started, mut attempts) = (Instant::now(), 0);
     while started.elapsed() < patience {
         attempts += 1;
         match try_send(address, &request.bytes()) {
-            Some(response) if response.status != 409 && response.status < 500 => {
-                assert_eq!(response.status, 201, "{response:?}");
-                return (Some(response), attempts);
-            }
+            Some(response) if A::is_success(&response) => return (Some(response), attempts),
+            Some(response) if !matches!(response.status, 200 | 409 | 500..) => panic!("{response:?}"),
             response => {
                 let retry_after = response.and_then(|response| response.header("Retry-After")?.parse().ok());
                 thread::sleep(retry_after.map_or(RETRY_DELAY, Duration::from_secs));

@@ -4,6 +4,7 @@ mod client_disconnect;
 mod content_coding;
 mod delayed_writes;
 mod fingerprint;
+mod graphql_guide;
 mod key_reuse;
 mod key_sources;
 mod key_validation;

@@ -29,6 +29,7 @@ mod quick_start;
 mod races;
 mod redis;
 mod security;
+mod soap_guide;
 mod store;
 mod topologies;
 mod xml_comparison;

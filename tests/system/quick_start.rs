@@ -10,7 +10,7 @@ use crate::support::{
     repo::{code_blocks, repo_root},
 };
 
-struct KillOnDrop(Child);
+pub(crate) struct KillOnDrop(pub(crate) Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {

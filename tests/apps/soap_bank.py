@@ -1,0 +1,42 @@
+"""An ordinary spyne SOAP service on SQLite, without any idempotency handling. Run it with gunicorn.
+
+`Transfer` needs a WS-Security password digest, and returns the ID of a new row. Each user's password is its name.
+"""
+
+import base64
+import hashlib
+import logging
+import os
+import sqlite3
+from contextlib import closing
+
+from spyne import Application, Fault, Integer, ServiceBase, Unicode, rpc
+from spyne.protocol.soap import Soap11
+from spyne.server.wsgi import WsgiApplication
+
+logging.disable()
+
+
+def execute(statement, *values):
+    with closing(sqlite3.connect(os.environ["APP_DATABASE"], timeout=0.2)) as database, database:
+        return database.execute(statement, values).lastrowid
+
+
+def authenticate(header):
+    text = {element.tag.split("}")[-1]: element.text for block in header or [] for element in block.iter()}
+    secret = base64.b64decode(text.get("Nonce", "")) + (text.get("Created", "") + text.get("Username", "")).encode()
+    if text.get("Password") != base64.b64encode(hashlib.sha1(secret).digest()).decode():
+        raise Fault("Client.AuthenticationError", "wrong password")
+    return text["Username"]
+
+
+class Bank(ServiceBase):
+    @rpc(Unicode, Unicode, Integer, _returns=Integer)
+    def Transfer(context, RequestId, To, Amount):
+        owner = authenticate(context.in_header_doc)
+        statement = "INSERT INTO transfers (owner, request_id, recipient, amount) VALUES (?, ?, ?, ?)"
+        return execute(statement, owner, RequestId, To, Amount)
+
+
+protocols = {"in_protocol": Soap11(validator="lxml"), "out_protocol": Soap11()}
+application = WsgiApplication(Application([Bank], "urn:bank", **protocols))
