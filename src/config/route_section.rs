@@ -203,8 +203,8 @@ pub(super) struct Fingerprint {
 /// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
-    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or `unix:PATH`. It receives
-    /// the caller's credentials. Empty asks your API.
+    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or `unix:PATH`. It
+    /// receives the caller's credentials. Empty asks your API.
     #[schemars(extend("default" = ""))]
     pub(super) upstream: Located<Option<LookupService>>,
     /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders

@@ -1,7 +1,7 @@
 //! The negative control: the probe, repeated for an operation that does not exist.
 //!
-//! A catch-all page, or a lookup that answers 200 with `null`, says "executed" about anything. Only a control tells such
-//! a response from a real one.
+//! A catch-all page, or a lookup that answers 200 with `null`, says "executed" about anything. Only a control tells
+//! such a response from a real one.
 
 use uuid::Uuid;
 
@@ -26,7 +26,7 @@ pub(crate) enum Control {
 }
 
 impl Placeholder {
-    /// Returns whether the value identifies an operation on a route with these `key` rules, so that a control replaces it.
+    /// Returns whether the value identifies an operation under these `key` rules, so that a control replaces it.
     pub(crate) fn identifies_operation(&self, key: &KeyRules) -> bool {
         match self {
             Self::Stamp | Self::RecordId | Self::Key => true,
