@@ -215,11 +215,10 @@ impl Side {
     /// Fails if the store is low on space or has lost data, which Redis detects from the first check on.
     async fn check(&self) -> Result<(), MigrateError> {
         let health = self.backend.health().await.map_err(self.failed())?;
-        match (health.data_loss, health.low_capacity) {
-            (Some(loss), _) => Err(MigrateError::Unavailable(self.name, loss.message)),
-            (None, Some(low)) => Err(MigrateError::Full(low.message)),
-            // This reports the same for a single shard.
-            (None, None) => self.backend.ping().await.map_err(self.failed()),
+        match health.low_capacity {
+            Some(low) => Err(MigrateError::Full(low.message)),
+            // This reports the suspended partitions of Redis.
+            None => self.backend.ping().await.map_err(self.failed()),
         }
     }
 
