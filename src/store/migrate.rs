@@ -215,11 +215,13 @@ impl Side {
     /// Fails if the store is low on space or has lost data, which Redis detects from the first check on.
     async fn check(&self) -> Result<(), MigrateError> {
         let health = self.backend.health().await.map_err(self.failed())?;
-        match health.low_capacity {
-            Some(low) => Err(MigrateError::Full(low.message)),
-            // This reports the suspended partitions of Redis.
-            None => self.backend.ping().await.map_err(self.failed()),
+        if health.data_losses > 0 {
+            let text = "data loss detected; run this again after store.quarantine".to_owned();
+            return Err(MigrateError::Unavailable(self.name, text));
         }
+        health.low_capacity.map_or(Ok(()), |low| Err(MigrateError::Full(low.message)))?;
+        // This reports the suspended partitions of Redis.
+        self.backend.ping().await.map_err(self.failed())
     }
 
     fn failed(&self) -> impl Fn(StoreError) -> MigrateError {

@@ -14,7 +14,7 @@ use crate::{
     },
     support::{
         backend::Backend,
-        client::{Req, Response, parallel},
+        client::{Req, Response, in_background, parallel},
         fault_relay::FaultRelay,
         http1::{DEADLINE, find},
         postgres::PostgresServer,
@@ -223,6 +223,23 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
         }
     }
     assert_eq!(upstream.executions_total(), keys.len());
+}
+
+#[test]
+fn destination_that_loses_data_during_the_copy_is_not_a_success() {
+    let ((upstream, _), from, to) = (upstream(), Backend::embedded(), Backend::redis());
+    let old = from.proxy(&upstream);
+    seed(&old, &["small"]);
+    let (url, relay) = (url_of(&from, &old), FaultRelay::start(to.address()));
+    let new = to.proxy(&upstream).store(&to.url_through(&relay));
+    relay.hold_at(b"paid small");
+    let copy = in_background(move || migrate(&url, &new, &[]));
+    relay.wait_held();
+    let Backend::Redis(server) = &to else { unreachable!() };
+    server.command(&["FLUSHALL"]);
+    relay.restore();
+    expect_failure(&copy.join().unwrap(), 69, "data loss detected");
+    assert_eq!(server.command(&["EXISTS", "oncegate:settings"]), ":0\r\n");
 }
 
 #[test]
