@@ -75,7 +75,7 @@ impl Matcher {
     }
 
     /// Returns whether `self` matches every request that `other` does, with an equally specific template.
-    pub(crate) fn covers(&self, other: &Self) -> bool {
+    fn covers(&self, other: &Self) -> bool {
         let host = match (&self.host, &other.host) {
             (None, _) => true,
             (Some(_), None) => false,

@@ -87,6 +87,8 @@ fn check_fd_limit(settings: &Settings) -> Finding {
 
 fn check_admin(settings: &Settings) -> Finding {
     let check = "admin";
+    let can_create =
+        |path: &std::path::Path| rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).is_ok();
     match (&settings.admin.listen, &settings.admin.token) {
         (None, _) => {
             let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
@@ -94,11 +96,11 @@ fn check_admin(settings: &Settings) -> Finding {
         }
         (Some(address), None) if let Some(path) = &settings.admin.token_file => match auth::read_token(path) {
             Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound && can_create(path) => {
                 Finding::ok(check, format!("{address}, `oncegate run` will write a token to {}", path.display()))
             }
             Err(error) => {
-                let message = format!("cannot read {}: {error}", path.display());
+                let message = format!("cannot read or create {}: {error}", path.display());
                 Finding::warning(check, message, "fix admin.token_file, or set admin.token")
             }
         },

@@ -18,7 +18,7 @@ pub(super) struct Document {
 }
 
 /// A server URL from an OpenAPI document.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Server {
     /// The host and port, or empty for a relative URL.
     pub(super) authority: String,

@@ -82,6 +82,7 @@ fn unusable_token_file_disables_only_the_admin_api() {
         let proxy = builder.start();
         proxy.wait_log_text("cannot use admin.token_file");
         assert_eq!(admin_status(&proxy, ""), 403);
+        assert!(run_cli_in(builder.dir(), &["doctor"]).stdout.contains("fix admin.token_file"), "{file}");
         proxy.send(&Req::pay("k")).expect(201, "", "executed");
     }
 }
