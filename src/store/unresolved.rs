@@ -82,8 +82,6 @@ struct Snapshot {
     records: BTreeMap<RecordId, UnknownRecord>,
     /// False if the index is incomplete, could not be read, or has too many entries.
     is_complete: bool,
-    /// Whether a read of the index failed.
-    has_failed: bool,
 }
 
 impl Snapshot {
@@ -91,9 +89,7 @@ impl Snapshot {
         let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
         for _ in 0..MAX_PAGES {
             // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs its own outages.
-            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else {
-                return Self { records, is_complete: false, has_failed: true };
-            };
+            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else { break };
             let now = timestamp::now();
             for listed in &page.records {
                 if let Ok(summary) = &listed.summary
@@ -103,12 +99,12 @@ impl Snapshot {
                 }
             }
             is_complete &= page.is_complete;
-            let Some(next) = page.next else { return Self { records, is_complete, has_failed: false } };
+            let Some(next) = page.next else { return Self { records, is_complete } };
             cursor = next;
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
-        Self { records, is_complete: false, has_failed: false }
+        Self { records, is_complete: false }
     }
 
     /// Adds the unexpired records of `previous` if this snapshot is incomplete, so that a store outage or a lost index
@@ -165,7 +161,8 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
         weak_metrics.upgrade().map(|metrics| sampled.load().samples(&metrics)).unwrap_or_default()
     });
     let metrics = Arc::clone(metrics);
-    let watcher = Watcher { store, metrics, gauges, previous: Snapshot::default(), error_log: LogLimiter::new() };
+    let previous = Snapshot { records: BTreeMap::new(), is_complete: true };
+    let watcher = Watcher { store, metrics, gauges, previous, error_log: LogLimiter::new() };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run() => {}
@@ -226,8 +223,10 @@ impl Watcher {
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
         let mut snapshot = Snapshot::read(&self.store).await;
-        if previous.has_failed && snapshot.records.values().any(|record| record.has_expired_lease) {
-            tracing::info!("the store is back; waiting for delayed outcomes before counting expired claims");
+        // The first count after an outage can overtake the outcomes that instances could not write during it.
+        let is_new = |id: &RecordId| !previous.records.contains_key(id);
+        if !previous.is_complete && snapshot.records.iter().any(|(id, record)| record.has_expired_lease && is_new(id)) {
+            tracing::info!("waiting for delayed outcomes before counting expired claims");
             sleep(RECOVERY_TIME).await;
             snapshot = Snapshot::read(&self.store).await;
         }
