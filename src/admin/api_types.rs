@@ -79,6 +79,9 @@ pub(crate) struct RecordInfo {
     pub(crate) unknown_reason: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) upstream_status: Option<u16>,
+    /// The status of the stored response. Only the dry run of a purge sets it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changed_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -143,16 +146,8 @@ pub(crate) struct PurgePage {
     /// The number of records by route that were deleted, or that a dry run would delete.
     pub(crate) purged: BTreeMap<String, usize>,
     /// For a dry run, the first [`MAX_PURGE_SAMPLE`] of those records.
-    pub(crate) records: Vec<PurgedRecord>,
+    pub(crate) records: Vec<RecordInfo>,
     pub(crate) cursor: Option<String>,
 }
 
 pub(crate) const MAX_PURGE_SAMPLE: usize = 100;
-
-/// A record that a purge selects, and the status of its response if that is known.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct PurgedRecord {
-    #[serde(flatten)]
-    pub(crate) info: RecordInfo,
-    pub(crate) status: Option<u16>,
-}

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use super::{list::invalid_cursor, resolve_release::check_reason, view};
 use crate::{
     admin::{
-        api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, PurgedRecord},
+        api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, RecordInfo},
         audit,
         error::ApiError,
     },
@@ -77,7 +77,7 @@ async fn scan(
             for result in results {
                 match result {
                     Ok(Some(record)) => {
-                        *progress.purged.entry(record.info.route.clone().unwrap_or_default()).or_default() += 1;
+                        *progress.purged.entry(record.route.clone().unwrap_or_default()).or_default() += 1;
                         if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
                             progress.records.push(record);
                         }
@@ -101,7 +101,7 @@ async fn purge_if_selected(
     store: &Store,
     request: &PurgeRequest,
     entry: &ListedRecord,
-) -> Result<Option<PurgedRecord>, StoreError> {
+) -> Result<Option<RecordInfo>, StoreError> {
     if !entry.summary.as_ref().is_ok_and(|summary| matches_summary(request, summary)) {
         return Ok(None);
     }
@@ -119,7 +119,7 @@ async fn purge_if_selected(
     }
     let is_purged = request.dry_run || store.purge(&entry.id, stored.record.token).await?;
     let status = response.status.map(u16::from);
-    Ok(is_purged.then(|| PurgedRecord { info: view::info(&entry.id, &summary, timestamp::now()), status }))
+    Ok(is_purged.then(|| RecordInfo { status, ..view::info(&entry.id, &summary, timestamp::now()) }))
 }
 
 fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {

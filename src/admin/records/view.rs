@@ -84,6 +84,7 @@ pub(super) fn info(id: &RecordId, summary: &RecordSummary, now: WallMillis) -> R
         references,
         unknown_reason: reason.map(|reason| reason.label().to_owned()),
         upstream_status: if let Some(UnknownReason::UpstreamStatus(code)) = reason { Some(code.into()) } else { None },
+        status: None,
         changed_at: Some(after_change(Duration::ZERO)),
         lease_expires_at: (summary.state == StateKind::Claimed).then(|| after_change(summary.lease)),
         expires_at: Some(after_change(summary.retention)),

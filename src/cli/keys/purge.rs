@@ -6,7 +6,7 @@ use serde_json::json;
 
 use super::{AdminArgs, CliError, Exit, list::describe_request};
 use crate::{
-    admin::api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, PurgedRecord},
+    admin::api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, RecordInfo},
     cli::{
         admin_client::AdminClient,
         output::{self, pluralize},
@@ -103,13 +103,13 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 /// Formats a `sample` of the `total` records that a dry run has selected.
-fn table(sample: &[PurgedRecord], total: usize) -> String {
+fn table(sample: &[RecordInfo], total: usize) -> String {
     let line = |[id, status, completed, route, references]: [&str; 5]| {
         format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}").trim_end().to_owned() + "\n"
     };
     let mut text = line(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
-    for PurgedRecord { info, status } in sample {
-        let status = status.map_or("-".to_owned(), |status| status.to_string());
+    for info in sample {
+        let status = info.status.map_or("-".to_owned(), |status| status.to_string());
         let [completed, route] = [&info.changed_at, &info.route].map(|text| text.as_deref().unwrap_or("-"));
         text += &line([&info.id, &status, completed, route, &describe_request(info)]);
     }
