@@ -1,7 +1,8 @@
 //! Selects the route for a request by method, host and path, and then by its [`when`] conditions.
 //!
 //! Among the routes that match all three, the most specific path template wins, and ties go to those with `when`, and
-//! then to the first in the file. The host pattern does not affect precedence. If no route matches, `[defaults]` applies.
+//! then to the first in the file. The host pattern does not affect precedence. If no route matches, `[defaults]`
+//! applies.
 //!
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass a route. The
 //! upstream still receives the path exactly as the client sent it.
@@ -217,9 +218,9 @@ impl RouteTable {
 
     /// Returns the route for a request and the decision to protect, reject or only forward the request.
     ///
-    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of as a separator, only if the
-    /// request would otherwise be unprotected. The record ID of a protected request must not depend on another route's
-    /// `key.required`.
+    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of as a separator, only
+    /// if the request would otherwise be unprotected. The record ID of a protected request must not depend on another
+    /// route's `key.required`.
     ///
     /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and [`Routed::body_limit`].
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {

@@ -44,8 +44,8 @@ impl Fingerprint {
     /// one.
     ///
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
-    /// than `identity`, a syntax error, a duplicate JSON member, a repeated ignored XML element or, for `form`, a different content type, and if it is
-    /// JSON, XML or a form of over 1 MiB, or has over 10,000 form fields.
+    /// than `identity`, a syntax error, a duplicate JSON member, a repeated ignored XML element or, for `form`, a
+    /// different content type, and if it is JSON, XML or a form of over 1 MiB, or has over 10,000 form fields.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         Self::hash(rules, head, body).0
     }
@@ -202,8 +202,8 @@ fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
     Some(digest)
 }
 
-/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of its size. Sorting members or
-/// fields takes many times the memory of the body, outside `limits.body_memory`.
+/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of its size. Sorting
+/// members or fields takes many times the memory of the body, outside `limits.body_memory`.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     const MAX_BYTES: usize = 1 << 20;
     const MAX_FORM_FIELDS: usize = 10_000;

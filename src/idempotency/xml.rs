@@ -402,7 +402,7 @@ mod tests {
     proptest! {
         #[test]
         fn damaged_documents_do_not_panic(edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
-            let mut body = "<?xml version='1.0'?><r a='é&lt;' b=''><k>&#65;<![CDATA[é]]></k><e/></r>".as_bytes().to_vec();
+            let mut body = Vec::from("<?xml version='1.0'?><r a='é&lt;' b=''><k>&#65;<![CDATA[é]]></k><e/></r>");
             for (index, byte) in edits {
                 let at = index.index(body.len());
                 body[at] = byte;

@@ -37,8 +37,8 @@ pub(in crate::config) struct StatusLists {
     /// `xml:/PATH=VALUE` or `header:NAME=VALUE`. Any match releases the key.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
-    /// Conditions that leave the outcome unknown although the status is stored, such as `json:/errors`. One with a value
-    /// takes precedence over `release_if`, and one without does not.
+    /// Conditions that leave the outcome unknown although the status is stored, such as `json:/errors`. One with a
+    /// value takes precedence over `release_if`, and one without does not.
     #[schemars(extend("default" = []))]
     unknown_if: List<Condition>,
 }
