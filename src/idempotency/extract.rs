@@ -247,7 +247,7 @@ impl<'a> Body<'a> {
             return Err(ExtractError::TooLarge);
         }
         serde_json::from_slice(self.content).map_err(|_| {
-            let is_json = self.media_type.ends_with(b"json") || self.resembles_json();
+            let is_json = self.resembles_json() || (self.media_type.ends_with(b"json") && !self.resembles_xml());
             if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat }
         })
     }
@@ -257,8 +257,13 @@ impl<'a> Body<'a> {
         matches!(self.first_byte(), Some(b'{' | b'[' | b'/'))
     }
 
+    /// Returns whether the content starts like an XML document.
+    pub(super) fn resembles_xml(&self) -> bool {
+        self.first_byte() == Some(b'<')
+    }
+
     /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers detect.
-    pub(super) fn first_byte(&self) -> Option<u8> {
+    fn first_byte(&self) -> Option<u8> {
         let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
         self.content.iter().copied().find(|&byte| !is_padding(byte))
     }

@@ -212,7 +212,7 @@ fn is_text(text: &str) -> bool {
 /// Returns the text of an XML `body`. The byte order mark, the `charset` parameter and the XML declaration can each
 /// name its encoding, and parsers disagree about their precedence, so they must not lead to different texts.
 pub(super) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
-    if body.first_byte() != Some(b'<') {
+    if !body.resembles_xml() {
         return Err(if body.media_type.ends_with(b"xml") && !body.resembles_json() { Malformed } else { OtherFormat });
     }
     let declared = match Reader::from_reader(&body.content[..body.content.len().min(1024)]).read_event() {
