@@ -13,7 +13,9 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import unquote
 
 # The other values are compared too, because a key can be used again after its record has expired.
-QUERY = "SELECT id FROM transfers WHERE request_id = ? AND recipient = ? AND amount = ?"
+# oncegate trims XML text, but the API may have stored the whitespace.
+QUERY = """SELECT id FROM transfers
+    WHERE trim(request_id, char(9, 10, 13, 32)) = ? AND trim(recipient, char(9, 10, 13, 32)) = ? AND amount = ?"""
 RESPONSE = """<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"><s:Body>\
 <TransferResponse xmlns="urn:bank"><TransferResult>{:d}</TransferResult></TransferResponse>\
 </s:Body></s:Envelope>"""

@@ -87,6 +87,10 @@ fn faults_are_resolved_by_the_example_lookup_service() {
     database.execute_batch("ALTER TABLE transfers RENAME TO hidden").unwrap();
     proxy.send(&transfer(&key(2), 1, "c")).expect(409, "outcome-unknown", "unknown");
     database.execute_batch("ALTER TABLE hidden RENAME TO transfers").unwrap();
+    // An API may store the whitespace that oncegate trims from a placeholder.
+    database
+        .execute_batch("UPDATE transfers SET request_id = ' ' || request_id, recipient = recipient || ' '")
+        .unwrap();
     let replay = proxy.send(&transfer(&key(2), 1, "d"));
     assert!(replay.expect(200, "", "replayed").text().contains("<TransferResult>3<"), "{replay:?}");
     assert_eq!((replay.header("Content-Type"), api.executions_total()), (Some("text/xml; charset=utf-8"), 2));
