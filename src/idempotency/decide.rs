@@ -53,6 +53,8 @@ pub enum BypassReason {
     Grpc,
     /// The request has no key and the route does not require one.
     NoKey,
+    /// Like `NoKey`, but the route is not known, because a field in `when` cannot be read.
+    Undecided,
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.

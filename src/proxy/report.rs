@@ -27,11 +27,13 @@ const INCONCLUSIVE_CHECKS: u32 = 3;
 pub(super) fn count_key(context: &RequestContext, route: &Route, admission: &Admission) {
     let tally = &context.config.route_metrics(route).tally;
     let counter = match admission {
-        Admission::Bypass(BypassReason::NoKey) if route.policy.mode == Mode::Shadow => {
+        Admission::Bypass(BypassReason::NoKey | BypassReason::Undecided) if route.policy.mode == Mode::Shadow => {
             return context.proxy.shadow.report.record_without_key(&route.name);
         }
         Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => &tally.with_key,
-        Admission::Bypass(BypassReason::NoKey) | Admission::Reject(Rejection::KeyMissing) => &tally.without_key,
+        Admission::Bypass(BypassReason::NoKey | BypassReason::Undecided) | Admission::Reject(Rejection::KeyMissing) => {
+            &tally.without_key
+        }
         Admission::Bypass(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => return,
     };
     counter.inc();
@@ -76,6 +78,11 @@ impl Proxy {
             ..RouteReport::default()
         };
         report.add_suspected_duplicates(metrics.count(RouteEvent::SuspectedDuplicate));
+        if let count @ 1.. = metrics.count(RouteEvent::Undecided) {
+            let message = format!("{} without a key had a `when` field that could not be read", requests(count));
+            let remedy = "these were forwarded unprotected; with a key, an enforcing route would reject them";
+            report.notes.push(Finding::new("undecided-requests", message).remedy(remedy));
+        }
         if policy.mode == Mode::Shadow {
             report.add_shadow(self.shadow.report.stats(&route.name.0));
         }

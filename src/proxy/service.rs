@@ -30,7 +30,7 @@ use crate::{
     },
     routes::{Route, Routed},
     runtime::{blocking, shutdown::Phase},
-    telemetry::metrics::RequestOutcome,
+    telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
 /// A request after HTTP validation. `U` is its unread body, the upload.
@@ -124,6 +124,9 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         }
         Admission::Bypass(reason) => {
             count_ignored_key(&context, &route, reason);
+            if reason == BypassReason::Undecided {
+                config.route_metrics(&route).record(RouteEvent::Undecided);
+            }
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
             return response;
@@ -148,7 +151,7 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReas
     let cause = match reason {
         BypassReason::Method => "no route for its path lists its method; add it to `methods`",
         BypassReason::Off if route.template().is_none() => "it matches no route; set `log.path = true` to see its path",
-        BypassReason::NoKey => "its route does not read that header; check `key.sources`",
+        BypassReason::NoKey | BypassReason::Undecided => "its route does not read that header; check `key.sources`",
         BypassReason::Grpc => "gRPC is not supported",
         BypassReason::Off | BypassReason::Preflight => return,
     };

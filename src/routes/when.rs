@@ -8,7 +8,7 @@ use std::{cell::LazyCell, collections::HashMap, sync::Arc};
 
 use super::{Route, Routed};
 use crate::idempotency::{
-    Admission, Rejection, RequestHead,
+    Admission, BypassReason, Rejection, RequestHead,
     condition::Condition,
     extract::{ExtractError, Message},
     rejection::InvalidRequest,
@@ -73,10 +73,15 @@ pub(super) fn select<'t>(
         return Routed { route, admission, body_limit: None, failed };
     }
     let protecting = possible.iter().copied().filter(|route| !matches!(route.admit(head, None), Admission::Bypass(_)));
+    let lacks_key = |route: &&Arc<Route>| route.admit(head, None) == Admission::Bypass(BypassReason::NoKey);
     let (route, admission) = match protecting.min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required)) {
         Some(route) if route.is_enforcing() => (route, Admission::Reject(UNDECIDED)),
         Some(route) => (route, Admission::Shadow(Err(UNDECIDED))),
-        None => (possible[0], possible[0].admit(head, None)),
+        // Skip routes that are off, because the report has no counts for them.
+        None => match possible.iter().copied().find(lacks_key) {
+            Some(route) => (route, Admission::Bypass(BypassReason::Undecided)),
+            None => (possible[0], possible[0].admit(head, None)),
+        },
     };
     let waiting = possible.iter().filter(|route| route.matcher.when.iter().any(|one| one.field.reads_body()));
     let body_limit = waiting.map(|route| route.policy.max_request_body).max().filter(|_| body.is_none());

@@ -301,7 +301,7 @@ fn bypass_reason(reason: BypassReason, policy: &Policy) -> String {
         BypassReason::Method => format!("the method is not one of {}", list(&policy.methods)),
         BypassReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
         BypassReason::Grpc => "gRPC is never protected".to_owned(),
-        BypassReason::NoKey => {
+        BypassReason::NoKey | BypassReason::Undecided => {
             let noun = if policy.key.headers().count() == policy.key.sources.len() { "header" } else { "value" };
             format!("the request has no {} {noun}, and the key is optional", key_sources(policy))
         }

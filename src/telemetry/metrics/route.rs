@@ -36,6 +36,9 @@ pub enum RouteEvent {
     /// Executions that could not be given a stamp
     #[strum(serialize = "oncegate_unstamped_requests")]
     Unstamped,
+    /// Requests without a key that were forwarded unprotected although a field in a condition could not be read
+    #[strum(serialize = "oncegate_undecided_requests")]
+    Undecided,
     /// Probes whose control reported that an operation which does not exist was executed
     #[strum(serialize = "oncegate_probe_control_failures")]
     FailedControl,

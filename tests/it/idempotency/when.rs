@@ -137,6 +137,23 @@ fn unreadable_request_without_a_key_is_forwarded_unchanged() {
 }
 
 #[test]
+fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
+    let upstream = Upstream::payments();
+    let routes = [("list", "'json:/op=list'", "mode = 'off'"), ("pay", "'json:/op=pay'", "")];
+    let proxy = with_routes(&upstream, &routes).start();
+    for body in [PAY, OTHER, "{", r#"{"op": "list", "op": "pay"}"#] {
+        proxy.send(&call(body)).expect(201, "", "");
+    }
+    let scrape = Scrape::fetch(&proxy);
+    assert_eq!(scrape.get("oncegate_undecided_requests_total{route=\"pay\"}"), 2.0);
+    assert_eq!(scrape.sum("oncegate_undecided_requests_total"), 2.0);
+    let output = proxy.report(&["--route", "pay", "--format", "json"]);
+    let report = serde_json::from_str::<Value>(&output.stdout).unwrap();
+    assert_eq!(report["routes"][0]["requests"]["without_key"], 3);
+    assert_eq!(report["routes"][0]["notes"][0]["kind"], "undecided-requests");
+}
+
+#[test]
 fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
     let upstream = Upstream::payments();
     for (lines, defaults, has_key) in [
