@@ -48,13 +48,13 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
     let error = |code| json!({ "errors": [{ "extensions": { "code": code } }] });
     let body = |name: Option<&str>| json!({ "operationName": name, "query": "…", "variables": { "input": {} } });
     let named = body(Some("CreateTransfer"));
-    proxy.send(&post("/graphql", "k", &named, &error("UNAUTHENTICATED"))).expect(200, "", "released");
+    proxy.send(&post("/graphql", "k", &named, &error("GRAPHQL_VALIDATION_FAILED"))).expect(200, "", "released");
     let failing = post("/graphql", "k", &named, &error("INTERNAL"));
     proxy.send(&failing).expect(200, "", "unknown");
     assert_eq!(proxy.send(&failing).expect(200, "", "replayed").json()["data"]["createTransfer"]["id"], 1);
     assert_eq!(api.executions("k"), 2);
     for (key, body) in [("other", body(Some("UpdateProduct"))), ("unnamed", body(None))] {
-        let failing = post("/graphql", key, &body, &error("INTERNAL"));
+        let failing = post("/graphql", key, &body, &error("UNAUTHENTICATED"));
         proxy.send(&failing).expect(200, "", "unknown");
         proxy.send(&failing).expect(409, "outcome-unknown", "unknown");
         assert_eq!((api.last_request().body.bytes, api.executions(key)), (body.to_string().into_bytes(), 1));
