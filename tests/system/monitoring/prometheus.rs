@@ -197,7 +197,10 @@ fn alert_rules_are_valid_and_each_is_tested() {
 #[test]
 fn dashboard_and_alert_queries_match_real_series() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route(PAY).start();
+    let shadow = "name = \"observed\"\npath = \"/observed\"\nmode = \"shadow\"";
+    let proxy = Proxy::builder(&upstream).route(PAY).route(shadow).start();
+    proxy.send(&Req::post("/observed").auth("alice").key("observed"));
+    proxy.wait_until("the request is counted", || proxy.admin_get("/metrics").text().contains("would_execute"));
     send_mixed_traffic(&proxy, &upstream, 0);
     // A second instance with TLS and a store of limited size provides the certificate and usage metrics.
     let authority = TestCa::new();
