@@ -2,6 +2,7 @@
 #
 # severity "page": an operation may be stuck or duplicated, or requests are being rejected.
 # severity "ticket": investigate within a working day.
+# runbook: the section that explains the alert, as a path in the repository and the release archive.
 groups:
   - name: oncegate
     rules:
@@ -23,6 +24,7 @@ groups:
         annotations:
           summary: "Requests with an unknown outcome on route {{ $labels.route }}: {{ $value }}"
           description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+          runbook: docs/troubleshooting.md#outcome-unknown
 
       - alert: OncegateUnknownRecordExpiring
         expr: max by (job, route) (oncegate_unknown_expiring_records) > 0
@@ -31,6 +33,7 @@ groups:
         annotations:
           summary: "Unknown records that expire soon on route {{ $labels.route }}: {{ $value }}"
           description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records now."
+          runbook: docs/troubleshooting.md#outcome-unknown
 
       - alert: OncegateUnknownCountIncomplete
         expr: oncegate_unknown_index_complete == 0
@@ -40,6 +43,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot count all unknown records"
           description: "The index of unresolved records is unreadable, still being rebuilt, or has more than 20,000 entries. Run `oncegate doctor` and `oncegate keys list --state unknown`."
+          runbook: docs/troubleshooting.md#unknown-outcomes-cannot-be-counted
 
       - alert: OncegateRetriesBlocked
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="unknown_blocked"}[10m])) > 0
@@ -48,6 +52,7 @@ groups:
         annotations:
           summary: "Retries on route {{ $labels.route }} are blocked by an unknown outcome"
           description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
+          runbook: docs/troubleshooting.md#outcome-unknown
 
       # These three also cover events before the instance's first scrape.
       - alert: OncegateSuspectedDuplicates
@@ -59,6 +64,7 @@ groups:
         annotations:
           summary: "Retries on route {{ $labels.route }} may be executing again under another credential"
           description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+          runbook: docs/troubleshooting.md#the-retry-looked-like-another-operation
 
       - alert: OncegateProbeControlFailed
         expr: >-
@@ -69,6 +75,7 @@ groups:
         annotations:
           summary: "The probe of route {{ $labels.route }} finds operations that do not exist"
           description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+          runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       - alert: OncegateProbeInconclusive
         expr: >-
@@ -82,6 +89,7 @@ groups:
         annotations:
           summary: "The checks of the probe of route {{ $labels.route }} are inconclusive"
           description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+          runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       # The second term covers a miss before the instance's first scrape, where increase() sees no change.
       - alert: OncegateProbeMissed
@@ -93,6 +101,7 @@ groups:
         annotations:
           summary: "The probe of route {{ $labels.route }} misses executed operations"
           description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+          runbook: docs/troubleshooting.md#a-probe-fails-its-checks
 
       - alert: OncegateServerErrorReplayed
         expr: sum by (job, route) (increase(oncegate_replayed_server_errors_total[10m])) > 0
@@ -101,6 +110,7 @@ groups:
         annotations:
           summary: "Retries on route {{ $labels.route }} get a stored server error"
           description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route '{{ $labels.route }}' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
+          runbook: docs/troubleshooting.md#other-responses
 
       - alert: OncegateMayHaveRunTwice
         expr: sum by (job, instance, route) (increase(oncegate_fence_rejections_total[10m])) > 0
@@ -109,6 +119,7 @@ groups:
         annotations:
           summary: "A request on route {{ $labels.route }} finished after its claim was taken over or resolved"
           description: "The operation may have executed twice. The oncegate log has the record ID and the stored outcome. Check your API for a duplicate."
+          runbook: docs/troubleshooting.md#an-unknown-outcome-executed-again
 
       - alert: OncegateStoreLostRecord
         expr: sum by (job, instance, route) (increase(oncegate_records_recreated_total[10m])) > 0
@@ -117,6 +128,7 @@ groups:
         annotations:
           summary: "The store lost the record of a running request on route {{ $labels.route }}"
           description: "Unless an operator released it, other records may be lost too. Check the store for restarts, and its persistence and eviction settings (docs/guides/redis.md)."
+          runbook: docs/troubleshooting.md#the-record-was-gone
 
       # The second term covers an instance that finds a loss before its first scrape, where increase() sees no change.
       - alert: OncegateStoreDataLoss
@@ -126,6 +138,7 @@ groups:
         annotations:
           summary: "The store of {{ $labels.instance }} has lost records"
           description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+          runbook: docs/troubleshooting.md#the-record-was-gone
 
       # There is no `for`, because a flood of requests can fill the rest within minutes.
       - alert: OncegateStoreFilling
@@ -135,6 +148,7 @@ groups:
         annotations:
           summary: "The store of {{ $labels.instance }} is more than half full"
           description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+          runbook: docs/troubleshooting.md#the-store-is-filling
 
       - alert: OncegateStoreDown
         expr: oncegate_store_up == 0
@@ -144,6 +158,7 @@ groups:
         annotations:
           summary: "The {{ $labels.backend }} store of {{ $labels.instance }} is not responding"
           description: "Requests with a key get 503 and are not executed, or are forwarded unprotected on routes with `store_down = \"bypass\"`. Run `oncegate doctor`."
+          runbook: docs/troubleshooting.md#store-unavailable
 
       - alert: OncegateStoreFrozen
         expr: sum by (job, instance) (increase(oncegate_store_errors_total{kind="frozen"}[5m])) > 0
@@ -152,6 +167,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has stopped writing to its store and needs a restart"
           description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
+          runbook: docs/troubleshooting.md#store-unavailable
 
       - alert: OncegateNewKeysSuspended
         expr: oncegate_store_claims_suspended == 1
@@ -161,6 +177,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting new keys ({{ $labels.reason }})"
           description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
+          runbook: docs/troubleshooting.md#store-unavailable
 
       - alert: OncegateBypassInUse
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="bypassed"}[5m])) > 0
@@ -169,6 +186,7 @@ groups:
         annotations:
           summary: "Requests on route {{ $labels.route }} are being forwarded unprotected"
           description: "The store is unavailable and the route has `store_down = \"bypass\"`. Retries will execute again until the store recovers."
+          runbook: docs/troubleshooting.md#the-request-was-not-protected
 
       - alert: OncegateOutcomeWritesPending
         expr: oncegate_pending_outcome_writes > 0
@@ -178,6 +196,7 @@ groups:
         annotations:
           summary: "{{ $value }} outcomes on {{ $labels.instance }} are waiting to be stored"
           description: "Restore the store before restarting this instance. If it exits first, these outcomes become unknown."
+          runbook: docs/troubleshooting.md#store-unavailable
 
       - alert: OncegateLeasesLost
         expr: sum by (job, instance, route) (increase(oncegate_leases_lost_total[10m])) > 0
@@ -186,6 +205,7 @@ groups:
         annotations:
           summary: "A lease on route {{ $labels.route }} expired or was taken over during execution"
           description: "oncegate could not renew the lease in time. Check for CPU throttling and store latency, or increase `lease`."
+          runbook: docs/troubleshooting.md#requests-are-slow
 
       - alert: OncegateLimitReached
         expr: sum by (job, instance, limit) (increase(oncegate_limits_reached_total[5m])) > 0
@@ -195,6 +215,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is rejecting requests because of the {{ $labels.limit }} limit"
           description: "Clients get 503 overloaded, 409 for the waiters limit, or an aborted response for unread_response. Raise the limit, add instances, or find the source of the load."
+          runbook: docs/troubleshooting.md#overloaded
 
       - alert: OncegateWaitersSaturated
         expr: sum by (job, instance) (oncegate_waiters) > 0.8 * sum by (job, instance) (oncegate_waiters_limit)
@@ -204,6 +225,7 @@ groups:
         annotations:
           summary: "Waiting duplicates on {{ $labels.instance }} exceed 80% of limits.waiters"
           description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
+          runbook: docs/troubleshooting.md#overloaded
 
       - alert: OncegateUpstreamUnreachable
         expr: sum by (job, instance) (rate(oncegate_upstream_failures_total{phase="connect"}[5m])) > 0
@@ -213,6 +235,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot connect to the API"
           description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
+          runbook: docs/troubleshooting.md#upstream-unreachable
 
       - alert: OncegateOverheadHigh
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(oncegate_overhead_seconds_bucket{outcome=~"executed|replayed"}[10m]))) > 0.005
@@ -222,6 +245,7 @@ groups:
         annotations:
           summary: "p99 proxy overhead on {{ $labels.instance }} is above 5 ms"
           description: "The usual cause is store latency: check oncegate_store_operation_seconds. Raise this threshold if you use the embedded store on a slow disk."
+          runbook: docs/troubleshooting.md#requests-are-slow
 
       - alert: OncegateJwksRefreshFailing
         expr: oncegate_jwks_refresh_failing == 1
@@ -231,6 +255,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot refresh its JWT signing keys"
           description: "Cached keys are used for up to a day. After that, the instance is not ready and routes with a JWT scope return 503 identity-unavailable. Check the log and jwt.jwks."
+          runbook: docs/troubleshooting.md#identity-unavailable
 
       - alert: OncegateConfigReloadFailed
         expr: oncegate_config_last_reload_successful == 0
@@ -240,6 +265,7 @@ groups:
         annotations:
           summary: "The last configuration reload on {{ $labels.instance }} failed"
           description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
+          runbook: docs/troubleshooting.md#a-reload-fails
 
       # Lower the 7-day threshold if you use short-lived certificates.
       - alert: OncegateCertificateExpiresSoon
@@ -250,3 +276,4 @@ groups:
         annotations:
           summary: "The {{ $labels.certificate }} certificate on {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Replace the certificate. A new server.tls file is loaded automatically, upstream.tls needs SIGHUP, and store.tls needs a restart."
+          runbook: docs/troubleshooting.md#a-certificate-expires

@@ -24,6 +24,7 @@ tests:
             exp_annotations:
               summary: "Requests with an unknown outcome on route pay: 50"
               description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+              runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 32m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
@@ -48,6 +49,7 @@ tests:
             exp_annotations:
               summary: "Requests with an unknown outcome on route pay: 1"
               description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+              runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 6m
         alertname: OncegateOutcomeUnknown
         exp_alerts: []
@@ -75,6 +77,7 @@ tests:
             exp_annotations:
               summary: "Requests with an unknown outcome on route pay: 1"
               description: "The API may or may not have executed it. By default, retries get 409 until the record is resolved or expires. Run `oncegate keys list --state unknown` and follow docs/guides/unknown-outcomes.md."
+              runbook: docs/troubleshooting.md#outcome-unknown
 
   - interval: 1m
     input_series:
@@ -96,6 +99,7 @@ tests:
             exp_annotations:
               summary: "Unknown records that expire soon on route pay: 2"
               description: "Less than a quarter of the retention is left. After it ends, a retry executes again. Run `oncegate keys list --state unknown` and resolve the records now."
+              runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 2m
         alertname: OncegateUnknownRecordExpiring
         exp_alerts: []
@@ -118,6 +122,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 cannot count all unknown records"
               description: "The index of unresolved records is unreadable, still being rebuilt, or has more than 20,000 entries. Run `oncegate doctor` and `oncegate keys list --state unknown`."
+              runbook: docs/troubleshooting.md#unknown-outcomes-cannot-be-counted
       - eval_time: 21m
         alertname: OncegateUnknownCountIncomplete
         exp_alerts: []
@@ -143,6 +148,7 @@ tests:
             exp_annotations:
               summary: "Retries on route pay are blocked by an unknown outcome"
               description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
+              runbook: docs/troubleshooting.md#outcome-unknown
       - eval_time: 20m
         alertname: OncegateRetriesBlocked
         exp_alerts: []
@@ -169,6 +175,7 @@ tests:
             exp_annotations:
               summary: "Retries on route pay may be executing again under another credential"
               description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+              runbook: docs/troubleshooting.md#the-retry-looked-like-another-operation
           - exp_labels:
               job: oncegate
               instance: proxy-2
@@ -177,6 +184,7 @@ tests:
             exp_annotations:
               summary: "Retries on route pay may be executing again under another credential"
               description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
+              runbook: docs/troubleshooting.md#the-retry-looked-like-another-operation
       - eval_time: 70m
         alertname: OncegateSuspectedDuplicates
         exp_alerts: []
@@ -203,6 +211,7 @@ tests:
             exp_annotations:
               summary: "The probe of route pay finds operations that do not exist"
               description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
           - exp_labels:
               job: oncegate
               instance: proxy-2
@@ -211,6 +220,7 @@ tests:
             exp_annotations:
               summary: "The probe of route pay finds operations that do not exist"
               description: "Its verdicts are ignored, so unknown outcomes need an operator. Correct `probe.path`, or set `probe.match` (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
       - eval_time: 70m
         alertname: OncegateProbeControlFailed
         exp_alerts: []
@@ -244,6 +254,7 @@ tests:
             exp_annotations:
               summary: "The checks of the probe of route pay are inconclusive"
               description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
           - exp_labels:
               job: oncegate
               instance: proxy-2
@@ -252,6 +263,7 @@ tests:
             exp_annotations:
               summary: "The checks of the probe of route pay are inconclusive"
               description: "At least three checks in the last hour decided nothing, and none succeeded, so unknown outcomes may need an operator. The oncegate log has the cause (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
       - eval_time: 70m
         alertname: OncegateProbeInconclusive
         exp_alerts: []
@@ -279,6 +291,7 @@ tests:
             exp_annotations:
               summary: "The probe of route pay misses executed operations"
               description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
           - exp_labels:
               job: oncegate
               instance: proxy-2
@@ -288,6 +301,7 @@ tests:
             exp_annotations:
               summary: "The probe of route pay misses executed operations"
               description: "A check did not find an operation that had just executed, so the probe could cause duplicates. For an hour, this instance executes no unknown outcome of the route again. Use a lookup that reads committed rows (docs/guides/probes.md)."
+              runbook: docs/troubleshooting.md#a-probe-fails-its-checks
       - eval_time: 70m
         alertname: OncegateProbeMissed
         exp_alerts: []
@@ -310,6 +324,7 @@ tests:
             exp_annotations:
               summary: "Retries on route pay get a stored server error"
               description: "The API returned a 5xx, which retries get until the record expires. List them with `oncegate keys purge --route 'pay' --status 5xx --newer-than 1h --dry-run`, and purge only those that had no effect (docs/guides/server-errors.md)."
+              runbook: docs/troubleshooting.md#other-responses
       - eval_time: 20m
         alertname: OncegateServerErrorReplayed
         exp_alerts: []
@@ -333,6 +348,7 @@ tests:
             exp_annotations:
               summary: "A request on route pay finished after its claim was taken over or resolved"
               description: "The operation may have executed twice. The oncegate log has the record ID and the stored outcome. Check your API for a duplicate."
+              runbook: docs/troubleshooting.md#an-unknown-outcome-executed-again
       - eval_time: 20m
         alertname: OncegateMayHaveRunTwice
         exp_alerts: []
@@ -356,6 +372,7 @@ tests:
             exp_annotations:
               summary: "The store lost the record of a running request on route pay"
               description: "Unless an operator released it, other records may be lost too. Check the store for restarts, and its persistence and eviction settings (docs/guides/redis.md)."
+              runbook: docs/troubleshooting.md#the-record-was-gone
       - eval_time: 20m
         alertname: OncegateStoreLostRecord
         exp_alerts: []
@@ -378,6 +395,7 @@ tests:
             exp_annotations:
               summary: "The store of proxy-1 has lost records"
               description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+              runbook: docs/troubleshooting.md#the-record-was-gone
       - eval_time: 19m
         alertname: OncegateStoreDataLoss
         exp_alerts: []
@@ -391,6 +409,7 @@ tests:
             exp_annotations:
               summary: "The store of proxy-1 has lost records"
               description: "New keys get 503 for `store.quarantine`. After that, retries of lost keys execute again. Fix the cause shown in the oncegate log, and check your API for duplicates (docs/guides/redis.md#data-loss)."
+              runbook: docs/troubleshooting.md#the-record-was-gone
       - eval_time: 35m
         alertname: OncegateStoreDataLoss
         exp_alerts: []
@@ -413,6 +432,7 @@ tests:
             exp_annotations:
               summary: "The store of proxy-1 is more than half full"
               description: "New keys will be rejected as it fills. Raise maxmemory or `store.max_size`, shorten `retention`, or look for records to purge with `oncegate keys purge --status 4xx --newer-than 1h --dry-run` (docs/guides/redis.md#sizing)."
+              runbook: docs/troubleshooting.md#the-store-is-filling
 
   - interval: 1m
     input_series:
@@ -433,6 +453,7 @@ tests:
             exp_annotations:
               summary: "The redis store of proxy-1 is not responding"
               description: "Requests with a key get 503 and are not executed, or are forwarded unprotected on routes with `store_down = \"bypass\"`. Run `oncegate doctor`."
+              runbook: docs/troubleshooting.md#store-unavailable
       - eval_time: 8m
         alertname: OncegateStoreDown
         exp_alerts: []
@@ -457,6 +478,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 has stopped writing to its store and needs a restart"
               description: "A write to the store file failed, or the file was replaced. New keys are rejected and outcomes are not stored. Free up space or repair the disk, then restart oncegate."
+              runbook: docs/troubleshooting.md#store-unavailable
       - eval_time: 11m
         alertname: OncegateStoreFrozen
         exp_alerts: []
@@ -482,6 +504,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 is rejecting new keys (full)"
               description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
+              runbook: docs/troubleshooting.md#store-unavailable
       - eval_time: 8m
         alertname: OncegateNewKeysSuspended
         exp_alerts: []
@@ -505,6 +528,7 @@ tests:
             exp_annotations:
               summary: "Requests on route pay are being forwarded unprotected"
               description: "The store is unavailable and the route has `store_down = \"bypass\"`. Retries will execute again until the store recovers."
+              runbook: docs/troubleshooting.md#the-request-was-not-protected
       - eval_time: 14m
         alertname: OncegateBypassInUse
         exp_alerts: []
@@ -527,6 +551,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 cannot refresh its JWT signing keys"
               description: "Cached keys are used for up to a day. After that, the instance is not ready and routes with a JWT scope return 503 identity-unavailable. Check the log and jwt.jwks."
+              runbook: docs/troubleshooting.md#identity-unavailable
       - eval_time: 23m
         alertname: OncegateJwksRefreshFailing
         exp_alerts: []
@@ -549,6 +574,7 @@ tests:
             exp_annotations:
               summary: "2 outcomes on proxy-1 are waiting to be stored"
               description: "Restore the store before restarting this instance. If it exits first, these outcomes become unknown."
+              runbook: docs/troubleshooting.md#store-unavailable
       - eval_time: 8m
         alertname: OncegateOutcomeWritesPending
         exp_alerts: []
@@ -572,6 +598,7 @@ tests:
             exp_annotations:
               summary: "A lease on route pay expired or was taken over during execution"
               description: "oncegate could not renew the lease in time. Check for CPU throttling and store latency, or increase `lease`."
+              runbook: docs/troubleshooting.md#requests-are-slow
       - eval_time: 20m
         alertname: OncegateLeasesLost
         exp_alerts: []
@@ -597,6 +624,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 is rejecting requests because of the max_executions limit"
               description: "Clients get 503 overloaded, 409 for the waiters limit, or an aborted response for unread_response. Raise the limit, add instances, or find the source of the load."
+              runbook: docs/troubleshooting.md#overloaded
       - eval_time: 30m
         alertname: OncegateLimitReached
         exp_alerts: []
@@ -623,6 +651,7 @@ tests:
             exp_annotations:
               summary: "Waiting duplicates on proxy-1 exceed 80% of limits.waiters"
               description: "Check for a slow API or a client that retries too aggressively. At the limit, further duplicates get 409 without waiting."
+              runbook: docs/troubleshooting.md#overloaded
       - eval_time: 10m
         alertname: OncegateWaitersSaturated
         exp_alerts: []
@@ -647,6 +676,7 @@ tests:
             exp_annotations:
               summary: "proxy-1 cannot connect to the API"
               description: "Requests get 502 upstream-unreachable and are safe to retry. Check upstream.url and that the API is running."
+              runbook: docs/troubleshooting.md#upstream-unreachable
       - eval_time: 30m
         alertname: OncegateUpstreamUnreachable
         exp_alerts: []
@@ -673,6 +703,7 @@ tests:
             exp_annotations:
               summary: "p99 proxy overhead on proxy-1 is above 5 ms"
               description: "The usual cause is store latency: check oncegate_store_operation_seconds. Raise this threshold if you use the embedded store on a slow disk."
+              runbook: docs/troubleshooting.md#requests-are-slow
 
   - interval: 1m
     input_series:
@@ -692,6 +723,7 @@ tests:
             exp_annotations:
               summary: "The last configuration reload on proxy-1 failed"
               description: "The previous configuration is still active, but a restart may fail. Check the log or run `oncegate check`."
+              runbook: docs/troubleshooting.md#a-reload-fails
       - eval_time: 9m
         alertname: OncegateConfigReloadFailed
         exp_alerts: []
@@ -718,6 +750,7 @@ tests:
             exp_annotations:
               summary: "The server.tls certificate on proxy-1 expires in 6d 0h 0m 0s"
               description: "Replace the certificate. A new server.tls file is loaded automatically, upstream.tls needs SIGHUP, and store.tls needs a restart."
+              runbook: docs/troubleshooting.md#a-certificate-expires
       - eval_time: 97h
         alertname: OncegateCertificateExpiresSoon
         exp_alerts: []

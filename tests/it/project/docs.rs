@@ -1,8 +1,13 @@
 //! Checks the documentation's commands, configurations, links and reference tables against the program.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    path::Path,
+};
 
 use oncegate::internal::config::{self, Severity};
+use serde_json::Value;
 
 use crate::support::{
     proxy::{run_cli, run_cli_in},
@@ -11,6 +16,7 @@ use crate::support::{
 
 const CLI_REFERENCE: &str = "docs/reference/cli.md";
 const HTTP_REFERENCE: &str = "docs/reference/http.md";
+const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
 fn pages() -> Vec<String> {
     let mut pages = list_files("docs", "md");
@@ -136,6 +142,37 @@ fn problem_type_table_matches_source() {
     };
     let types = literals("Self::new(", 1).chain(literals("Self::unavailable(", 0));
     assert_eq!(table_column(HTTP_REFERENCE, "Problem types", 1), types.collect());
+}
+
+/// Returns the text of each section of the troubleshooting page by its anchor, without its subsections.
+fn troubleshooting_sections() -> BTreeMap<String, String> {
+    let text = read_repo_file(TROUBLESHOOTING);
+    let sections = text.split("\n#").map(|section| section.split_once('\n').unwrap());
+    sections.map(|(heading, text)| (anchor(heading), text.to_owned())).collect()
+}
+
+#[test]
+fn troubleshooting_has_a_section_for_each_problem_type() {
+    let sections = troubleshooting_sections();
+    for problem in table_column(HTTP_REFERENCE, "Problem types", 1) {
+        assert!(sections.contains_key(&problem), "{TROUBLESHOOTING}: no section for {problem}");
+    }
+}
+
+#[test]
+fn each_alert_links_to_the_troubleshooting_section_that_explains_it() {
+    let sections = troubleshooting_sections();
+    let rules: Value = serde_saphyr::from_str(&read_repo_file("docker/alerts.yaml")).unwrap();
+    let mut alerts = BTreeSet::new();
+    for rule in rules["groups"].as_array().unwrap().iter().flat_map(|group| group["rules"].as_array().unwrap()) {
+        let alert = rule["alert"].as_str().unwrap();
+        let link = rule["annotations"]["runbook"].as_str().unwrap_or_else(|| panic!("{alert} has no runbook"));
+        let section = link.strip_prefix(&format!("{TROUBLESHOOTING}#")).and_then(|anchor| sections.get(anchor));
+        assert!(section.is_some_and(|text| text.contains(&format!("`{alert}`"))), "{link} does not explain {alert}");
+        alerts.insert(alert);
+    }
+    let text = read_repo_file(TROUBLESHOOTING);
+    assert_eq!(inline_code(&text).filter(|code| code.starts_with("Oncegate")).collect::<BTreeSet<_>>(), alerts);
 }
 
 fn enum_labels<T: strum::VariantNames>() -> BTreeSet<String> {
