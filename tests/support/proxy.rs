@@ -32,7 +32,7 @@ pub fn binary() -> PathBuf {
 }
 
 /// Keeps the variables that oncegate reads from being inherited.
-fn without_settings(command: &mut Command) -> &mut Command {
+pub fn without_settings(command: &mut Command) -> &mut Command {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ONCEGATE_")) {
         command.env_remove(name);
     }

@@ -32,4 +32,5 @@ mod security;
 mod soap_guide;
 mod store;
 mod topologies;
+mod tutorial;
 mod xml_comparison;

@@ -19,19 +19,23 @@ impl Drop for KillOnDrop {
     }
 }
 
-#[test]
-fn commands_print_the_documented_output() {
+/// Starts the example API on a free port, and returns it with its URL.
+pub(crate) fn start_example_api() -> (KillOnDrop, String) {
     let script = repo_root().join("docker/legacy_api.py");
     let address = [("HOST", "127.0.0.1"), ("PORT", "0")];
     let mut api = KillOnDrop(Command::new("python3").arg(script).envs(address).stdout(Stdio::piped()).spawn().unwrap());
     let mut banner = String::new();
     BufReader::new(api.0.stdout.as_mut().unwrap()).read_line(&mut banner).unwrap();
-    let api_url = banner.split_whitespace().last().unwrap();
+    (api, banner.split_whitespace().last().unwrap().to_owned())
+}
 
-    let start = code_blocks("README.md", "sh")[0].replace("http://127.0.0.1:9000", api_url);
+#[test]
+fn commands_print_the_documented_output() {
+    let (_api, api_url) = start_example_api();
+    let start = code_blocks("README.md", "sh")[0].replace("http://127.0.0.1:9000", &api_url);
     let mut args: Vec<_> = start.strip_prefix("cargo run -- ").unwrap().split_whitespace().collect();
     args.extend(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
-    let proxy = Proxy::spawn_with(&ProxyBuilder::new(api_url), &args);
+    let proxy = Proxy::spawn_with(&ProxyBuilder::new(&api_url), &args);
     proxy.wait_ready();
 
     let transcript = code_blocks("README.md", "console").concat().replace(":8080", &format!(":{}", proxy.port()));

@@ -1,0 +1,169 @@
+//! Types the commands of the tutorial and of the probe guide's example into a shell, changing only the ports.
+
+use std::{
+    env, fs,
+    io::{BufRead, BufReader, Write},
+    process::{Child, ChildStdout, Command, Stdio},
+    thread,
+    time::{Duration, Instant},
+};
+
+use tempfile::TempDir;
+
+use crate::{
+    quick_start::{KillOnDrop, start_example_api},
+    support::{
+        http1::DEADLINE,
+        port::ReservedPort,
+        proxy::{binary, without_settings},
+        repo::read_repo_file,
+    },
+};
+
+const END_OF_OUTPUT: &str = "end of the command's output";
+
+/// A Bash session in an empty directory, with the example API running. A command that fails ends it.
+struct Terminal {
+    shell: Child,
+    output: BufReader<ChildStdout>,
+    dir: TempDir,
+    proxy_port: ReservedPort,
+    admin_port: ReservedPort,
+    api_url: String,
+    _api: KillOnDrop,
+}
+
+impl Terminal {
+    fn open() -> Self {
+        let (api, api_url) = start_example_api();
+        let (dir, proxy_port, admin_port) = (tempfile::tempdir().unwrap(), ReservedPort::new(), ReservedPort::new());
+        let mut shell = without_settings(&mut Command::new("bash"))
+            .env("PATH", format!("{}:{}", binary().parent().unwrap().display(), env::var("PATH").unwrap()))
+            .env("ONCEGATE_LISTEN", proxy_port.address.to_string())
+            .env("no_proxy", "*")
+            .current_dir(dir.path())
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let output = BufReader::new(shell.stdout.take().unwrap());
+        let mut terminal = Self { shell, output, dir, proxy_port, admin_port, api_url, _api: api };
+        terminal.run("set -e; trap 'kill -9 $(jobs -p) 2>/dev/null' EXIT");
+        terminal
+    }
+
+    /// Returns what `commands` print to standard output and standard error.
+    fn run(&mut self, commands: &str) -> String {
+        let commands = commands.replace("127.0.0.1:8080", &self.proxy_port.address.to_string());
+        let input = self.shell.stdin.as_mut().unwrap();
+        writeln!(input, "{{ {commands}\n}} </dev/null 2>&1; echo; echo \"{END_OF_OUTPUT}\"").unwrap();
+        let mut output = String::new();
+        while !output.contains(END_OF_OUTPUT) {
+            let has_exited = self.output.read_line(&mut output).unwrap() == 0;
+            assert!(!has_exited, "`{commands}` failed:\n{output}\n{}", self.file("oncegate.log"));
+        }
+        output
+    }
+
+    /// Repeats `command` until it prints `expected`, for results that a reader's typing would leave time for.
+    fn wait_for(&mut self, command: &str, expected: &str) {
+        let deadline = Instant::now() + DEADLINE;
+        loop {
+            let output = self.run(command);
+            if has_lines(&output, expected) {
+                return;
+            }
+            assert!(Instant::now() < deadline, "`{command}` printed:\n{output}\n{}", self.file("oncegate.log"));
+            thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    /// Runs the `sh` blocks and the commands in the `console` blocks of `markdown`, and compares the latter's output.
+    fn follow(&mut self, markdown: &str) {
+        for block in markdown.split("```").skip(1).step_by(2) {
+            match block.split_once('\n').unwrap() {
+                ("sh", commands) => {
+                    self.run(commands);
+                    self.use_free_ports();
+                    if commands.ends_with("&\n") {
+                        self.wait_for("if oncegate healthcheck --ready; then echo started; fi", "started");
+                    }
+                }
+                ("console", transcript) => {
+                    for (command, expected) in transcript.split("$ ").filter_map(|step| step.split_once('\n')) {
+                        self.expect(command, expected);
+                    }
+                }
+                (language, _) => panic!("a reader would have to apply this {language} block by hand:\n{block}"),
+            }
+        }
+    }
+
+    fn expect(&mut self, command: &str, expected: &str) {
+        if command == "oncegate report" {
+            // Shadow mode and probe checks work in the background.
+            self.wait_for(command, expected);
+        } else {
+            let output = self.run(command);
+            assert!(has_lines(&output, expected), "`{command}` should print:\n{expected}\nbut printed:\n{output}");
+        }
+    }
+
+    /// Points a new configuration file at the example API, and gives it an admin port, for which there is no variable.
+    fn use_free_ports(&self) {
+        let config = self.file("oncegate.toml");
+        if config.contains("http://127.0.0.1:9000") {
+            let config = config.replace("http://127.0.0.1:9000", &self.api_url);
+            let config = format!("admin.listen = \"{}\"\n{config}", self.admin_port.address);
+            fs::write(self.dir.path().join("oncegate.toml"), config).unwrap();
+        }
+    }
+
+    fn file(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.path().join(name)).unwrap_or_default()
+    }
+
+    fn expect_payments(&mut self, count: usize) {
+        self.expect(&format!("curl -s {}/api/payments", self.api_url), &format!("{{\"count\": {count},…"));
+    }
+}
+
+impl Drop for Terminal {
+    /// Waiting closes the shell's input, so it stops its jobs and exits.
+    fn drop(&mut self) {
+        let _ = self.shell.wait();
+    }
+}
+
+/// Whether `output` has each line of `expected`, in which `…` stands for any text.
+fn has_lines(output: &str, expected: &str) -> bool {
+    expected.lines().filter(|line| !line.is_empty()).all(|line| {
+        let pattern = regex::escape(line).replace('…', ".*");
+        regex::Regex::new(&format!("(?mR)^{pattern}$")).unwrap().is_match(output)
+    })
+}
+
+#[test]
+fn tutorial_enforces_every_route_with_its_final_hash_key() {
+    let mut terminal = Terminal::open();
+    terminal.follow(&read_repo_file("docs/tutorial.md"));
+    // Two in shadow mode, and one each for Alice and Bob.
+    terminal.expect_payments(4);
+
+    let config = terminal.file("oncegate.toml");
+    assert!(config.lines().any(|line| line.starts_with("hash_key")), "{config}");
+    assert!(!config.lines().any(|line| line.starts_with("mode")), "{config}");
+    // The final file still finds the records that were written since it began to enforce.
+    terminal.follow("```sh\noncegate run >oncegate.log 2>&1 &\n```");
+    terminal.expect("pay alice A-2 4200", "Idempotency-Status: replayed");
+    terminal.expect_payments(4);
+}
+
+#[test]
+fn probe_guide_recovers_a_lost_response() {
+    let guide = read_repo_file("docs/guides/probes.md");
+    let (_, example) = guide.split_once("## Try it with the example API").unwrap();
+    let mut terminal = Terminal::open();
+    terminal.follow(example.split("\n## ").next().unwrap());
+    terminal.expect_payments(1);
+}
