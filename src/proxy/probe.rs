@@ -358,6 +358,10 @@ impl Lookup<'_> {
             return Ok(ProbeOutcome::NotExecuted);
         };
         self.run_control(plan, subject).await?;
+        // A control misses this if a router answers 404 to its longer value, and the lookup never sees it.
+        if plan.search.is_none() && matches!(response.body.map(<[u8]>::trim_ascii), Some(b"null" | b"[]")) {
+            return Err("probe.path: the body is an empty result; set probe.match".to_owned().into());
+        }
         let has_results = plan.search.as_ref().is_some_and(|search| search.results.is_some());
         let found = match (element, plan.fetch()) {
             (Some(element), Some(fetch)) => self.fetch(plan, fetch, element, values).await?,

@@ -49,6 +49,19 @@ fn probe_that_finds_anything_reports_no_success() {
 }
 
 #[test]
+fn empty_result_is_no_success_although_the_control_passes() {
+    for body in ["null", "[]\n"] {
+        let upstream = Upstream::start(by_method(lose_request, move |exchange| {
+            exchange.respond(if exchange.request.target == "/payments/k1" { 200 } else { 404 }, &[], body.as_bytes());
+        }));
+        let proxy = Proxy::builder(&upstream).defaults(BY_KEY).start();
+        proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+        proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+        assert_eq!((probe_count(&upstream), upstream.executions_total()), (2, 0), "{body}");
+    }
+}
+
+#[test]
 fn control_must_get_the_status_of_a_lookup() {
     for (status, is_confirmed) in [(404, true), (410, true), (204, true), (400, false), (302, false), (500, false)] {
         let upstream = Upstream::start(by_method(lose_response, move |exchange| {
