@@ -220,17 +220,22 @@ impl FromText for PathTemplate {
         })?;
         let respelled = respell_wildcards(text);
         if respelled != text {
-            let error = ParseError::new("`*` and `:name` are not wildcards, so this route would miss its requests");
+            let error = ParseError::new("only braces make a wildcard, so this route would miss its requests");
             return Err(error.hint(format!("did you mean `{respelled}`?")));
         }
         Ok(template)
     }
 }
 
-/// Rewrites the segments of `path` that are wildcards in other routers: `:id`, `*`, `**` and `*rest`.
+/// Rewrites the segments of `path` that are wildcards in other routers: `:id`, `<int:id>`, `[id]`, `*`, `**` and `*rest`.
 fn respell_wildcards(path: &str) -> String {
     let last = path.matches('/').count();
     let segments = path.split('/').enumerate().map(|(index, segment)| {
+        if let Some(inner) = segment.strip_prefix(['<', '[']).and_then(|rest| rest.strip_suffix(['>', ']'])) {
+            let name = inner.rsplit([':', '.']).next().unwrap_or(inner);
+            let is_rest = inner.starts_with("path:") || inner.starts_with("...");
+            return if is_rest { format!("{{*{name}}}") } else { format!("{{{name}}}") };
+        }
         let rest = segment.trim_start_matches([':', '*']);
         let suffix = rest.trim_start_matches(|c: char| c.is_ascii_alphanumeric() || c == '_');
         let name = &rest[..rest.len() - suffix.len()];

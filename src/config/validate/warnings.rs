@@ -559,6 +559,8 @@ mod tests {
             ("/api/*path", "/api/{*path}"),
             ("/*/pay/*.json", "/{part1}/pay/{part3}.json"),
             ("/orders/:id", "/orders/{id}"),
+            ("/<shop>/orders/<int:id>/<path:file>", "/{shop}/orders/{id}/{*file}"),
+            ("/orders/[id]/[...rest]", "/orders/{id}/{*rest}"),
             ("/:shop/orders/:order_id.json", "/{shop}/orders/{order_id}.json"),
         ] {
             let errors = parse(&format!("{UPSTREAM}{}", route(path)), "a", Path::new(""), &|_| None).unwrap_err();
