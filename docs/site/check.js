@@ -31,11 +31,12 @@ async function main() {
       process.exitCode = 1;
     };
     page.on("pageerror", (error) => fail(error.message));
-    for (const [, name] of summary.matchAll(/\]\((.+)\.md\)/g)) {
-      await page.goto(pathToFileURL(path.join(BOOK, `${name}.html`)).href);
-      await page.waitForFunction(() => !document.querySelector(".mermaid:not(:has(svg))"));
-      for (const width of WIDTHS) {
-        await page.setViewportSize({ width, height: 800 });
+    for (const width of WIDTHS) {
+      // A page decides whether to open its sidebar when it loads, so each width needs its own visit.
+      await page.setViewportSize({ width, height: 800 });
+      for (const [, name] of summary.matchAll(/\]\((.+)\.md\)/g)) {
+        await page.goto(pathToFileURL(path.join(BOOK, `${name}.html`)).href);
+        await page.waitForFunction(() => !document.querySelector(".mermaid:not(:has(svg))"));
         for (const text of await page.evaluate(findClipped)) fail(`cut off at ${width} px: ${JSON.stringify(text)}`);
       }
     }
