@@ -12,7 +12,7 @@ pub(crate) mod backend;
 mod compress;
 mod credentials;
 pub(crate) mod embedded;
-mod encrypt;
+mod encoder;
 mod error;
 #[cfg(any(test, feature = "failpoints"))]
 mod failpoints;

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
     use crate::{
         idempotency::{Keyring, Record, State, StoreKey, StoredBody, StoredResponse, codec, samples::record},
-        store::encrypt::RecordEncoder,
+        store::encoder::RecordEncoder,
     };
 
     const ID: RecordId = RecordId([0xA5; 32]);

@@ -20,7 +20,7 @@ use super::{
     LoadError,
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
     compress,
-    encrypt::RecordEncoder,
+    encoder::RecordEncoder,
     error::StoreError,
     settings::Settings,
 };

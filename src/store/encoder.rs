@@ -1,5 +1,7 @@
-//! Encryption of stored responses and references with XChaCha20-Poly1305. Every record passes through
-//! [`RecordEncoder`], which compresses the response instead if encryption is off. An encrypted record looks like this:
+//! [`RecordEncoder`], which converts every record to and from its stored bytes.
+//!
+//! It encrypts responses and references with XChaCha20-Poly1305, or compresses the response if encryption is off. An
+//! encrypted record looks like this:
 //!
 //! ```text
 //! record up to the response │ key ID (8) │ nonce (24) │ encrypted response │ tag (16)
