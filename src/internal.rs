@@ -31,9 +31,6 @@ pub mod idempotency {
     pub mod decide {
         pub use crate::idempotency::decide::{LocalExecution, on_existing, settle};
     }
-    pub mod details {
-        pub use crate::idempotency::details::RequestDetails;
-    }
     pub mod extract {
         pub use crate::idempotency::extract::{FieldSource, Message};
     }
@@ -62,10 +59,6 @@ pub mod idempotency {
 
 pub mod proxy {
     pub use crate::proxy::{ConfigSnapshot, IdempotencyStatus, ListenAddress, Proxy};
-}
-
-pub mod routes {
-    pub use crate::routes::Route;
 }
 
 pub mod runtime {
@@ -109,9 +102,6 @@ pub mod telemetry {
     }
     pub mod otlp {
         pub use crate::telemetry::otlp::Tracer;
-    }
-    pub mod timestamp {
-        pub use crate::telemetry::timestamp::{now, rfc3339};
     }
 }
 

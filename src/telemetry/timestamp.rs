@@ -5,13 +5,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use crate::idempotency::WallMillis;
 
 /// Returns the current wall-clock time, clamped to 1970 or later.
-pub fn now() -> WallMillis {
+pub(crate) fn now() -> WallMillis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Formats `at` as `2026-12-01T04:18:48.123Z` (RFC 3339 §5.6), clamped to the end of the year 9999.
-pub fn rfc3339(at: WallMillis) -> String {
+pub(crate) fn rfc3339(at: WallMillis) -> String {
     humantime::format_rfc3339_millis(clamp(at)).to_string()
 }
 
