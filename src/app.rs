@@ -92,7 +92,7 @@ impl App {
         let workers =
             Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
         let (reloads, _) = mpsc::channel(1);
-        Self::start_on(settings, ConfigChange::Refused, reloads, &Arc::new(workers)).await.map(|(app, _)| app)
+        Self::start_on(settings, ConfigChange::RollbackOnly, reloads, &Arc::new(workers)).await.map(|(app, _)| app)
     }
 
     /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change` states whether the ID

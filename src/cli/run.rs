@@ -67,7 +67,7 @@ pub(super) fn execute(Args { file, config, flags, accept_config_change }: Args) 
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
     let runtime = workers::build_runtime().map_err(thread_error)?;
     let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
-    let change = if accept_config_change { ConfigChange::Accepted } else { ConfigChange::Refused };
+    let change = if accept_config_change { ConfigChange::Accepted } else { ConfigChange::RollbackOnly };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
     Ok(match &result {

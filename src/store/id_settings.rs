@@ -23,16 +23,19 @@ const MAX_ATTEMPTS: usize = 8;
 const FORMAT_VERSION: u32 = 1;
 
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+const NEEDLESS_FLAG: &str = "the store already has these settings; omit --accept-config-change on the next deploy";
 const NEW_STORE: &str = "new namespace: the store is new, so retries of requests that used another one execute again";
 const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and `store.namespace`, or copy the \
     old store's records with `oncegate migrate --from URL`";
 
-/// How to handle settings that differ from those in the store.
+/// Whether an instance may use settings that differ from the accepted ones. [`decide`] has all cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConfigChange {
-    /// Fail, unless they are the previous settings.
+    /// Not at all.
     Refused,
-    /// Store them as the accepted settings (`--accept-config-change`).
+    /// Only if they are the previous settings.
+    RollbackOnly,
+    /// Yes, and they become the accepted settings (`--accept-config-change`).
     Accepted,
 }
 
@@ -80,45 +83,77 @@ struct Stored {
 enum Verdict {
     /// The store has no settings yet.
     New,
+    /// They derive the same record IDs as the accepted settings.
     Same,
     /// They are the previous settings.
     Rollback(Mismatch),
     Changed(Mismatch),
 }
 
-/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on to use `own`.
-///
-/// A rollback exchanges the accepted and previous settings. Old and new instances can therefore both restart during a
-/// deploy, and every start that switches between the two logs a warning.
-fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
-    let later_fields = Default::default();
-    let first = Stored { minimum_reader: FORMAT_VERSION, accepted: own.clone(), previous: None, later_fields };
-    let Some(stored) = stored else { return (Verdict::New, first) };
-    if let Ok(Version { minimum_reader }) = serde_json::from_slice(stored)
-        && minimum_reader > FORMAT_VERSION
-    {
-        return (Verdict::Changed(Mismatch::NewerRelease(minimum_reader)), first);
+/// Returns whether an instance may use its settings, with the warning to log if it does.
+fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mismatch> {
+    use ConfigChange::{Accepted, Refused, RollbackOnly};
+    Ok(Some(match (verdict, change) {
+        (Verdict::New, _) => format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}"),
+        (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
+        (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
+        (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
+        (Verdict::Rollback(mismatch), _) => format!("returning to the previous settings: {mismatch}"),
+        (Verdict::Changed(mismatch), Refused | RollbackOnly) => return Err(mismatch),
+        (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), Accepted) => return Err(mismatch),
+        (Verdict::Changed(mismatch), Accepted) => format!("accepted by --accept-config-change: {mismatch}"),
+    }))
+}
+
+impl Stored {
+    /// Returns the value for a store that has no usable one.
+    fn first(own: &IdSettings) -> Self {
+        Self { minimum_reader: FORMAT_VERSION, accepted: own.clone(), previous: None, later_fields: Default::default() }
     }
-    let Ok(Stored { minimum_reader: FORMAT_VERSION, accepted, previous, later_fields }) =
-        serde_json::from_slice(stored)
-    else {
-        return (Verdict::Changed(Mismatch::Changed("the settings in the store are damaged".to_owned())), first);
-    };
-    let changes = own.changes_from(&accepted);
-    // A missing secret looks like a return to the settings before encryption, which may be months old.
-    let is_rollback = |previous| own.changes_from(previous).is_empty() && !own.drops_hash_key(&accepted);
-    let verdict = if changes.is_empty() {
-        Verdict::Same
-    } else if previous.as_ref().is_some_and(is_rollback) {
-        Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
-    } else {
-        Verdict::Changed(Mismatch::Changed(changes.join("; ")))
-    };
-    // `next` is `own`, plus the accepted settings of routes that `own` no longer enforces, whose records still exist.
-    let next = own.replacing(&accepted);
-    // Keep the rollback target unless the settings of enforced routes change.
-    let previous = if next.enforced() == accepted.enforced() { previous } else { Some(accepted.enforced()) };
-    (verdict, Stored { accepted: next, previous, later_fields, ..first })
+
+    fn decode(value: &[u8]) -> Result<Self, Mismatch> {
+        match (serde_json::from_slice(value), serde_json::from_slice(value)) {
+            (Ok(Version { minimum_reader }), _) if minimum_reader > FORMAT_VERSION => {
+                Err(Mismatch::NewerRelease(minimum_reader))
+            }
+            (_, Ok(stored @ Self { minimum_reader: FORMAT_VERSION, .. })) => Ok(stored),
+            _ => Err(Mismatch::Changed("the settings in the store are damaged".to_owned())),
+        }
+    }
+
+    fn verdict(&self, own: &IdSettings) -> Verdict {
+        let changes = own.changes_from(&self.accepted);
+        let is_previous = self.previous.as_ref().is_some_and(|previous| own.changes_from(previous).is_empty());
+        if changes.is_empty() {
+            Verdict::Same
+        // A missing secret looks like a return to the settings before encryption, which may be months old.
+        } else if is_previous && !own.drops_hash_key(&self.accepted) {
+            Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
+        } else {
+            Verdict::Changed(Mismatch::Changed(changes.join("; ")))
+        }
+    }
+
+    /// Returns the value in which `own` are the accepted settings.
+    ///
+    /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore both restart during
+    /// a deploy, and every start that switches between the two logs a warning.
+    fn accept(self, own: &IdSettings) -> Self {
+        // This keeps the accepted settings of routes that `own` no longer enforces, whose records still exist.
+        let (accepted, before) = (own.replacing(&self.accepted), self.accepted.enforced());
+        // Keep the rollback target unless the settings of enforced routes change.
+        let previous = if accepted.enforced() == before { self.previous } else { Some(before) };
+        Self { accepted, previous, ..self }
+    }
+}
+
+/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on to use `own`.
+fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
+    match stored.map(Stored::decode) {
+        None => (Verdict::New, Stored::first(own)),
+        Some(Ok(stored)) => (stored.verdict(own), stored.accept(own)),
+        Some(Err(mismatch)) => (Verdict::Changed(mismatch), Stored::first(own)),
+    }
 }
 
 /// Reports what a start with `own` would do, given the result of reading the `stored` value.
@@ -159,14 +194,6 @@ pub(super) fn check_migration(
     check(copied.as_ref().map_or(own, |copied| &copied.accepted), destination, "the destination and the source")
 }
 
-/// Which differences from the accepted settings pass a check.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Tolerance {
-    Nothing,
-    Rollback,
-    Anything,
-}
-
 /// Why a check did not pass.
 enum CheckError {
     Mismatch(Mismatch),
@@ -178,7 +205,7 @@ pub(crate) struct IdCheck {
     store: Arc<Store>,
     own: IdSettings,
     /// Set until the check at startup has passed.
-    pending: Option<Tolerance>,
+    pending: Option<ConfigChange>,
     /// The stored value when a check last passed.
     last_seen: Option<Bytes>,
     /// How many data losses the store had detected when `last_seen` was last written back to it.
@@ -192,8 +219,7 @@ impl IdCheck {
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that, or if the
     /// stored settings need a newer release.
     pub(crate) async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
-        let tolerance = if change == ConfigChange::Accepted { Tolerance::Anything } else { Tolerance::Rollback };
-        let mut check = Self { store, own, pending: Some(tolerance), last_seen: None, data_losses: 0 };
+        let mut check = Self { store, own, pending: Some(change), last_seen: None, data_losses: 0 };
         check.check_pending().await?;
         Ok(check)
     }
@@ -234,9 +260,9 @@ impl IdCheck {
         }
         // An instance that has the previous settings may keep them, but a route must not return to them through shadow
         // mode without a restart.
-        let tolerance = if new.enforces_more_than(&self.own) { Tolerance::Nothing } else { Tolerance::Rollback };
+        let change = if new.enforces_more_than(&self.own) { ConfigChange::Refused } else { ConfigChange::RollbackOnly };
         // Save every change, so that a new shadow route can later start to enforce without --accept-config-change.
-        let checked = if new == self.own { Ok(()) } else { self.check(&new, tolerance).await };
+        let checked = if new == self.own { Ok(()) } else { self.check(&new, change).await };
         match checked {
             Err(CheckError::Mismatch(mismatch)) => return Err(refuse(mismatch)),
             Err(CheckError::Store(error)) if new.enforces_more_than(&self.own) => {
@@ -251,8 +277,8 @@ impl IdCheck {
     }
 
     async fn check_pending(&mut self) -> Result<(), Mismatch> {
-        let Some(tolerance) = self.pending else { return Ok(()) };
-        match self.check(&self.own.clone(), tolerance).await {
+        let Some(change) = self.pending else { return Ok(()) };
+        match self.check(&self.own.clone(), change).await {
             Ok(()) => {
                 self.pending = None;
                 self.store.suspensions().resume(SuspendReason::ConfigUnverified);
@@ -267,7 +293,7 @@ impl IdCheck {
     }
 
     /// Compares `own` with the store, and saves it there if it passes.
-    async fn check(&mut self, own: &IdSettings, tolerance: Tolerance) -> Result<(), CheckError> {
+    async fn check(&mut self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
         }
@@ -275,34 +301,17 @@ impl IdCheck {
         let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
             let (verdict, next) = compare(own, stored.as_deref());
-            let verdict = match (verdict, tolerance) {
-                (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), _)
-                | (Verdict::Changed(mismatch), Tolerance::Nothing | Tolerance::Rollback)
-                | (Verdict::Rollback(mismatch), Tolerance::Nothing) => return Err(CheckError::Mismatch(mismatch)),
-                (passed, _) => passed,
-            };
+            let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
             let next = serde_json::to_vec(&next).expect("invariant: all map keys are strings");
             if stored.as_deref() != Some(&next) {
                 stored = self.store.swap_settings(stored.as_deref(), Some(&next)).await.map_err(CheckError::Store)?;
             }
             if stored.as_deref() == Some(&next) {
-                log(&verdict, tolerance);
+                warning.inspect(|warning| tracing::warn!("{warning}"));
                 self.last_seen = stored;
                 return Ok(());
             }
         }
         Err(CheckError::Store(StoreError::Busy))
-    }
-}
-
-fn log(verdict: &Verdict, tolerance: Tolerance) {
-    match verdict {
-        Verdict::New => tracing::warn!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}"),
-        Verdict::Same if tolerance != Tolerance::Anything => {}
-        Verdict::Same => {
-            tracing::warn!("the store already has these settings; omit --accept-config-change on the next deploy");
-        }
-        Verdict::Rollback(mismatch) => tracing::warn!("returning to the previous settings: {mismatch}"),
-        Verdict::Changed(mismatch) => tracing::warn!("accepted by --accept-config-change: {mismatch}"),
     }
 }
