@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 pub(crate) use self::error::AppError;
 use self::{
     certificates::CertificateWatcher,
+    error::ReloadError,
     signals::{ControlEvent, Signals},
     systemd::SystemdNotifier,
 };
@@ -39,7 +40,7 @@ use crate::{
         shutdown::{Phase, Shutdown},
     },
     server::{Server, listener::Listener},
-    store::{self, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved},
+    store::{self, Location, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved},
     telemetry::{
         log::{Log, with_sources},
         metrics::Metrics,
@@ -233,8 +234,7 @@ impl App {
         request: Option<ReloadRequest>,
     ) {
         let file = source.name();
-        let mut errors = String::new();
-        let result = self.try_reload(source, log, id_check, &mut errors).await;
+        let result = self.try_reload(source, log, id_check).await;
         self.metrics.record_reload(result.is_ok());
         match &result {
             Ok(Reloaded { file_changed, changes, .. }) => {
@@ -247,59 +247,42 @@ impl App {
             Err(reason) => tracing::error!(file, "not reloaded: {reason}"),
         }
         if let Some(request) = request {
-            let _ = request.send(result.map_err(|reason| reason + &errors));
+            let _ = request.send(result.map_err(|error| error.with_diagnostics()));
         }
     }
 
-    /// Loads and applies `source`. On error, the running configuration is unchanged. The diagnostics of an invalid file
-    /// are logged, and rendered into `errors`.
+    /// Loads and applies `source`. On error, the running configuration is unchanged.
     async fn try_reload(
         &mut self,
         source: &ConfigSource,
         log: &Log,
         id_check: &mut IdCheck,
-        errors: &mut String,
-    ) -> Result<Reloaded, String> {
-        let unchanged = |reason: &str| format!("{reason}; keeping the previous configuration");
-        let loaded = load_config(source.clone()).await.map_err(unchanged)?.map_err(|diagnostics| {
-            log_diagnostics(&diagnostics.0);
-            *errors = format!("\n\n{}", diagnostics.render(false).trim_end());
-            unchanged("the file is not valid")
-        })?;
-        source.check_store_is_set(loaded.has_store_url).map_err(str::to_owned)?;
+    ) -> Result<Reloaded, ReloadError> {
+        let loaded = load_config(source.clone()).await?;
+        source.check_store_is_set(loaded.has_store_url).map_err(ReloadError::NoStore)?;
         // The file was validated against its own `store.timeout`, but that value only takes effect after a restart.
         let timeout = self.settings.store.timeout;
         if let Some(route) = loaded.settings.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
-            return Err(unchanged(&format!(
+            return Err(ReloadError::Refused(format!(
                 "`lease` of route `{}` must be at least four times `store.timeout`, which stays {timeout:?} until a \
                  restart",
                 route.name
             )));
         }
         log_diagnostics(&loaded.warnings);
-        let jwks_error = |()| unchanged("cannot load signing keys from the new `jwt.jwks`");
-        let verifier = self.verifier_for(&loaded.settings).await.map_err(jwks_error)?;
+        let verifier = self.verifier_for(&loaded.settings).await?;
         // A reload applies only the credentials of the new `[store]`. Open connections stay authenticated, so a wrong
         // password would go unnoticed until a reconnect.
         let store = &self.settings.store;
         if let Some(changed) = store.with_credentials_of(&loaded.settings.store) {
-            let rejected = |error| unchanged(&format!("cannot log in to the store with the new credentials: {error}"));
-            check_credentials(changed).await.map_err(rejected)?;
+            let rejected = |error| format!("cannot log in to the store with the new credentials: {error}");
+            check_credentials(changed).await.map_err(rejected).map_err(ReloadError::Refused)?;
             tracing::info!("the store accepts the new credentials");
         }
-        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse. It
-        // compares nothing in a store that starts empty, and on a server each namespace is a separate store.
-        let (namespace, hash_key) = match store.location {
-            store::Location::Memory => (&store.namespace, &store.hash_key),
-            store::Location::File(_) => (&loaded.settings.store.namespace, &loaded.settings.store.hash_key),
-            store::Location::Postgres(_)
-            | store::Location::Redis(_)
-            | store::Location::Sentinel(_)
-            | store::Location::Cluster(_) => (&store.namespace, &loaded.settings.store.hash_key),
-        };
-        let after_restart = IdSettings::new(&loaded.settings.routes, namespace, hash_key);
+        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse.
+        let after_restart = id_settings_after_restart(store, &loaded.settings);
         let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
-        id_check.reload(id_settings, &after_restart).await.map_err(|reason| unchanged(&reason))?;
+        id_check.reload(id_settings, &after_restart).await.map_err(ReloadError::Refused)?;
         // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
         let (old_settings, old_revision) =
@@ -322,7 +305,7 @@ impl App {
 
     /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they cannot be loaded,
     /// because a verifier without keys would reject every token.
-    async fn verifier_for(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ()> {
+    async fn verifier_for(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ReloadError> {
         let Some(new) = new.jwt.clone() else { return Ok(None) };
         let verifier = match &self.verifier {
             None => Verifier::new(new),
@@ -331,7 +314,8 @@ impl App {
         let has_keys = verifier.wait_for_keys().await;
         // If the old verifier has no keys either, the reload cannot make things worse.
         let old_has_no_keys = || self.verifier.as_ref().is_some_and(|old| old.readiness().is_err());
-        if has_keys || old_has_no_keys() { Ok(Some(verifier)) } else { Err(()) }
+        let no_keys = || ReloadError::Refused("cannot load signing keys from the new `jwt.jwks`".to_owned());
+        if has_keys || old_has_no_keys() { Ok(Some(verifier)) } else { Err(no_keys()) }
     }
 
     /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
@@ -573,19 +557,29 @@ fn log_when_ready(store: Arc<Store>, verifier: Option<Arc<Verifier>>, shutdown: 
 /// Limits how long a reload waits for a hung file system.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Loads the configuration on the blocking thread pool. The outer error means that loading did not finish, and the
-/// inner one that the file is not valid.
-async fn load_config(source: ConfigSource) -> Result<Result<LoadedConfig, Diagnostics>, &'static str> {
+/// Loads the configuration on the blocking thread pool, and logs the diagnostics of an invalid file.
+async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> {
     let task = tokio::task::spawn_blocking(move || {
         let mut loaded = source.load()?;
         loaded.settings.admin.load_token_file();
         Ok(loaded)
     });
     match tokio::time::timeout(LOAD_TIMEOUT, task).await {
-        Ok(Ok(loaded)) => Ok(loaded),
-        Ok(Err(_)) => Err("the task reading the file failed"),
-        Err(_) => Err("reading the file timed out"),
+        Ok(Ok(loaded)) => {
+            loaded.inspect_err(|errors: &Diagnostics| log_diagnostics(&errors.0)).map_err(ReloadError::Invalid)
+        }
+        Ok(Err(_)) => Err(ReloadError::Refused("the task reading the file failed".to_owned())),
+        Err(_) => Err(ReloadError::Refused("reading the file timed out".to_owned())),
     }
+}
+
+/// Returns the ID settings that a restart with `new` would compare with those in the `current` store.
+fn id_settings_after_restart(current: &store::Settings, new: &Settings) -> IdSettings {
+    // On a server, another namespace is a separate store. A memory store starts empty, so nothing can differ from it.
+    let namespace =
+        if matches!(current.location, Location::File(_)) { &new.store.namespace } else { &current.namespace };
+    let hash_key = if current.location == Location::Memory { &current.hash_key } else { &new.store.hash_key };
+    IdSettings::new(&new.routes, namespace, hash_key)
 }
 
 /// Returns the timeout for the final span export, given the remaining grace period. It is capped so that an unreachable

@@ -1,8 +1,11 @@
-//! The errors that end the process.
+//! The errors that end the process, and those that only prevent a reload.
 
 use std::io;
 
-use crate::store::{OpenError, id_settings::Mismatch};
+use crate::{
+    config::Diagnostics,
+    store::{OpenError, id_settings::Mismatch},
+};
 
 /// A fatal error during startup or while running.
 #[derive(Debug, thiserror::Error)]
@@ -37,6 +40,25 @@ impl From<OpenError> for AppError {
             OpenError::InUse(_) | OpenError::File { .. } => Self::StoreFile(error.to_string()),
             OpenError::Unusable(_) => Self::StoreUnusable(error.to_string()),
         }
+    }
+}
+
+/// Why a reload was not applied.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReloadError {
+    #[error("the file is not valid; keeping the previous configuration")]
+    Invalid(Diagnostics),
+    #[error("{0}")]
+    NoStore(&'static str),
+    #[error("{0}; keeping the previous configuration")]
+    Refused(String),
+}
+
+impl ReloadError {
+    /// Returns the message followed by any diagnostics, which the log has as separate events.
+    pub(super) fn with_diagnostics(&self) -> String {
+        let Self::Invalid(diagnostics) = self else { return self.to_string() };
+        format!("{self}\n\n{}", diagnostics.render(false).trim_end())
     }
 }
 
