@@ -455,7 +455,7 @@ pub(crate) mod tests {
 
     pub(crate) fn stub() -> (Arc<Store>, Arc<Mutex<Faults>>) {
         let faults = Arc::default();
-        (store_over(Stub(MemoryBackend::new(), Arc::clone(&faults))), faults)
+        (store_over(Stub(MemoryBackend::default(), Arc::clone(&faults))), faults)
     }
 
     #[async_trait]

@@ -43,7 +43,7 @@ async fn check_upstream(settings: &Settings) -> Finding {
         if let Err(error) = upstream::check_connectivity(&single_target).await {
             let message = if targets.len() > 1 { format!("{target}: {error}") } else { error.to_string() };
             let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
-            return Finding::problem(CheckStatus::Unreachable, "upstream", message, remedy);
+            return Finding::unreachable("upstream", message, remedy);
         }
     }
     Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
@@ -56,7 +56,7 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
     };
     let message = format!("{url}: {}", error.to_string().replace("upstream.url", "probe.upstream"));
     let remedy = "check probe.upstream and that the service is running; outcomes stay unknown while it is unreachable";
-    Finding::problem(CheckStatus::Unreachable, check, message, remedy)
+    Finding::unreachable(check, message, remedy)
 }
 
 fn check_certificate(section: &str, validity: Validity) -> Finding {

@@ -67,7 +67,7 @@ pub(super) fn open(path: &Path, timeout: Duration, max_size: u64) -> Result<Embe
 /// Opens and locks the store at `path` for reading, or returns an empty backend if there is none.
 pub(super) fn open_read_only(path: &Path, timeout: Duration) -> Result<Box<dyn Backend>, OpenError> {
     let found = Database::open_existing(path).map_err(|error| open_error(path, error))?;
-    let Some(database) = found else { return Ok(Box::new(super::memory::MemoryBackend::new())) };
+    let Some(database) = found else { return Ok(Box::new(super::memory::MemoryBackend::default())) };
     let started = EmbeddedBackend::start(Writer::read_only(database), timeout);
     Ok(Box::new(started.map_err(|error| open_error(path, error.into()))?))
 }
@@ -108,6 +108,14 @@ impl EmbeddedBackend {
             Err(_) => Err(StoreError::Indeterminate("the disk operation exceeded store.timeout".into())),
         }
     }
+
+    /// Runs `operation` on the writer thread, outside any batch.
+    async fn run<T: Send + 'static>(
+        &self,
+        operation: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        self.submit(|reply_to| Command::Immediate(Box::new(|writer| drop(reply_to.send(operation(writer)))))).await
+    }
 }
 
 #[async_trait]
@@ -120,8 +128,8 @@ impl Backend for EmbeddedBackend {
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        let load = if let Part::Head = part { Load::Head } else { Load::Full };
-        self.submit(move |reply_to| Command::Read { id: *id, load, reply_to }).await
+        let (id, load) = (*id, if let Part::Head = part { Load::Head } else { Load::Full });
+        self.run(move |writer| writer.read(&id, load)).await
     }
 
     async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
@@ -130,7 +138,7 @@ impl Backend for EmbeddedBackend {
         let mut records = Vec::new();
         for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
             let limit = (limit - listed).min(ROWS_PER_LIST_STEP);
-            let step = self.submit(|reply_to| Command::List { which, after, limit, reply_to }).await?;
+            let step = self.run(move |writer| writer.list(which, after, limit)).await?;
             records.extend(step.records);
             after = step.next.and_then(|next| next.in_id_order().flatten());
             let is_last_step = after.is_none();
@@ -143,15 +151,15 @@ impl Backend for EmbeddedBackend {
 
     async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
         let (expected, new) = (expected.map(Bytes::copy_from_slice), new.map(Bytes::copy_from_slice));
-        self.submit(move |reply_to| Command::SwapSettings { expected, new, reply_to }).await
+        self.run(|writer| writer.swap_settings(expected, new)).await
     }
 
     async fn health(&self) -> Result<Health, StoreError> {
-        self.submit(|reply_to| Command::Health { reply_to }).await
+        self.run(|writer| Ok(writer.health())).await
     }
 
     async fn ping(&self) -> Result<(), StoreError> {
-        self.submit(|reply_to| Command::Ping { reply_to }).await
+        self.run(|writer| writer.check_writable()).await
     }
 }
 

@@ -13,7 +13,7 @@
 //! Records without a response, such as claims, are not authenticated: an attacker with write access could delete them
 //! anyway.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
@@ -34,11 +34,8 @@ const TRUNCATED: DecodeError = DecodeError::Corrupt("the encrypted response is t
 const RESPONSE_DOMAIN: &[u8] = b"oncegate/response/v1";
 const REFERENCES_DOMAIN: &[u8] = b"oncegate/references/v1";
 
-/// Converts records to and from stored bytes, adding encryption or compression to [`codec`]. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct RecordEncoder(Arc<Keys>);
-
-struct Keys {
+/// Converts records to and from stored bytes, adding encryption or compression to [`codec`].
+pub(super) struct RecordEncoder {
     /// One cipher per configured key. Any of them can be used to decrypt.
     ciphers: Vec<(KeyId, XChaCha20Poly1305)>,
     /// Whether new records are encrypted, with the first cipher.
@@ -50,11 +47,11 @@ struct Keys {
 impl RecordEncoder {
     pub(crate) fn new(keys: &Keyring) -> Self {
         let cipher = |secret: &StoreKey| (secret.id(), XChaCha20Poly1305::new(&secret.encryption_key().into()));
-        Self(Arc::new(Keys {
+        Self {
             ciphers: keys.secrets().map(cipher).collect(),
             encrypts: keys.primary().is_some(),
             accepts_plaintext: keys.allows_plaintext(),
-        }))
+        }
     }
 
     /// Encodes `record`. If encryption is enabled, encrypts the references and the response. Otherwise compresses the
@@ -63,7 +60,7 @@ impl RecordEncoder {
     /// # Panics
     /// Panics if the OS random number generator fails.
     pub(crate) fn encode(&self, id: &RecordId, record: &Record) -> Vec<u8> {
-        let cipher = self.0.ciphers.first().filter(|_| self.0.encrypts);
+        let cipher = self.ciphers.first().filter(|_| self.encrypts);
         let encrypted_copy = cipher.and_then(|(key_id, cipher)| encrypt_references(*key_id, cipher, id, record));
         let plain = codec::encode(id, encrypted_copy.as_ref().unwrap_or(record));
         if cipher.is_none() && !may_compress(plain.len()) {
@@ -106,7 +103,7 @@ impl RecordEncoder {
         if Encoding::of(bytes) == Some(Encoding::Encrypted) {
             return codec::decode(id, &self.decrypt(id, bytes)?);
         }
-        if !self.0.accepts_plaintext && codec::response_offset(id, bytes)?.is_some() {
+        if !self.accepts_plaintext && codec::response_offset(id, bytes)?.is_some() {
             return Err(DecodeError::NotEncrypted);
         }
         if Encoding::of(bytes) == Some(Encoding::Compressed) {
@@ -127,14 +124,14 @@ impl RecordEncoder {
             let key_id = prefix.get(offset..).and_then(|encrypted| encrypted.first_chunk()).ok_or(TRUNCATED)?;
             // Fail now if the response could not be decrypted later.
             self.cipher(KeyId(*key_id))?;
-        } else if !self.0.accepts_plaintext {
+        } else if !self.accepts_plaintext {
             return Err(DecodeError::NotEncrypted);
         }
         Ok(record)
     }
 
     fn cipher(&self, key_id: KeyId) -> Result<&XChaCha20Poly1305, DecodeError> {
-        let found = self.0.ciphers.iter().find(|(known, _)| *known == key_id);
+        let found = self.ciphers.iter().find(|(known, _)| *known == key_id);
         found.map(|(_, cipher)| cipher).ok_or(DecodeError::MissingKey(key_id))
     }
 
@@ -171,13 +168,6 @@ impl RecordEncoder {
         {
             Arc::make_mut(details).references = References::Plain(references);
         }
-    }
-}
-
-impl fmt::Debug for RecordEncoder {
-    /// Shows only the key IDs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.0.ciphers.iter().map(|(key_id, _)| key_id)).finish()
     }
 }
 
@@ -396,12 +386,6 @@ mod tests {
         Encoding::Encrypted.set(&mut claimed);
         let found = encoder.decode(&ID, &claimed.into());
         assert_eq!(found, Err(DecodeError::Corrupt("marked as encrypted but has no response")));
-    }
-
-    #[test]
-    fn debug_output_hides_keys() {
-        let shown = format!("{:?}", encoder([Some(StoreKey::new([0xAB; 32]))]));
-        assert_eq!(shown, format!("[key:{}]", StoreKey::new([0xAB; 32]).id()));
     }
 
     proptest! {

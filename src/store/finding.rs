@@ -35,21 +35,16 @@ impl Finding {
 
     /// Creates a finding with [`CheckStatus::Warning`].
     pub fn warning(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self::problem(CheckStatus::Warning, check, message, remedy)
+        Self { severity: CheckStatus::Warning, remedy: remedy.into(), ..Self::ok(check, message) }
     }
 
     /// Creates a finding with [`CheckStatus::Error`].
     pub fn error(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self::problem(CheckStatus::Error, check, message, remedy)
+        Self { severity: CheckStatus::Error, remedy: remedy.into(), ..Self::ok(check, message) }
     }
 
-    /// Creates a finding for a problem.
-    pub fn problem(
-        severity: CheckStatus,
-        check: impl Into<String>,
-        message: impl Into<String>,
-        remedy: impl Into<String>,
-    ) -> Self {
-        Self { check: check.into(), severity, message: message.into(), remedy: remedy.into() }
+    /// Creates a finding with [`CheckStatus::Unreachable`].
+    pub fn unreachable(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { severity: CheckStatus::Unreachable, remedy: remedy.into(), ..Self::ok(check, message) }
     }
 }

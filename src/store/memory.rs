@@ -62,16 +62,11 @@ impl Entry {
 
 impl Default for MemoryBackend {
     fn default() -> Self {
-        Self::new()
+        Self { start: Instant::now(), shards: Default::default(), settings: Mutex::default() }
     }
 }
 
 impl MemoryBackend {
-    /// Creates an empty backend.
-    pub fn new() -> Self {
-        Self { start: Instant::now(), shards: Default::default(), settings: Mutex::default() }
-    }
-
     /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
     fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
         let shard = self.shards[index].lock();

@@ -26,7 +26,7 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
 pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Box<dyn Backend>, OpenError> {
     let backend: Box<dyn Backend> = match &settings.location {
-        Location::Memory => Box::new(MemoryBackend::new()),
+        Location::Memory => Box::new(MemoryBackend::default()),
         Location::File(path) => {
             let (file, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
             let opened = spawn_blocking(move || embedded::open(&file, timeout, max_size)).await;
@@ -50,7 +50,7 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
     if let Location::Postgres(address) = &settings.location
         && !postgres::has_tables(settings, address).await?
     {
-        return Ok(Box::new(MemoryBackend::new()));
+        return Ok(Box::new(MemoryBackend::default()));
     }
     // A wait for replicas would write a dummy key to Redis.
     open_backend(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default()).await

@@ -139,11 +139,8 @@ impl Backend for PostgresBackend {
     }
 
     async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
-        let after: &[u8] = match from {
-            Cursor::Start => &[],
-            Cursor::After(id) => &id.0,
-            Cursor::Scan { .. } => return Ok(None),
-        };
+        let Some(after) = from.in_id_order() else { return Ok(None) };
+        let after = after.as_ref().map_or(&[][..], |id| &id.0);
         // Expired rows count towards the limit, which bounds the work. One more row shows that a page follows.
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),

@@ -266,7 +266,14 @@ impl Backend for RedisBackend {
     }
 
     async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
-        swap_settings(&self.router, expected, new).await
+        // This key is in no partition.
+        let key = format!("{}:settings", self.router.settings.namespace);
+        let stored: Option<Vec<u8>> = match new {
+            // Without a script, so that it also works while Redis refuses writes.
+            None => self.router.route(&key).command(Cmd::get(&key)).await?,
+            Some(new) => scripts::swap(self.router.route(&key), &key, expected, new, None).await?.take_last()?,
+        };
+        Ok(stored.map(Bytes::from))
     }
 
     async fn health(&self) -> Result<Health, StoreError> {
@@ -291,19 +298,4 @@ impl Backend for RedisBackend {
             self.index.maintain().await
         }
     }
-}
-
-/// Implements [`Backend::swap_settings`] with one key, which is in no partition.
-async fn swap_settings(
-    router: &Router,
-    expected: Option<&[u8]>,
-    new: Option<&[u8]>,
-) -> Result<Option<Bytes>, StoreError> {
-    let key = format!("{}:settings", router.settings.namespace);
-    let stored: Option<Vec<u8>> = match new {
-        // Without a script, so that it also works while Redis refuses writes.
-        None => router.route(&key).command(Cmd::get(&key)).await?,
-        Some(new) => scripts::swap(router.route(&key), &key, expected, new, None).await?.take_last()?,
-    };
-    Ok(stored.map(Bytes::from))
 }

@@ -41,7 +41,7 @@ const READ_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_LARGE_WRITE_BYTES: u32 = 2 << 20;
 
 pub(super) struct RowCodec {
-    encoder: RecordEncoder,
+    encoder: Arc<RecordEncoder>,
     budget: MemoryBudget,
     timeout: Duration,
     read_permits: Semaphore,
@@ -53,7 +53,7 @@ pub(super) struct RowCodec {
 impl RowCodec {
     pub(super) fn new(settings: &Settings, budget: &MemoryBudget) -> Self {
         Self {
-            encoder: RecordEncoder::new(&settings.keys),
+            encoder: Arc::new(RecordEncoder::new(&settings.keys)),
             budget: budget.clone(),
             timeout: settings.timeout,
             read_permits: Semaphore::new(MAX_LARGE_READS),
@@ -171,7 +171,7 @@ impl RowCodec {
         if !row.is_whole() || !row.bytes.starts_with(&head.bytes) {
             return Err(ReadError::Changed);
         }
-        let (encoder, id) = (self.encoder.clone(), *id);
+        let (encoder, id) = (Arc::clone(&self.encoder), *id);
         let decoded = blocking::run(move || encoder.decode(&id, &row.bytes)).await;
         let mut record =
             decoded.map_err(|error| StoreError::Indeterminate(error.into()))?.map_err(StoreError::Corrupt)?;

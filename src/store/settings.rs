@@ -1,6 +1,6 @@
 //! The validated `[store]` settings, and the parsed forms of `store.url`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{fmt, path::PathBuf, time::Duration};
 
 use super::credentials::{Credentials, Rotation};
 use crate::{
@@ -102,12 +102,10 @@ impl Location {
             Self::Postgres(postgres) => {
                 format!("{}/{}", format_addresses(&postgres.hosts), postgres.database.as_deref().unwrap_or_default())
             }
-            Self::Redis(redis) => match &redis.endpoint {
-                RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
-                    format!("{}/{}", format_host_port(host, *port), redis.database)
-                }
-                RedisEndpoint::Unix(path) => format!("unix:{}/{}", path.display(), redis.database),
-            },
+            Self::Redis(RedisAddress { endpoint: RedisEndpoint::Unix(path), database, .. }) => {
+                format!("unix:{}/{database}", path.display())
+            }
+            Self::Redis(redis) => format!("{}/{}", redis.endpoint, redis.database),
             Self::Sentinel(redis) => {
                 format!("{}/{}/{}", format_addresses(&redis.sentinels), redis.master, redis.database)
             }
@@ -235,4 +233,13 @@ pub enum RedisEndpoint {
     Tls(String, u16),
     /// A unix socket.
     Unix(PathBuf),
+}
+
+impl fmt::Display for RedisEndpoint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(host, port) | Self::Tls(host, port) => f.write_str(&format_host_port(host, *port)),
+            Self::Unix(path) => write!(f, "{}", path.display()),
+        }
+    }
 }

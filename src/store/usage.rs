@@ -4,7 +4,7 @@
 //! writes to the last measurement, and asks for an early check when they reach 1% of the limit. That check also reveals
 //! what other instances wrote.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 /// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
 pub(super) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
@@ -22,6 +22,10 @@ impl Space {
     pub(super) fn ratio(self) -> f64 {
         self.used as f64 / self.limit.max(1) as f64
     }
+}
+
+pub(super) fn format_mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
 /// The result of [`Store::usage`](super::Store::usage).
@@ -56,45 +60,41 @@ pub(super) struct PendingWrite<'a> {
 
 impl UsageEstimate {
     pub(super) fn ratio(&self) -> f64 {
-        let Counts { measured, writing, written, .. } = *self.counts();
+        let Counts { measured, writing, written, .. } = *self.0.lock();
         measured.map_or(0.0, |space| Space { used: space.used.saturating_add(writing + written), ..space }.ratio())
     }
 
     /// Returns the ratio at the last check, or `None` if the store has no known limit.
     pub(crate) fn measured_ratio(&self) -> Option<f64> {
-        self.counts().measured.map(Space::ratio)
+        self.0.lock().measured.map(Space::ratio)
     }
 
     pub(super) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
-        self.counts().writing += bytes;
+        self.0.lock().writing += bytes;
         PendingWrite { estimate: self, bytes }
     }
 
     pub(super) fn is_check_due(&self) -> bool {
-        let Counts { measured, written, written_before_check, .. } = *self.counts();
+        let Counts { measured, written, written_before_check, .. } = *self.0.lock();
         measured.is_some_and(|space| written - written_before_check > space.limit / 100)
     }
 
     pub(super) fn begin_check(&self) {
-        let mut counts = self.counts();
+        let mut counts = self.0.lock();
         counts.written_before_check = counts.written;
     }
 
     /// Stores a measurement. Writes that finished during the check may be missing from it, so they still count.
     pub(super) fn finish_check(&self, measured: Option<Space>) {
-        let counts = &mut *self.counts();
+        let counts = &mut *self.0.lock();
         counts.written -= std::mem::take(&mut counts.written_before_check);
         counts.measured = measured;
-    }
-
-    fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.0.lock()
     }
 }
 
 impl Drop for PendingWrite<'_> {
     fn drop(&mut self) {
-        let mut counts = self.estimate.counts();
+        let mut counts = self.estimate.0.lock();
         counts.writing -= self.bytes;
         counts.written += self.bytes;
     }

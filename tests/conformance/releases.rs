@@ -129,7 +129,7 @@ async fn settings_are_replaced_by_compare_and_swap(store: Instances) {
 #[tokio::test]
 #[should_panic(expected = "a released claim was recreated")]
 async fn suite_fails_a_backend_that_does_not_share_tombstones() {
-    let shared = Arc::new(MemoryBackend::new());
+    let shared = Arc::new(MemoryBackend::default());
     let instance = || {
         intercepted(Arc::clone(&shared), |backend, id, when, change| {
             // The memory backend uses the kind only to decide on a tombstone.

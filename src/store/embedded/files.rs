@@ -10,7 +10,11 @@ use std::{
 use rusqlite::ErrorCode;
 use rustix::fs::statvfs;
 
-use crate::store::{health::LowCapacity, suspension::SuspendReason, usage::Space};
+use crate::store::{
+    health::LowCapacity,
+    suspension::SuspendReason,
+    usage::{Space, format_mib},
+};
 
 /// Why a store cannot be opened. Starting with an empty store instead would execute retries again.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +89,9 @@ impl Files {
         if !database_metadata.is_file() {
             return Err(FileError::Location("the path is not a regular file"));
         }
-        check_file_system(path, &database)?;
+        if let Some(risk) = check_file_system(&database)? {
+            tracing::warn!(file = %path.display(), "{risk}");
+        }
         database.try_lock().map_err(|error| match error {
             TryLockError::WouldBlock => FileError::InUse,
             TryLockError::Error(error) => error.into(),
@@ -165,44 +171,30 @@ pub(super) fn wal_path_for(path: &Path) -> PathBuf {
     name.into()
 }
 
-/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate executions.
-fn check_file_system(path: &Path, file: &File) -> Result<(), FileError> {
-    let kind = rustix::fs::fstatfs(file).map_err(io::Error::from)?.f_type as u64 & 0xFFFF_FFFF;
-    if let Some(reason) = network_fs_error(kind) {
-        return Err(FileError::Location(reason));
-    }
-    if let Some(reason) = file_system_warning(kind) {
-        tracing::warn!(file = %path.display(), "{reason}");
-    }
-    Ok(())
-}
-
-/// Returns an error message if `kind` (a `statfs` type) is NFS or SMB.
-pub(super) fn network_fs_error(kind: u64) -> Option<&'static str> {
+/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate executions. Returns a
+/// warning for one that is not persistent or may not enforce locks between machines.
+pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
     const NFS: u64 = 0x6969;
     const SMB: [u64; 3] = [0x517B, 0xFF53_4D42, 0xFE53_4D42];
-    (kind == NFS || SMB.contains(&kind)).then_some(
-        "the store is on a network file system, where locks and syncs are unreliable; use a local disk or Redis \
-         (store.url = \"redis://…\")",
-    )
-}
-
-/// Returns a warning if `kind` is not persistent or may not enforce locks between machines.
-pub(super) fn file_system_warning(kind: u64) -> Option<&'static str> {
-    const TMPFS: [u64; 2] = [0x0102_1994, 0x8584_58F6];
-    const OVERLAYFS: u64 = 0x794C_7630;
     // virtiofs reports itself as FUSE.
     const FUSE_AND_9P: [u64; 2] = [0x6573_5546, 0x0102_1997];
-    if FUSE_AND_9P.contains(&kind) {
-        return Some(
+    const TMPFS: [u64; 2] = [0x0102_1994, 0x8584_58F6];
+    const OVERLAYFS: u64 = 0x794C_7630;
+    match rustix::fs::fstatfs(file).map_err(io::Error::from)?.f_type as u64 & 0xFFFF_FFFF {
+        kind if kind == NFS || SMB.contains(&kind) => Err(FileError::Location(
+            "the store is on a network file system, where locks and syncs are unreliable; use a local disk or Redis \
+             (store.url = \"redis://…\")",
+        )),
+        kind if FUSE_AND_9P.contains(&kind) => Ok(Some(
             "the store is on a shared file system that may not enforce locks between machines; make sure that no \
              other instance uses this file",
-        );
+        )),
+        kind if TMPFS.contains(&kind) => {
+            Ok(Some("the store is on an in-memory file system, so a reboot loses all keys"))
+        }
+        OVERLAYFS => Ok(Some("the store is inside the container and will be deleted with it; put it on a volume")),
+        _ => Ok(None),
     }
-    if TMPFS.contains(&kind) {
-        return Some("the store is on an in-memory file system, so a reboot loses all keys");
-    }
-    (kind == OVERLAYFS).then_some("the store is inside the container and will be deleted with it; put it on a volume")
 }
 
 /// Adds a suggested fix to common I/O errors.
@@ -283,31 +275,23 @@ impl SpaceLimits {
 
     /// Returns the reason to reject new claims, if space is low. `used` is the store's usage in bytes.
     pub(super) fn low_capacity(&self, used: u64) -> Option<LowCapacity> {
-        if let Some(disk) = self.disk {
-            let (free, reserve) = (disk.free, disk.reserve());
-            if free < reserve {
-                let message = format!(
-                    "the store's disk has {} free, less than the {} reserved for requests in flight; free disk space \
-                     or move the store (store.url)",
-                    mebibytes(free),
-                    mebibytes(reserve)
-                );
-                return Some(LowCapacity { reason: SuspendReason::LowDisk, message });
-            }
+        if let Some(disk) = self.disk.filter(|disk| disk.free < disk.reserve()) {
+            let (free, reserve) = (format_mib(disk.free), format_mib(disk.reserve()));
+            let message = format!(
+                "the store's disk has {free} free, less than the {reserve} reserved for requests in flight; free disk \
+                 space or move the store (store.url)"
+            );
+            return Some(LowCapacity { reason: SuspendReason::LowDisk, message });
         }
         (used >= self.max_size).then(|| LowCapacity {
             reason: SuspendReason::Full,
             message: format!(
                 "the store uses {} and its limit is {}; raise store.max_size or shorten `retention`",
-                mebibytes(used),
-                mebibytes(self.max_size)
+                format_mib(used),
+                format_mib(self.max_size)
             ),
         })
     }
-}
-
-fn mebibytes(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
 #[cfg(test)]

@@ -16,12 +16,15 @@ use rusqlite::{Connection, OpenFlags};
 use super::{
     database::check_header,
     files::{
-        FileError, SpaceLimits, check_no_orphan_wal, file_system_warning, is_missing_or_empty, network_fs_error,
-        parent_directory, wal_path_for, with_hint,
+        FileError, SpaceLimits, check_file_system, check_no_orphan_wal, is_missing_or_empty, parent_directory,
+        wal_path_for, with_hint,
     },
     tables,
 };
-use crate::{BoxError, store::finding::Finding};
+use crate::{
+    BoxError,
+    store::{finding::Finding, usage::format_mib},
+};
 
 const SYNC_SAMPLES: usize = 20;
 const PAGE: usize = 4096;
@@ -30,25 +33,19 @@ const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 /// Checks the store at `path`. `max_size` is `store.max_size` in bytes.
 pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
-    let location = path.display();
+    let unusable =
+        |error: String| Finding::error("store file", format!("{}: {error}", path.display()), "check store.url");
     let directory = match parent_directory(path) {
         Ok(directory) => directory,
-        Err(error) => {
-            return vec![Finding::error("store file", format!("{location}: {error}"), "check store.url")];
-        }
+        Err(error) => return vec![unusable(error.to_string())],
     };
-    let file = check_file(path, max_size)
-        .unwrap_or_else(|error| Finding::error("store file", format!("{location}: {error}"), "check store.url"));
-    let mut findings = vec![file];
+    let mut findings = vec![check_file(path, max_size).unwrap_or_else(|error| unusable(error.to_string()))];
+    let describe = |error| format!("{}: {}", directory.display(), with_hint(&error));
     match File::open(directory) {
-        Ok(opened) => findings.push(check_file_system(&opened)),
+        Ok(opened) => findings.push(inspect_file_system(&opened)),
         Err(error) => {
-            let message = format!("{}: {}", directory.display(), with_hint(&error));
-            findings.push(Finding::error(
-                "store directory",
-                message,
-                "check store.url and the directory's permissions",
-            ));
+            let remedy = "check store.url and the directory's permissions";
+            findings.push(Finding::error("store directory", describe(error), remedy));
             return findings;
         }
     }
@@ -57,7 +54,7 @@ pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
         Ok(times) => check_sync_latency(times),
         Err(error) => Finding::error(
             "store sync",
-            format!("{}: {}", directory.display(), with_hint(&error)),
+            describe(error),
             "run this command as the user that runs oncegate, and give that user write access to the directory",
         ),
     });
@@ -91,7 +88,7 @@ fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
     if metadata.len() > 0 {
         check_header(&File::open(path)?, &wal)?;
     }
-    let size = format!("{:.1} MiB", metadata.len() as f64 / f64::from(1 << 20));
+    let size = format_mib(metadata.len());
     if metadata.mode() & 0o077 != 0 {
         let message = format!("{location}, {size}: contains stored responses and is accessible to other users");
         return Ok(Finding::warning("store file", message, format!("chmod 600 {location}*")));
@@ -114,21 +111,13 @@ fn is_locked(metadata: &fs::Metadata) -> Option<bool> {
     Some(locks.lines().any(|line| line.split_whitespace().any(|column| column == name)))
 }
 
-fn check_file_system(directory: &File) -> Finding {
-    match rustix::fs::fstatfs(directory) {
-        Ok(found) => {
-            let magic_number = found.f_type as u64 & 0xFFFF_FFFF;
-            if let Some(reason) = network_fs_error(magic_number) {
-                return Finding::error("store file system", reason, "change store.url");
-            }
-            match file_system_warning(magic_number) {
-                Some(reason) => {
-                    Finding::warning("store file system", reason, "set store.url to a path on a persistent local disk")
-                }
-                None => Finding::ok("store file system", "local"),
-            }
-        }
-        Err(error) => Finding::warning("store file system", error.to_string(), ""),
+fn inspect_file_system(directory: &File) -> Finding {
+    let check = "store file system";
+    match check_file_system(directory) {
+        Ok(None) => Finding::ok(check, "local"),
+        Ok(Some(risk)) => Finding::warning(check, risk, "set store.url to a path on a persistent local disk"),
+        Err(FileError::Location(reason)) => Finding::error(check, reason, "change store.url"),
+        Err(error) => Finding::warning(check, error.to_string(), ""),
     }
 }
 

@@ -39,11 +39,8 @@ pub(super) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
 /// An operation for the writer thread.
 pub(super) enum Command {
     Write(Box<WriteRequest>),
-    Read { id: RecordId, load: Load, reply_to: ReplySender<Option<Row>> },
-    List { which: Selection, after: Option<RecordId>, limit: usize, reply_to: ReplySender<RowPage> },
-    SwapSettings { expected: Option<Bytes>, new: Option<Bytes>, reply_to: ReplySender<Option<Bytes>> },
-    Health { reply_to: ReplySender<Health> },
-    Ping { reply_to: ReplySender<()> },
+    /// Any other operation. It does not wait for the batch, and sends its own reply.
+    Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
 }
 
 /// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be queued.
@@ -155,13 +152,7 @@ impl Writer {
             match command {
                 Command::Write(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
                 Command::Write(request) => self.stage_write(*request, &mut batch),
-                Command::Read { id, load, reply_to } => drop(reply_to.send(self.read(&id, load))),
-                Command::List { which, after, limit, reply_to } => drop(reply_to.send(self.list(which, after, limit))),
-                Command::SwapSettings { expected, new, reply_to } => {
-                    drop(reply_to.send(self.swap_settings(expected, new)))
-                }
-                Command::Health { reply_to } => drop(reply_to.send(Ok(self.health()))),
-                Command::Ping { reply_to } => drop(reply_to.send(self.check_writable())),
+                Command::Immediate(operation) => operation(self),
             }
             if batch.bytes >= MAX_BATCH_BYTES {
                 break;
@@ -240,13 +231,18 @@ impl Writer {
         Ok(written)
     }
 
-    fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
+    pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
         tables::get(&self.database.connection, id, load, self.database.clock.now())
             .map_err(|error| self.fail("read", &error))
     }
 
     /// Returns one page of records. Expired rows are omitted but count towards `limit`, which bounds the work.
-    fn list(&mut self, which: Selection, after: Option<RecordId>, limit: usize) -> Result<RowPage, StoreError> {
+    pub(super) fn list(
+        &mut self,
+        which: Selection,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<RowPage, StoreError> {
         let mut rows = tables::list(&self.database.connection, which, after, limit + 1, self.database.clock.now())
             .map_err(|error| self.fail("read", &error))?;
         let has_more = rows.len() > limit;
@@ -256,7 +252,11 @@ impl Writer {
         Ok(Page { records, next, is_complete: true })
     }
 
-    fn swap_settings(&mut self, expected: Option<Bytes>, new: Option<Bytes>) -> Result<Option<Bytes>, StoreError> {
+    pub(super) fn swap_settings(
+        &mut self,
+        expected: Option<Bytes>,
+        new: Option<Bytes>,
+    ) -> Result<Option<Bytes>, StoreError> {
         if let Some(new) = new
             && self.database.settings == expected
         {
@@ -266,7 +266,7 @@ impl Writer {
         Ok(self.database.settings.clone())
     }
 
-    fn health(&mut self) -> Health {
+    pub(super) fn health(&mut self) -> Health {
         Health {
             low_capacity: self.space.low_capacity(self.database.used_bytes),
             space: Some(self.space.measure(self.database.used_bytes)),
@@ -287,7 +287,7 @@ impl Writer {
         }
     }
 
-    fn check_writable(&self) -> Result<(), StoreError> {
+    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
         self.failure.as_deref().map_or(Ok(()), |failure| Err(frozen(failure)))
     }
 

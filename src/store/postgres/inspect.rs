@@ -7,10 +7,7 @@ use super::{
     server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE},
 };
 use crate::{
-    store::{
-        OpenError, PostgresAddress, Settings, SslMode,
-        finding::{CheckStatus, Finding},
-    },
+    store::{OpenError, PostgresAddress, Settings, SslMode, finding::Finding},
     tls::{self, Verification},
 };
 
@@ -25,7 +22,7 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
         Ok(connection) => connection.server,
         Err(error) if error.is_transient() => {
             let remedy = "check store.url and that PostgreSQL is running; requests with a key get 503 until then";
-            return vec![Finding::problem(CheckStatus::Unreachable, "store", error.to_string(), remedy)];
+            return vec![Finding::unreachable("store", error.to_string(), remedy)];
         }
         Err(error) => return vec![Finding::error("store", error.to_string(), "")],
     };
@@ -51,11 +48,10 @@ pub(in crate::store) async fn inspect(settings: &Settings, address: &PostgresAdd
         Finding::error(check, message, "start the standby, or correct `synchronous_standby_names`")
     } else if server.has_failover_risk(address.hosts.len()) {
         Finding::warning(check, FAILOVER_RISK, FAILOVER_REMEDY)
+    } else if server.is_synchronous() {
+        Finding::ok(check, "commits wait for a synchronous standby")
     } else {
-        Finding::ok(
-            check,
-            if server.is_synchronous() { "commits wait for a synchronous standby" } else { "no standby" },
-        )
+        Finding::ok(check, "no standby")
     };
     [store, schema, replication].into_iter().chain(check_tls(settings, address)).collect()
 }

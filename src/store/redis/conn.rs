@@ -34,7 +34,7 @@ use tokio::{
 
 use self::{
     batching::WriteBatcher,
-    connect::{ConnectOptions, Drivers, open, open_batched},
+    connect::{ConnectOptions, Drivers, open, open_batched, query},
     errors::to_store_error,
     replica_wait::{Confirmation, ReplicaWaitQueue},
 };
@@ -63,10 +63,11 @@ pub(super) enum Size {
 /// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of this handle.
 #[derive(Debug)]
 pub(super) struct NodeConnections {
-    /// Unique within this process.
-    id: u64,
-    endpoint: RedisEndpoint,
-    run_id: String,
+    /// Unique within this process, so it changes on every reconnect.
+    pub(super) id: u64,
+    pub(super) endpoint: RedisEndpoint,
+    /// The ID of the server process, or an empty string if `INFO` omits it.
+    pub(super) run_id: String,
     small: SharedConnection,
     large: SharedConnection,
     /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if connecting failed.
@@ -108,22 +109,22 @@ impl SharedConnection {
         // An empty task shows whether the worker is responsive.
         timeout(options.timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
         // Each step of connecting has its own timeout, so allow for all of them.
-        let (endpoint, options, limit) = (endpoint.clone(), options.clone(), options.timeout * 8);
+        let limit = options.timeout * 8;
+        let (endpoint, options, run_id) = (endpoint.clone(), options.clone(), run_id.to_owned());
         // The `JoinSet` aborts the task if this future is dropped.
         let mut opening = JoinSet::new();
         opening.spawn_on(
             async move {
                 let mut drivers = Drivers::new();
                 let shared = Self::open(&endpoint, &options, &mut drivers).await?;
-                let process = server_identity(&shared.connection, options.timeout).await?;
+                check_run_id(&shared.connection, &run_id, &options).await?;
                 drivers.spawn(wait_until_unresponsive(shared.clone(), options.timeout));
-                Ok::<_, RedisError>((shared, drivers, process.run_id))
+                Ok::<_, RedisError>((shared, drivers))
             },
             worker,
         );
         let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else { return None };
-        let (shared, drivers, actual_run_id) = opened.ok()?;
-        (actual_run_id == run_id).then_some((shared, drivers))
+        opened.ok()
     }
 }
 
@@ -136,12 +137,12 @@ impl NodeConnections {
         let mut drivers = Drivers::new();
         let small = SharedConnection::open(endpoint, options, &mut drivers).await?;
         let large = SharedConnection::open(endpoint, options, &mut drivers).await?;
-        let process = server_identity(&small.connection, options.timeout).await?;
-        if process.run_id != server_identity(&large.connection, options.timeout).await?.run_id {
-            return Err(server_changed_error());
-        }
+        let info: String = query(&small.connection, &cmd("INFO"), options).await?;
+        let field = |name| info_field(&info, name).unwrap_or_default().to_owned();
+        let run_id = field("run_id");
+        check_run_id(&large.connection, &run_id, options).await?;
         let workers = options.workers.iter();
-        let opening = workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &process.run_id));
+        let opening = workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &run_id));
         let mut per_worker = Vec::new();
         for opened in join_all(opening).await {
             per_worker.push(opened.map(|(shared, mut worker_drivers)| {
@@ -157,10 +158,8 @@ impl NodeConnections {
             0 => None,
             1.. => {
                 let wait_connection = open(endpoint, options, &mut drivers).await?;
-                if process.run_id != server_identity(&wait_connection, options.timeout).await?.run_id {
-                    return Err(server_changed_error());
-                }
-                let (replicas, waiter) = replica_wait::waiter(wait_connection, options, process.replication_id);
+                check_run_id(&wait_connection, &run_id, options).await?;
+                let (replicas, waiter) = replica_wait::waiter(wait_connection, options, field("master_replid"));
                 drivers.spawn(waiter);
                 Some(replicas)
             }
@@ -168,7 +167,7 @@ impl NodeConnections {
         let connections = Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             endpoint: endpoint.clone(),
-            run_id: process.run_id,
+            run_id,
             small,
             large,
             per_worker,
@@ -176,20 +175,6 @@ impl NodeConnections {
             write_error: Mutex::default(),
         };
         Ok((connections, drivers))
-    }
-
-    /// Returns an ID that changes on every reconnect.
-    pub(crate) fn id(&self) -> u64 {
-        self.id
-    }
-
-    pub(crate) fn endpoint(&self) -> &RedisEndpoint {
-        &self.endpoint
-    }
-
-    /// Returns the ID of the server process, or an empty string if `INFO` omits it.
-    pub(super) fn run_id(&self) -> &str {
-        &self.run_id
     }
 
     pub(super) fn worker_connections(&self) -> u64 {
@@ -268,26 +253,15 @@ async fn wait_until_unresponsive(shared: SharedConnection, store_timeout: Durati
     }
 }
 
-struct ServerIdentity {
-    run_id: String,
-    /// `master_replid`, which changes whenever the server changes role.
-    replication_id: String,
-}
-
-async fn server_identity(
+/// Fails unless `connection` leads to the server process `run_id`.
+async fn check_run_id(
     connection: &MultiplexedConnection,
-    store_timeout: Duration,
-) -> Result<ServerIdentity, RedisError> {
-    let mut connection = connection.clone();
-    let command = cmd("INFO");
-    let info: String = connect::with_timeout(store_timeout, command.query_async(&mut connection)).await?;
-    let value = |name| info_field(&info, name).unwrap_or_default().to_owned();
-    Ok(ServerIdentity { run_id: value("run_id"), replication_id: value("master_replid") })
-}
-
-fn server_changed_error() -> RedisError {
-    io::Error::other("connections to this address reached different Redis processes; a failover may be in progress")
-        .into()
+    run_id: &str,
+    options: &ConnectOptions,
+) -> Result<(), RedisError> {
+    let info: String = query(connection, &cmd("INFO"), options).await?;
+    let text = "connections to this address reached different Redis processes; a failover may be in progress";
+    if info_field(&info, "run_id").unwrap_or_default() == run_id { Ok(()) } else { Err(io::Error::other(text).into()) }
 }
 
 /// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the timer can fire

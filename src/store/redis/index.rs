@@ -84,7 +84,6 @@ impl ToRedisArgs for Member {
 type Members = Vec<(RecordId, String)>;
 
 /// Updates, lists and rebuilds the index.
-#[derive(Debug)]
 pub(super) struct Index {
     router: Arc<Router>,
     /// By partition, the members whose claim attempt found an existing record, or whose record was resolved.
@@ -339,11 +338,11 @@ impl Index {
         expected: &str,
         new: &str,
     ) -> Result<(), StoreError> {
-        let mut swaps = Vec::new();
+        let (arguments, mut swaps) = ((expected, new), Vec::new());
         for partition in partitions {
-            swaps.push(SWAP_MARKER.query::<()>(self.route(partition), &partition.index_key, (expected, new)));
+            swaps.push(SWAP_MARKER.run(self.route(partition), &partition.index_key, &arguments));
         }
-        join_all(swaps).await.into_iter().collect()
+        join_all(swaps).await.into_iter().try_for_each(|replies| replies.map(drop))
     }
 
     fn route<'a>(&'a self, partition: &'a Partition) -> Route<'a> {

@@ -2,23 +2,20 @@
 
 mod node;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
-use redis::{Cmd, RedisError, aio::MultiplexedConnection, cmd, from_redis_value};
+use redis::{cmd, from_redis_value};
 
 use self::node::{NodeInspector, Role};
 use super::{
     conn::{
-        connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
+        connect::{ConnectOptions, Drivers, open, query},
         errors::TopologyKind,
     },
     preflight::{self, NodeError},
     router::{cluster, discovery::Discovery, sentinel, slots::SLOTS},
 };
-use crate::store::{
-    Location, RedisEndpoint, SentinelAddress, Settings,
-    finding::{CheckStatus, Finding},
-};
+use crate::store::{Location, RedisEndpoint, SentinelAddress, Settings, finding::Finding};
 
 /// Inspects every primary, and every replica that a failover could promote.
 pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
@@ -29,14 +26,13 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     };
     let multi_node = endpoints.len() > 1 || options.kind != TopologyKind::Standalone;
     let name = |endpoint: &RedisEndpoint| {
-        if multi_node { format!("store {}", format_endpoint(endpoint)) } else { "store".to_owned() }
+        if multi_node { format!("store {endpoint}") } else { "store".to_owned() }
     };
     let inspector =
         |endpoint: RedisEndpoint, role| NodeInspector { name: name(&endpoint), endpoint, role, options: &options };
     let mut replicas = BTreeSet::new();
     for endpoint in endpoints {
-        let own_replicas = inspector(endpoint, Role::Primary).inspect(&mut findings).await;
-        replicas.extend(own_replicas);
+        replicas.extend(inspector(endpoint, Role::Primary).inspect(&mut findings).await);
     }
     // Skip the replicas of a standalone server, which are not promoted automatically.
     if options.kind != TopologyKind::Standalone {
@@ -57,13 +53,10 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
     for endpoint in endpoints {
         // Holds the task that performs the connection's I/O. Dropping it closes the connection.
         let mut drivers = Drivers::new();
-        let ping = async {
-            let mut connection = open(&endpoint, &options, &mut drivers).await?;
-            query::<()>(&mut connection, &cmd("PING"), settings.timeout).await
-        };
+        let ping = async { query::<()>(&open(&endpoint, &options, &mut drivers).await?, &cmd("PING"), &options).await };
         if let Err(error) = ping.await {
             let text = preflight::classify_error(&error, &options);
-            return Err(format!("Redis at {}: {text}", format_endpoint(&endpoint)));
+            return Err(format!("Redis at {endpoint}: {text}"));
         }
     }
     Ok(())
@@ -84,27 +77,21 @@ async fn discover(settings: &Settings) -> Result<(Vec<RedisEndpoint>, Vec<Findin
 async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -> (Vec<RedisEndpoint>, Finding) {
     let (check, name) = ("store sentinels", &address.master);
     let replies = Discovery::new(&address.sentinels, options).query_all(&sentinel::primary_query(name)).await;
-    let unreachable: Vec<String> = replies
-        .iter()
-        .filter_map(|(endpoint, reply)| Some(format!("{}: {}", format_endpoint(endpoint), reply.as_ref().err()?)))
-        .collect();
-    // The second reply, to `SENTINEL MASTER`, alternates field names and values.
+    let unreachable: Vec<String> =
+        replies.iter().filter_map(|(endpoint, reply)| Some(format!("{endpoint}: {}", reply.as_ref().err()?))).collect();
+    // The second reply is to `SENTINEL MASTER`.
     let details = replies.iter().find_map(|(_, reply)| {
         let value = reply.as_ref().ok()?.get(1)?.as_ref().ok()?.clone();
         from_redis_value::<Vec<String>>(value).ok()
     });
     let details = details.unwrap_or_default();
-    let detail = |name: &str| {
-        details.iter().zip(details.iter().skip(1)).find(|(field, _)| *field == name).map(|(_, value)| value)
-    };
-    let (quorum, flags) = (detail("quorum").map_or("?", String::as_str), detail("flags").map_or("?", String::as_str));
+    let [quorum, flags] = ["quorum", "flags"].map(|name| sentinel::detail(&details, name).unwrap_or("?"));
     let primary = match sentinel::select_primary(name, replies) {
         Ok(primary) => primary,
         Err(error) => return (Vec::new(), unreachable_finding(check, error)),
     };
     let message = format!(
-        "{name} is at {}; {} of {} Sentinels replied; quorum is {quorum}",
-        format_endpoint(&primary),
+        "{name} is at {primary}; {} of {} Sentinels replied; quorum is {quorum}",
         address.sentinels.len() - unreachable.len(),
         address.sentinels.len(),
     );
@@ -132,7 +119,7 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (V
         Err(error) => return (Vec::new(), unreachable_finding(check, error)),
     };
     let mut primaries: Vec<_> = view.ranges.iter().map(|(_, _, primary)| primary.clone()).collect();
-    primaries.sort_by_key(format_endpoint);
+    primaries.sort_by_key(RedisEndpoint::to_string);
     primaries.dedup();
     let message = format!("{} primaries serve {} of {SLOTS} slots", primaries.len(), view.served_slots());
     if view.healthy && view.served_slots() == usize::from(SLOTS) {
@@ -142,21 +129,13 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (V
     (primaries, Finding::error(check, message, remedy))
 }
 
-async fn query<T: redis::FromRedisValue>(
-    connection: &mut MultiplexedConnection,
-    command: &Cmd,
-    store_timeout: Duration,
-) -> Result<T, RedisError> {
-    with_timeout(store_timeout, command.query_async(connection)).await
-}
-
 /// Returns the finding for a node that could not be inspected.
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     match error {
         NodeError::Unreachable(message) | NodeError::NotReady(message) => {
             let remedy = "check store.url, the network, and that Redis is running and replies within store.timeout";
-            Finding::problem(CheckStatus::Unreachable, check, message, remedy)
+            Finding::unreachable(check, message, remedy)
         }
-        NodeError::Unusable(message) => Finding::problem(CheckStatus::Unreachable, check, message, "check store.url"),
+        NodeError::Unusable(message) => Finding::unreachable(check, message, "check store.url"),
     }
 }

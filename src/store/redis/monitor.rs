@@ -153,7 +153,7 @@ impl Monitor {
         let poll = async {
             let server = self.server(&primary);
             let mut history = server.history.lock().await;
-            if primary.node.try_get().is_some_and(|conns| self.state(partition).verified_on == Some(conns.id())) {
+            if primary.node.try_get().is_some_and(|conns| self.state(partition).verified_on == Some(conns.id)) {
                 return Ok(());
             }
             match self.poll(&primary, &mut history).await {
@@ -243,7 +243,7 @@ impl Monitor {
         };
         let mut primaries = self.router.primaries();
         primaries.retain(|primary| !primary.partitions.is_empty());
-        self.servers.lock().retain(|name, _| primaries.iter().any(|primary| primary.node.description() == name));
+        self.servers.lock().retain(|name, _| primaries.iter().any(|primary| primary.node.description == *name));
         let polls = join_all(primaries.iter().map(|primary| self.check_primary(primary)));
         let (results, ()) = join(polls, self.check_migrations()).await;
         if results.iter().all(Result::is_err) {
@@ -289,7 +289,7 @@ impl Monitor {
     }
 
     fn server(&self, primary: &Primary<'_>) -> Arc<Server> {
-        Arc::clone(self.servers.lock().entry(primary.node.description().to_owned()).or_default())
+        Arc::clone(self.servers.lock().entry(primary.node.description.clone()).or_default())
     }
 }
 

@@ -67,22 +67,40 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
     }
 }
 
-/// A server setting that is allowed but risky.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// A server setting that is allowed but risky. The message names the risk and its remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SettingWarning {
     /// No append-only file.
+    #[error("a Redis restart can lose all records, and retries would execute again: set appendonly yes")]
     NotDurable,
     /// The eviction policy is not known to be `noeviction`, and `store.allow_eviction` permits it.
+    #[error("Redis may evict records (store.allow_eviction), and their retries would execute again")]
     Evicting,
     /// The eviction policy also applies to keys without a TTL.
+    #[error(
+        "an allkeys-* policy can evict oncegate's metadata, which counts as data loss and suspends new keys for \
+         store.quarantine: use a volatile-* policy"
+    )]
     EvictingMetadata,
-    /// No `maxmemory`.
+    #[error(
+        "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, with \
+         maxmemory-policy noeviction"
+    )]
     Unbounded,
-    /// Replicas are connected, and `store.wait_replicas` is 0.
+    #[error(
+        "{connected} replicas are connected and store.wait_replicas is 0: a failover can lose recent records, and \
+         their retries would execute again; set store.wait_replicas to {connected}"
+    )]
     ReplicasNotAwaited { connected: u32 },
-    /// Fewer replicas are connected than `store.wait_replicas`.
+    #[error(
+        "{connected} replicas are connected and store.wait_replicas is {required}: new keys are rejected until enough \
+         replicas connect"
+    )]
     FewerReplicas { connected: u32, required: u32 },
-    /// More replicas are connected than `store.wait_replicas`.
+    #[error(
+        "{connected} replicas are connected and store.wait_replicas is {required}: after a network partition, two \
+         primaries could both accept claims; set store.wait_replicas to {connected}"
+    )]
     MoreReplicas { connected: u32, required: u32 },
 }
 
@@ -94,40 +112,6 @@ impl SettingWarning {
             Self::ReplicasNotAwaited { .. } | Self::FewerReplicas { .. } | Self::MoreReplicas { .. } => {
                 "make store.wait_replicas equal to the number of replicas per primary"
             }
-        }
-    }
-
-    /// Returns the risk and its remedy.
-    pub(super) fn message(self) -> String {
-        match self {
-            Self::NotDurable => {
-                "a Redis restart can lose all records, and retries would execute again: set appendonly yes".to_owned()
-            }
-            Self::Evicting => {
-                "Redis may evict records (store.allow_eviction), and their retries would execute again".to_owned()
-            }
-            Self::EvictingMetadata => {
-                "an allkeys-* policy can evict oncegate's metadata, which counts as data loss and suspends new keys \
-                 for store.quarantine: use a volatile-* policy"
-                    .to_owned()
-            }
-            Self::Unbounded => {
-                "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, with \
-                 maxmemory-policy noeviction"
-                    .to_owned()
-            }
-            Self::ReplicasNotAwaited { connected } => format!(
-                "{connected} replicas are connected and store.wait_replicas is 0: a failover can lose recent records, \
-                 and their retries would execute again; set store.wait_replicas to {connected}"
-            ),
-            Self::FewerReplicas { connected, required } => format!(
-                "{connected} replicas are connected and store.wait_replicas is {required}: new keys are rejected \
-                 until enough replicas connect"
-            ),
-            Self::MoreReplicas { connected, required } => format!(
-                "{connected} replicas are connected and store.wait_replicas is {required}: after a network \
-                 partition, two primaries could both accept claims; set store.wait_replicas to {connected}"
-            ),
         }
     }
 }
@@ -159,17 +143,12 @@ pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result
     }
     let mut warnings = check_durability(info, options)?;
     let connected = info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
-    match (options.wait_replicas, connected) {
-        (_, None) => {}
-        (0, Some(connected @ 1..)) => warnings.push(SettingWarning::ReplicasNotAwaited { connected }),
-        (required, Some(connected)) if connected < required => {
-            warnings.push(SettingWarning::FewerReplicas { connected, required })
-        }
-        (required, Some(connected)) if connected > required => {
-            warnings.push(SettingWarning::MoreReplicas { connected, required })
-        }
-        (_, Some(_)) => {}
-    }
+    let required = options.wait_replicas;
+    warnings.extend(connected.filter(|connected| *connected != required).map(|connected| match required {
+        0 => SettingWarning::ReplicasNotAwaited { connected },
+        _ if connected < required => SettingWarning::FewerReplicas { connected, required },
+        _ => SettingWarning::MoreReplicas { connected, required },
+    }));
     Ok(warnings)
 }
 

@@ -45,14 +45,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
 /// The partitions, and the nodes that serve them.
-#[derive(Debug)]
 pub(super) struct Router {
     nodes: Nodes,
     pub(super) partitions: [Partition; PARTITIONS],
     pub(super) settings: Settings,
 }
 
-#[derive(Debug)]
 enum Nodes {
     /// The same [`SupervisedNode`] stands for each primary that the Sentinels elect.
     Single(TopologyKind, Arc<SupervisedNode>),
@@ -76,7 +74,7 @@ impl Router {
             Location::Sentinel(address) => {
                 let options = ConnectOptions::for_sentinels(settings);
                 let sentinels = Sentinels::start(&address.sentinels, &address.master, options);
-                single(Target::Sentinels(Arc::new(sentinels)))
+                single(Target::Sentinels(sentinels))
             }
             Location::Cluster(address) => Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options))),
             Location::Memory | Location::File(_) | Location::Postgres(_) => {
@@ -176,7 +174,7 @@ impl Router {
     pub(super) async fn layout(&self) -> Result<String, StoreError> {
         let mut hash = Sha256::new();
         for Primary { node, partitions } in self.all_primaries()? {
-            hash.update(node.get(Instant::now() + self.settings.timeout).await?.run_id());
+            hash.update(node.get(Instant::now() + self.settings.timeout).await?.run_id.as_bytes());
             partitions.iter().for_each(|partition| hash.update(&partition.prefix));
         }
         Ok(hex::encode(&hash.finalize()[..8]))
@@ -326,7 +324,7 @@ impl Route<'_> {
             None => Box::pin(node.get(deadline)).await,
         };
         let conns = conns.inspect_err(|_| router.refresh())?;
-        if importing.is_none() && self.connection.is_some_and(|id| id != conns.id()) {
+        if importing.is_none() && self.connection.is_some_and(|id| id != conns.id) {
             return Err(StoreError::Suspended(SuspendReason::DataUnverified));
         }
         if purpose == Purpose::Claim
@@ -360,6 +358,6 @@ impl Replies {
 
     fn redirect(&self, value: &Value) -> Option<Redirect> {
         let Value::ServerError(error) = value else { return None };
-        Redirect::parse(self.conns.endpoint(), error)
+        Redirect::parse(&self.conns.endpoint, error)
     }
 }

@@ -5,7 +5,7 @@
 
 use std::{sync::LazyLock, time::Duration};
 
-use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs};
+use redis::{Cmd, Pipeline, ToRedisArgs};
 
 use super::{
     conn::errors,
@@ -47,16 +47,6 @@ impl Script {
         }
         Box::pin(route.send(&call("EVAL", self.text))).await
     }
-
-    /// Runs the script on `key` and converts its reply.
-    pub(super) async fn query<T: FromRedisValue>(
-        &self,
-        route: Route<'_>,
-        key: &str,
-        arguments: impl ToRedisArgs,
-    ) -> Result<T, StoreError> {
-        self.run(route, key, &arguments).await?.take_last()
-    }
 }
 
 /// Runs the command `name` on `key`, even if Redis is full.
@@ -66,7 +56,7 @@ pub(super) async fn allow_oom(
     key: &str,
     arguments: impl ToRedisArgs,
 ) -> Result<(), StoreError> {
-    ALLOW_OOM.query(route, key, (name, arguments)).await
+    ALLOW_OOM.run(route, key, &(name, arguments)).await.map(drop)
 }
 
 /// Replaces the value of `key` if it is `expected`, even if Redis is full. The reply is the value afterwards.

@@ -5,12 +5,13 @@
 //! once so that other ready tasks can queue their commands first. A lone operation is not delayed.
 
 use std::{
-    pin::Pin,
+    future::poll_fn,
+    pin::pin,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
-    task::{Context, Poll},
+    task::Poll,
 };
 
 /// Counts the operations in flight on one connection.
@@ -27,37 +28,26 @@ impl WriteBatcher {
         OperationGuard(self)
     }
 
-    /// Makes `driver` yield once per wake-up while more than one operation is in flight.
-    pub(crate) fn wrap<D: Future>(&self, driver: D) -> BatchingDriver<D> {
-        BatchingDriver { driver: Box::pin(driver), batcher: self.clone(), has_yielded: false }
+    /// Runs `driver`, yielding once per wake-up while more than one operation is in flight.
+    pub(crate) async fn run(self, driver: impl Future<Output = ()>) {
+        let (mut driver, mut has_yielded) = (pin!(driver), false);
+        poll_fn(|cx| {
+            if !has_yielded && self.0.load(Relaxed) > 1 {
+                has_yielded = true;
+                // Reschedule this task at the back of the run queue.
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
+            has_yielded = false;
+            driver.as_mut().poll(cx)
+        })
+        .await;
     }
 }
 
 impl Drop for OperationGuard<'_> {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Relaxed);
-    }
-}
-
-/// See [`WriteBatcher::wrap`].
-pub(crate) struct BatchingDriver<D> {
-    driver: Pin<Box<D>>,
-    batcher: WriteBatcher,
-    has_yielded: bool,
-}
-
-impl<D: Future> Future for BatchingDriver<D> {
-    type Output = D::Output;
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<D::Output> {
-        if !self.has_yielded && self.batcher.0.load(Relaxed) > 1 {
-            self.has_yielded = true;
-            // Reschedule this task at the back of the run queue.
-            cx.waker().wake_by_ref();
-            return Poll::Pending;
-        }
-        self.has_yielded = false;
-        self.driver.as_mut().poll(cx)
     }
 }
 
@@ -77,7 +67,7 @@ mod tests {
     async fn order(in_flight: usize) -> Vec<&'static str> {
         let (batcher, events) = (WriteBatcher::default(), Events::default());
         let _guards: Vec<_> = (0..in_flight).map(|_| batcher.enter()).collect();
-        let driver_task = tokio::spawn(batcher.wrap(driver(&events)));
+        let driver_task = tokio::spawn(batcher.clone().run(driver(&events)));
         let task_events = Arc::clone(&events);
         tokio::spawn(async move { task_events.lock().push("queued") }).await.unwrap();
         driver_task.await.unwrap();

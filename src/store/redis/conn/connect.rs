@@ -5,7 +5,9 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use redis::{AsyncConnectionConfig, RedisConnectionInfo, RedisError, aio::MultiplexedConnection, cmd};
+use redis::{
+    AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError, aio::MultiplexedConnection, cmd,
+};
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::{TcpStream, UnixStream},
@@ -19,7 +21,6 @@ use super::{
     errors::{TopologyKind, is_misconfiguration},
 };
 use crate::{
-    format_host_port,
     store::{CredentialSource, Credentials, Location, RedisEndpoint, Settings},
     tls,
 };
@@ -112,7 +113,7 @@ pub(super) async fn open_batched(
     let mut candidates = candidates.iter();
     let preferred = candidates.next().unwrap_or(&options.credentials);
     let mut credentials = preferred;
-    let mut connection = loop {
+    let connection = loop {
         // Boxed, because the TLS handshake would make the future of every caller large.
         match Box::pin(open_as(credentials, batcher, endpoint, options, drivers)).await {
             Err(error) if is_misconfiguration(&error) => credentials = candidates.next().ok_or(error)?,
@@ -123,9 +124,7 @@ pub(super) async fn open_batched(
     options.credential_source.record_accepted(credentials, preferred);
     if options.database != 0 {
         // The library's own `SELECT` does not distinguish a missing permission from a missing database.
-        let mut select = cmd("SELECT");
-        select.arg(options.database);
-        with_timeout(options.timeout, select.query_async::<()>(&mut connection)).await?;
+        query::<()>(&connection, cmd("SELECT").arg(options.database), options).await?;
     }
     Ok(connection)
 }
@@ -235,8 +234,17 @@ async fn authenticate(
         .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
     let setup = MultiplexedConnection::new_with_config(&info, stream, config);
     let (connection, driver) = with_timeout(limit, setup).await?;
-    drivers.spawn(batcher.wrap(driver));
+    drivers.spawn(batcher.clone().run(Box::pin(driver)));
     Ok(connection)
+}
+
+/// Runs one command within `store.timeout`.
+pub(crate) async fn query<T: FromRedisValue>(
+    connection: &MultiplexedConnection,
+    command: &Cmd,
+    options: &ConnectOptions,
+) -> Result<T, RedisError> {
+    with_timeout(options.timeout, command.query_async(&mut connection.clone())).await
 }
 
 /// Runs `step`, converting a timeout into a Redis I/O error.
@@ -247,13 +255,5 @@ pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
     match timeout(limit, step).await {
         Ok(result) => result.map_err(Into::into),
         Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {limit:?}")).into()),
-    }
-}
-
-/// Formats an endpoint as `host:port` or a socket path.
-pub(crate) fn format_endpoint(endpoint: &RedisEndpoint) -> String {
-    match endpoint {
-        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => format_host_port(host, *port),
-        RedisEndpoint::Unix(path) => path.display().to_string(),
     }
 }

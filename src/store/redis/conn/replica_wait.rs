@@ -91,6 +91,7 @@ pub(crate) fn waiter(
 struct Waiter {
     connection: MultiplexedConnection,
     options: ConnectOptions,
+    /// `master_replid`, which changes whenever the server changes role.
     replication_id: String,
     /// Selects the name of the dummy key written before each `WAIT`.
     key_index: usize,
@@ -177,11 +178,7 @@ impl Waiter {
         watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
         if !self.key_is_local {
             // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
-            match timeout(self.options.timeout, self.connection.send_packed_command(&watermark)).await {
-                Ok(Ok(reply)) => drop(check_reply(reply)?),
-                Ok(Err(error)) => return unconfirmed(error.to_string()),
-                Err(_) => return Err(WaitError::TimedOut),
-            }
+            check_reply(round_trip(self.options.timeout, self.connection.send_packed_command(&watermark)).await?)?;
             self.key_is_local = true;
         }
         let mut commands = Pipeline::new();
@@ -190,12 +187,7 @@ impl Waiter {
         commands.cmd("WAIT").arg(self.options.wait_replicas).arg(self.options.timeout.as_millis().max(1) as u64);
         commands.cmd("INFO").arg("replication");
         let send = self.connection.send_packed_commands(&commands, 0, commands.len());
-        let replies = match timeout(self.options.timeout * 2, send).await {
-            Ok(Ok(replies)) => replies,
-            Ok(Err(error)) => return unconfirmed(error.to_string()),
-            Err(_) => return Err(WaitError::TimedOut),
-        };
-        let mut replies = replies.into_iter().map(check_reply);
+        let mut replies = round_trip(self.options.timeout * 2, send).await?.into_iter().map(check_reply);
         let (Some(written), Some(waited), Some(info)) = (replies.next(), replies.next(), replies.next()) else {
             return unconfirmed("unexpected Redis reply to WAIT pipeline".to_owned());
         };
@@ -219,45 +211,40 @@ impl Waiter {
     /// Updates `last_error`, and logs failures (rate-limited) and recovery.
     fn record_result(&mut self, confirmation: &Confirmation) {
         let mut last_error = self.last_error.lock();
-        match confirmation {
-            Confirmation::Replicated => {
-                *last_error = None;
-                if self.error_log.reset().is_some() {
-                    tracing::info!("replicas confirm writes again: new keys are accepted");
-                }
+        let (Confirmation::Unconfirmed(text) | Confirmation::Forbidden(text)) = confirmation else {
+            *last_error = None;
+            if self.error_log.reset().is_some() {
+                tracing::info!("replicas confirm writes again: new keys are accepted");
             }
-            Confirmation::Unconfirmed(text) | Confirmation::Forbidden(text) => {
-                *last_error = Some(text.clone());
-                if self.error_log.allow() {
-                    match confirmation {
-                        Confirmation::Forbidden(_) => {
-                            tracing::error!(
-                                "new keys are rejected because waiting for replicas is not permitted: {text}"
-                            );
-                        }
-                        Confirmation::Replicated | Confirmation::Unconfirmed(_) => {
-                            tracing::error!("new keys are rejected: {text}. Check the Redis replicas");
-                        }
-                    }
-                }
-            }
+            return;
+        };
+        *last_error = Some(text.clone());
+        if !self.error_log.allow() {
+            return;
+        }
+        if let Confirmation::Forbidden(_) = confirmation {
+            tracing::error!("new keys are rejected because waiting for replicas is not permitted: {text}");
+        } else {
+            tracing::error!("new keys are rejected: {text}. Check the Redis replicas");
         }
     }
 }
 
+async fn round_trip<T>(limit: Duration, send: impl Future<Output = Result<T, RedisError>>) -> Result<T, WaitError> {
+    let reply = timeout(limit, send).await.map_err(|_| WaitError::TimedOut)?;
+    reply.map_err(|error| WaitError::Unconfirmed(error.to_string()))
+}
+
 /// Converts an error reply into a [`WaitError`].
 fn check_reply(reply: Value) -> Result<Value, WaitError> {
-    let error: RedisError = match reply.extract_error() {
-        Ok(value) => return Ok(value),
-        Err(error) => error,
-    };
-    Err(match error.code() {
-        Some("MOVED" | "ASK" | "TRYAGAIN") => WaitError::WrongNode,
-        Some("NOPERM") => WaitError::Forbidden(errors::rejection_message(&error).unwrap_or_else(|| error.to_string())),
-        // `UNBLOCKED` means that the role changed during `WAIT`.
-        Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => WaitError::RoleChanged,
-        Some(_) | None => {
-            WaitError::Unconfirmed(errors::rejection_message(&error).unwrap_or_else(|| error.to_string()))
+    reply.extract_error().map_err(|error| {
+        let text = errors::rejection_message(&error).unwrap_or_else(|| error.to_string());
+        match error.code() {
+            Some("MOVED" | "ASK" | "TRYAGAIN") => WaitError::WrongNode,
+            Some("NOPERM") => WaitError::Forbidden(text),
+            // `UNBLOCKED` means that the role changed during `WAIT`.
+            Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => WaitError::RoleChanged,
+            Some(_) | None => WaitError::Unconfirmed(text),
         }
     })
 }

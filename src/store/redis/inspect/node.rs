@@ -5,16 +5,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use redis::{aio::MultiplexedConnection, cmd};
 
-use super::{query, unreachable_finding};
+use super::unreachable_finding;
 use crate::store::{
     RedisEndpoint,
-    finding::{CheckStatus, Finding},
+    finding::Finding,
     redis::{
-        conn::connect::{ConnectOptions, Drivers, format_endpoint, open, with_timeout},
+        conn::connect::{ConnectOptions, Drivers, open, query, with_timeout},
         info::{info_field, info_number},
-        monitor::capacity::{MemoryUsage, SUSPEND_PERCENT, format_mib, makes_room, memory_usage},
+        monitor::capacity::{SUSPEND_PERCENT, makes_room, memory_usage},
         preflight::{self, acl},
     },
+    usage::{Space, format_mib},
 };
 
 /// A larger skew makes timestamps in logs and records hard to correlate.
@@ -47,16 +48,12 @@ impl NodeInspector<'_> {
     pub(super) async fn inspect(&self, findings: &mut Vec<Finding>) -> Vec<(String, u16)> {
         // Holds the connection's I/O task, which must run until the checks finish.
         let mut drivers = Drivers::new();
-        let mut connection = match open(&self.endpoint, self.options, &mut drivers).await {
-            Ok(connection) => connection,
-            Err(error) => {
-                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.options)));
-                return Vec::new();
-            }
+        let read_info = async {
+            let connection = open(&self.endpoint, self.options, &mut drivers).await?;
+            Ok((SystemTime::now(), query::<String>(&connection, &cmd("INFO"), self.options).await?, connection))
         };
-        let started = SystemTime::now();
-        let info: String = match query(&mut connection, &cmd("INFO"), self.options.timeout).await {
-            Ok(info) => info,
+        let (started, info, mut connection) = match read_info.await {
+            Ok(read) => read,
             Err(error) => {
                 findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.options)));
                 return Vec::new();
@@ -71,23 +68,20 @@ impl NodeInspector<'_> {
         };
         match checked {
             Ok(warnings) => {
-                let message = format!("{}: {}, {}", format_endpoint(&self.endpoint), product(&info), value("role"));
+                let message = format!("{}: {}, {}", self.endpoint, product(&info), value("role"));
                 findings.push(Finding::ok(self.check_name("server"), message));
                 findings.push(self.eviction(&info));
                 for warning in warnings {
-                    findings.push(Finding::warning(self.check_name("setting"), warning.message(), warning.remedy()));
+                    findings.push(Finding::warning(self.check_name("setting"), warning.to_string(), warning.remedy()));
                 }
             }
             Err(preflight::NodeError::Unusable(text)) => {
-                findings.push(Finding::error(
-                    self.check_name("server"),
-                    text,
-                    "edit redis.conf or the [store] settings",
-                ));
+                let remedy = "edit redis.conf or the [store] settings";
+                findings.push(Finding::error(self.check_name("server"), text, remedy));
             }
             Err(error) => findings.push(unreachable_finding(&self.name, error)),
         }
-        findings.push(self.persistence(&info, &mut connection).await);
+        findings.push(self.persistence(&info, &connection).await);
         findings.push(self.memory(&info));
         findings.extend(match self.role {
             Role::Primary => self.replicas(&info),
@@ -114,7 +108,7 @@ impl NodeInspector<'_> {
         }
     }
 
-    async fn persistence(&self, info: &str, connection: &mut MultiplexedConnection) -> Finding {
+    async fn persistence(&self, info: &str, connection: &MultiplexedConnection) -> Finding {
         let check = self.check_name("persistence");
         for name in ["aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"] {
             if let Some(status) = info_field(info, name).filter(|status| *status != "ok") {
@@ -127,7 +121,7 @@ impl NodeInspector<'_> {
             return Finding::warning(check, message, "set appendonly yes and appendfsync always");
         }
         let reply: Result<Vec<String>, _> =
-            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.options.timeout).await;
+            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.options).await;
         match reply.ok().and_then(|pair| pair.into_iter().nth(1)).as_deref() {
             Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
             Some(other) => {
@@ -149,7 +143,7 @@ impl NodeInspector<'_> {
             let remedy = "set maxmemory-policy noeviction and raise maxmemory";
             return Finding::error(check, message, remedy);
         }
-        let Some(MemoryUsage { used, max }) = memory_usage(info) else {
+        let Some(Space { used, limit: max }) = memory_usage(info) else {
             return Finding::warning(check, "INFO does not report memory usage", "");
         };
         if max == 0 {
@@ -196,11 +190,8 @@ impl NodeInspector<'_> {
     fn replication(&self, info: &str) -> Finding {
         let check = self.check_name("replication");
         if info_field(info, "role") != Some("slave") {
-            return Finding::warning(
-                check,
-                "expected a replica, but the node is a primary",
-                "a failover may be in progress: run the check again",
-            );
+            let remedy = "a failover may be in progress: run the check again";
+            return Finding::warning(check, "expected a replica, but the node is a primary", remedy);
         }
         let count = |name| info_number(info, name).unwrap_or_default();
         if info_field(info, "master_link_status") != Some("up") {
@@ -254,8 +245,8 @@ impl NodeInspector<'_> {
         let names: Vec<_> = denied.iter().map(|(permission, _)| permission.name).collect();
         let message = format!("missing permissions: {}", names.join(", "));
         let is_advisory = denied.iter().all(|(permission, _)| permission.need == acl::Need::Listing);
-        let severity = if is_advisory { CheckStatus::Warning } else { CheckStatus::Error };
-        Finding::problem(severity, check, message, acl::setuser_hint(self.options))
+        let remedy = acl::setuser_hint(self.options);
+        if is_advisory { Finding::warning(check, message, remedy) } else { Finding::error(check, message, remedy) }
     }
 }
 
@@ -283,7 +274,7 @@ fn product(info: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::redis::monitor::capacity;
+    use crate::store::{finding::CheckStatus, redis::monitor::capacity};
 
     #[test]
     fn doctor_and_monitor_use_same_memory_threshold() {

@@ -12,7 +12,7 @@ use crate::store::{
         router::Router,
     },
     suspension::SuspendReason,
-    usage::Space,
+    usage::{Space, format_mib},
 };
 
 /// Claims are suspended above this percentage of `maxmemory`, until usage falls to [`RESUME_PERCENT`].
@@ -58,8 +58,7 @@ pub(crate) fn makes_room(info: &str, allow_eviction: bool) -> bool {
 
 /// Returns the usage in the `INFO` output, or `None` if the node has no known limit or makes room by eviction.
 pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
-    let MemoryUsage { used, max } = memory_usage(info)?;
-    (max > 0 && !makes_room(info, allow_eviction)).then_some(Space { used, limit: max })
+    memory_usage(info).filter(|space| space.limit > 0 && !makes_room(info, allow_eviction))
 }
 
 /// Returns a report if there is too little free memory. `was_full` selects the lower threshold.
@@ -77,27 +76,12 @@ pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCap
     })
 }
 
-/// A node's memory usage and limit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MemoryUsage {
-    /// Bytes that count towards `maxmemory`.
-    pub(crate) used: u64,
-    /// `maxmemory` in bytes, or 0 for no limit.
-    pub(crate) max: u64,
-}
-
-/// Parses the memory usage from `INFO` output.
-pub(crate) fn memory_usage(info: &str) -> Option<MemoryUsage> {
+/// Parses the memory usage from `INFO` output. The limit is `maxmemory`, or 0 if there is none.
+pub(crate) fn memory_usage(info: &str) -> Option<Space> {
     // Replication and AOF buffers do not count towards `maxmemory`.
     let uncounted = info_number(info, "mem_not_counted_for_evict").unwrap_or_default();
-    Some(MemoryUsage {
-        used: info_number(info, "used_memory")?.saturating_sub(uncounted),
-        max: info_number(info, "maxmemory")?,
-    })
-}
-
-pub(crate) fn format_mib(bytes: u64) -> String {
-    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+    let used = info_number(info, "used_memory")?.saturating_sub(uncounted);
+    Some(Space { used, limit: info_number(info, "maxmemory")? })
 }
 
 #[cfg(test)]

@@ -38,7 +38,7 @@ impl Migrations {
         let mut split = Vec::new();
         for _ in 0..MAX_ROUNDS {
             let connected = router.primaries().into_iter().filter_map(|primary| primary.node.try_get());
-            let connected = connected.map(|conns| conns.endpoint().clone());
+            let connected = connected.map(|conns| conns.endpoint.clone());
             self.discovery.set_discovered(connected.chain(self.primaries.values().cloned()));
             let mut query = pipe();
             query.cmd("CLUSTER").arg("NODES");

@@ -77,7 +77,7 @@ impl Monitor {
             commands.cmd("MGET").arg(Vec::from_iter(keys));
         }
         let Replies { mut values, conns, .. } = self.router.server(node).send(&commands).await?;
-        let (info, connection): (String, _) = (errors::convert(values.remove(0))?, conns.id());
+        let (info, connection): (String, _) = (errors::convert(values.remove(0))?, conns.id);
         if let Some(cause) = history.info.detect_loss(&info, sent_at, settings.allow_eviction) {
             self.report_loss(partitions, cause);
         }
@@ -159,7 +159,7 @@ impl Monitor {
     }
 
     fn log_suspensions(&self, Primary { node, partitions }: &Primary<'_>, log: &Suspensions, capacity: &Capacity) {
-        let node = node.description();
+        let node = &node.description;
         let lost: Vec<_> =
             partitions.iter().filter_map(|partition| self.state(partition).active_quarantine()).collect();
         match lost.first().map(|quarantine| quarantine.cause.message()) {

@@ -3,15 +3,16 @@
 //! The slot map is polled periodically, more often while a primary is down, and immediately after a routing error.
 //! `MOVED` replies patch single slots between polls. Record operations never go to replicas.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use redis::Pipeline;
 use tokio::{
     runtime::Handle,
     sync::{Notify, watch},
-    task::AbortHandle,
     time::{Instant, timeout},
 };
+
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     Primary,
@@ -23,7 +24,7 @@ use crate::{
     store::{
         RedisEndpoint, StoreError,
         redis::{
-            conn::connect::{ConnectOptions, format_endpoint},
+            conn::connect::ConnectOptions,
             partition::Partition,
             preflight::{self, NodeError},
         },
@@ -41,10 +42,10 @@ const UNUSED_DOWN_NODE_TTL: Duration = Duration::from_secs(10);
 
 /// A Redis Cluster client. Dropping it stops polling and closes its connections.
 pub(crate) struct Cluster {
-    map: Arc<watch::Sender<SlotMap>>,
+    map: watch::Sender<SlotMap>,
     refresh: Arc<Notify>,
     factory: NodeFactory,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 /// The settings needed to connect to a newly discovered node.
@@ -56,7 +57,6 @@ struct NodeFactory {
 }
 
 /// The last known assignment of slots to nodes.
-#[derive(Clone, Debug)]
 struct SlotMap {
     /// For each slot, the index of its primary in `nodes`.
     owners: Vec<Option<usize>>,
@@ -68,23 +68,11 @@ struct SlotMap {
 }
 
 /// A cluster node and its connections, which a supervisor task checks and reopens.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 struct Node {
     endpoint: RedisEndpoint,
     supervised: Arc<SupervisedNode>,
     last_used: Instant,
-}
-
-impl fmt::Debug for Cluster {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster").field("nodes", &self.map.borrow().nodes).finish()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
 }
 
 impl Cluster {
@@ -93,18 +81,12 @@ impl Cluster {
         let error = NodeError::Unreachable("no cluster node has replied yet".to_owned());
         let owners = vec![None; usize::from(SLOTS)];
         let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), is_polled: false };
-        let map = Arc::new(watch::Sender::new(map));
+        let map = watch::Sender::new(map);
         let refresh = Arc::new(Notify::new());
         let factory = NodeFactory { options, runtime: Handle::current() };
-        let poller = SlotMapPoller {
-            discovery: Discovery::new(seeds, factory.options.clone()),
-            factory: factory.clone(),
-            map: Arc::clone(&map),
-            refresh: Arc::clone(&refresh),
-            error_log: LogLimiter::new(),
-        };
-        let task = tokio::spawn(poller.run()).abort_handle();
-        Self { map, refresh, factory, task }
+        let discovery = Discovery::new(seeds, factory.options.clone());
+        let task = tokio::spawn(poll_slot_map(discovery, factory.clone(), map.clone(), Arc::clone(&refresh)));
+        Self { map, refresh, factory, _task: AbortOnDropHandle::new(task) }
     }
 
     /// Returns a message if a node fails the preflight checks. An unreachable cluster is not an error.
@@ -166,7 +148,7 @@ impl Cluster {
         let map = self.map.borrow();
         let mut primaries: Vec<_> =
             map.serving().map(|node| Primary { node: Arc::clone(&node.supervised), partitions: Vec::new() }).collect();
-        primaries.sort_by(|one, other| one.node.description().cmp(other.node.description()));
+        primaries.sort_by(|one, other| one.node.description.cmp(&other.node.description));
         for partition in partitions {
             let Some(owner) = map.owner(slot(&partition.prefix)) else { continue };
             if let Some(primary) = primaries.iter_mut().find(|primary| Arc::ptr_eq(&primary.node, &owner.supervised)) {
@@ -187,6 +169,10 @@ impl Cluster {
 impl SlotMap {
     fn owner(&self, slot: u16) -> Option<&Node> {
         self.nodes.get((*self.owners.get(usize::from(slot))?)?)
+    }
+
+    fn is_healthy(&self) -> bool {
+        self.owners.iter().all(Option::is_some) && self.serving().all(|node| node.supervised.is_up())
     }
 
     fn unserved_error(&self) -> StoreError {
@@ -220,14 +206,11 @@ impl SlotMap {
             self.nodes[*owner].last_used = Instant::now();
         }
         for (from, to, endpoint) in &view.ranges {
-            let index = match nodes.iter().position(|node| node.endpoint == *endpoint) {
-                Some(index) => index,
-                None => {
-                    let known = self.nodes.iter().find(|node| node.endpoint == *endpoint);
-                    nodes.push(known.cloned().unwrap_or_else(|| factory.node(endpoint)));
-                    nodes.len() - 1
-                }
-            };
+            let index = nodes.iter().position(|node| node.endpoint == *endpoint).unwrap_or_else(|| {
+                let known = self.nodes.iter().find(|node| node.endpoint == *endpoint);
+                nodes.push(known.cloned().unwrap_or_else(|| factory.node(endpoint)));
+                nodes.len() - 1
+            });
             owners[usize::from(*from)..=usize::from(*to)].fill(Some(index));
         }
         for node in &self.nodes {
@@ -249,54 +232,35 @@ impl NodeFactory {
     }
 }
 
-/// The background task that refreshes the slot map.
-struct SlotMapPoller {
-    discovery: Discovery,
+/// Keeps `map` up to date. `refresh` triggers an early poll.
+async fn poll_slot_map(
+    mut discovery: Discovery,
     factory: NodeFactory,
-    map: Arc<watch::Sender<SlotMap>>,
+    map: watch::Sender<SlotMap>,
     refresh: Arc<Notify>,
-    error_log: LogLimiter<60, NodeError>,
-}
-
-impl SlotMapPoller {
-    async fn run(mut self) {
-        let query = view_query();
-        loop {
-            self.discovery.set_discovered(self.map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
-            let view = best_view(self.discovery.query_all(&query).await, &self.factory.options);
-            if let Err(error) = &view {
-                self.log_error(error);
-            } else if self.error_log.reset().is_some() {
-                tracing::info!("the cluster is reachable again");
+) {
+    let (query, error_log) = (view_query(), LogLimiter::<60, NodeError>::new());
+    loop {
+        discovery.set_discovered(map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
+        let view = best_view(discovery.query_all(&query).await, &factory.options);
+        match &view {
+            Ok(_) if error_log.reset().is_some() => tracing::info!("the cluster is reachable again"),
+            Ok(_) => {}
+            Err(error) if !error_log.allow_for(error.clone()) => {}
+            Err(NodeError::Unusable(text)) => tracing::error!("the cluster cannot be used: {text}"),
+            Err(error) => tracing::error!("the cluster cannot be reached: {error}"),
+        }
+        map.send_modify(|map| {
+            map.is_polled = true;
+            match view {
+                Ok(view) => map.update(&view, &factory),
+                // Keep the previous assignments. Each node's supervisor tracks its health separately.
+                Err(error) => map.error = Some(error),
             }
-            self.map.send_modify(|map| {
-                map.is_polled = true;
-                match &view {
-                    Ok(view) => map.update(view, &self.factory),
-                    // Keep the previous assignments. Each node's supervisor tracks its health separately.
-                    Err(error) => map.error = Some(error.clone()),
-                }
-            });
-            let healthy = {
-                let map = self.map.borrow();
-                map.owners.iter().all(Option::is_some) && map.serving().all(|node| node.supervised.is_up())
-            };
-            let delay = if healthy { POLL_INTERVAL } else { DEGRADED_POLL_INTERVAL };
-            tokio::time::sleep(MIN_POLL_INTERVAL).await;
-            let _ = timeout(delay, self.refresh.notified()).await;
-        }
-    }
-
-    fn log_error(&self, error: &NodeError) {
-        if !self.error_log.allow_for(error.clone()) {
-            return;
-        }
-        match error {
-            NodeError::Unreachable(text) | NodeError::NotReady(text) => {
-                tracing::error!("the cluster cannot be reached: {text}")
-            }
-            NodeError::Unusable(text) => tracing::error!("the cluster cannot be used: {text}"),
-        }
+        });
+        let delay = if map.borrow().is_healthy() { POLL_INTERVAL } else { DEGRADED_POLL_INTERVAL };
+        tokio::time::sleep(MIN_POLL_INTERVAL).await;
+        let _ = timeout(delay, refresh.notified()).await;
     }
 }
 
@@ -314,7 +278,7 @@ fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, options: &ConnectOptions)
     for (node, reply) in replies {
         match parse_view(&node, reply, options) {
             Ok(view) => best = Some(if let Some(best) = best { best.better(view) } else { view }),
-            Err(error) => errors.push(error.context(&format!("Redis at {}", format_endpoint(&node)))),
+            Err(error) => errors.push(error.context(&format!("Redis at {node}"))),
         }
     }
     best.ok_or_else(|| {

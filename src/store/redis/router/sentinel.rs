@@ -3,24 +3,22 @@
 //! A partitioned Sentinel keeps reporting the old primary, so the reply with the highest configuration epoch wins. This
 //! detects a failover even while the old primary is still reachable.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use redis::{Pipeline, RedisError, Value, from_redis_value};
 use tokio::{
     sync::{Notify, watch},
-    task::AbortHandle,
     time::timeout,
 };
+
+use tokio_util::task::AbortOnDropHandle;
 
 use super::discovery::{Discovery, PeerReply};
 use crate::{
     store::{
         RedisEndpoint,
         redis::{
-            conn::{
-                connect::{ConnectOptions, format_endpoint},
-                errors,
-            },
+            conn::{connect::ConnectOptions, errors},
             preflight::NodeError,
         },
     },
@@ -31,36 +29,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A handle to the task that polls the Sentinels. Dropping it stops the task.
 pub(crate) struct Sentinels {
-    master: String,
-    latest: watch::Receiver<PollResult>,
+    pub(super) master: String,
+    /// The result of the latest poll.
+    latest: watch::Receiver<Result<RedisEndpoint, NodeError>>,
     refresh: Arc<Notify>,
-    task: AbortHandle,
-}
-
-/// The result and sequence number of a poll.
-#[derive(Clone, Debug)]
-struct PollResult {
-    number: u64,
-    primary: Result<RedisEndpoint, NodeError>,
-}
-
-impl fmt::Debug for Sentinels {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sentinels").field("master", &self.master).field("latest", &self.latest).finish()
-    }
-}
-
-impl Drop for Sentinels {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 impl Sentinels {
     /// Starts polling the Sentinels at `addresses` for the primary named `master`.
     pub(crate) fn start(addresses: &[(String, u16)], master: &str, options: ConnectOptions) -> Self {
         let initial = NodeError::Unreachable("the Sentinels have not replied yet".to_owned());
-        let (sender, latest) = watch::channel(PollResult { number: 0, primary: Err(initial) });
+        let (sender, latest) = watch::channel(Err(initial));
         let refresh = Arc::new(Notify::new());
         let mut discovery = Discovery::new(addresses, options);
         let task_refresh = Arc::clone(&refresh);
@@ -68,24 +48,22 @@ impl Sentinels {
         let task = tokio::spawn(async move {
             let query = primary_query(&name);
             loop {
-                let primary = select_primary(&name, discovery.query_all(&query).await);
-                sender.send_modify(|result| *result = PollResult { number: result.number + 1, primary });
+                let _ = sender.send(select_primary(&name, discovery.query_all(&query).await));
                 // Poll early if `find_primary` is waiting.
                 let _ = timeout(POLL_INTERVAL, task_refresh.notified()).await;
             }
         });
-        Self { master: master.to_owned(), latest, refresh, task: task.abort_handle() }
+        Self { master: master.to_owned(), latest, refresh, _task: AbortOnDropHandle::new(task) }
     }
 
     /// Triggers a poll and returns the primary.
     pub(crate) async fn find_primary(&self, store_timeout: Duration) -> Result<RedisEndpoint, NodeError> {
         let mut latest = self.latest.clone();
-        let before = latest.borrow().number;
+        latest.mark_unchanged();
         self.refresh.notify_one();
         // A poll can take several timeouts: connecting, TLS, authentication and the query each have their own.
-        let polled = timeout(store_timeout * 8, latest.wait_for(|result| result.number > before)).await;
-        match polled {
-            Ok(Ok(result)) => result.primary.clone(),
+        match timeout(store_timeout * 8, latest.changed()).await {
+            Ok(Ok(())) => latest.borrow().clone(),
             Ok(Err(_)) | Err(_) => Err(NodeError::Unreachable("no Sentinel replied within store.timeout".to_owned())),
         }
     }
@@ -93,19 +71,13 @@ impl Sentinels {
     /// Waits until the Sentinels report a primary other than `current`.
     pub(crate) async fn wait_for_new_primary(&self, current: &RedisEndpoint) -> RedisEndpoint {
         let mut latest = self.latest.clone();
-        let has_changed = |result: &PollResult| matches!(&result.primary, Ok(primary) if primary != current);
-        if let Ok(result) = latest.wait_for(has_changed).await
-            && let Ok(primary) = &result.primary
+        if let Ok(Ok(primary)) =
+            latest.wait_for(|found| found.as_ref().is_ok_and(|primary| primary != current)).await.as_deref()
         {
             return primary.clone();
         }
         // The polling task has ended, so no change will ever be reported.
         std::future::pending().await
-    }
-
-    /// Returns a description for messages.
-    pub(crate) fn describe(&self) -> String {
-        format!("Redis primary {} (via Sentinel)", self.master)
     }
 }
 
@@ -148,10 +120,8 @@ pub(crate) fn select_primary(
     }
     let unusable = errors.iter().find(|(_, error)| matches!(error, NodeError::Unusable(_)));
     Err(match (unusable, errors.first()) {
-        (Some((sentinel, error)), _) => error.clone().context(&format!("Sentinel at {}", format_endpoint(sentinel))),
-        (None, Some((sentinel, error))) => {
-            error.clone().context(&format!("no Sentinel is reachable; {}", format_endpoint(sentinel)))
-        }
+        (Some((sentinel, error)), _) => error.clone().context(&format!("Sentinel at {sentinel}")),
+        (None, Some((sentinel, error))) => error.clone().context(&format!("no Sentinel is reachable; {sentinel}")),
         (None, None) => NodeError::Unreachable("store.url lists no Sentinels".to_owned()),
     })
 }
@@ -167,10 +137,13 @@ fn parse_reply(reply: Vec<Result<Value, RedisError>>) -> Result<Option<(u64, Red
     let Some((host, port)) = address else { return Ok(None) };
     // The primary may have been removed between the two commands.
     let details: Vec<String> = details.ok().and_then(|value| from_redis_value(value).ok()).unwrap_or_default();
-    // The details alternate field names and values.
-    let epoch = details.iter().zip(details.iter().skip(1)).find(|(name, _)| *name == "config-epoch");
-    let epoch = epoch.and_then(|(_, epoch)| epoch.parse().ok()).unwrap_or(0);
+    let epoch = detail(&details, "config-epoch").and_then(|epoch| epoch.parse().ok()).unwrap_or(0);
     Ok(Some((epoch, RedisEndpoint::Tcp(host, port))))
+}
+
+/// Returns a field of the reply to `SENTINEL MASTER`, which alternates names and values.
+pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
+    details.iter().skip_while(|field| *field != name).nth(1).map(String::as_str)
 }
 
 /// Classifies a Sentinel error and adds a remedy.
@@ -178,27 +151,23 @@ fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text);
     }
-    match error.code() {
-        Some("NOAUTH") => {
-            NodeError::Unusable("a password is required: set store.sentinel_auth = \"USER:PASSWORD\"".to_owned())
-        }
-        Some("WRONGPASS") => NodeError::Unusable("the credentials in store.sentinel_auth were rejected".to_owned()),
-        Some("NOPERM") => NodeError::Unusable(
+    let detail = error.detail().unwrap_or_default();
+    let remedy = match error.code() {
+        Some("NOAUTH") => "a password is required: set store.sentinel_auth = \"USER:PASSWORD\"",
+        Some("NOPERM") => {
             "the user in store.sentinel_auth needs these permissions: +sentinel|get-master-addr-by-name \
              +sentinel|master"
-                .to_owned(),
-        ),
-        Some("ERR") if error.detail().is_some_and(|text| text.starts_with("unknown command")) => NodeError::Unusable(
-            "the server is not a Sentinel: check that store.url uses the Sentinel port, not the Redis port".to_owned(),
-        ),
-        Some("ERR") if error.detail().is_some_and(|text| text.contains("No such master")) => {
-            NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned())
         }
-        Some(_) | None if errors::is_misconfiguration(error) => {
-            NodeError::Unusable("the credentials in store.sentinel_auth were rejected".to_owned())
+        Some("ERR") if detail.starts_with("unknown command") => {
+            "the server is not a Sentinel: check that store.url uses the Sentinel port, not the Redis port"
         }
-        Some(_) | None => NodeError::Unreachable(error.to_string()),
-    }
+        Some("ERR") if detail.contains("No such master") => {
+            return NodeError::Unreachable("the Sentinel does not monitor this primary".to_owned());
+        }
+        Some(_) | None if errors::is_misconfiguration(error) => "the credentials in store.sentinel_auth were rejected",
+        Some(_) | None => return NodeError::Unreachable(error.to_string()),
+    };
+    NodeError::Unusable(remedy.to_owned())
 }
 
 #[cfg(test)]

@@ -15,9 +15,10 @@ use std::{
 use redis::RedisError;
 use tokio::{
     sync::watch,
-    task::AbortHandle,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
+
+use tokio_util::task::AbortOnDropHandle;
 
 use super::sentinel::Sentinels;
 use crate::{
@@ -26,7 +27,7 @@ use crate::{
         redis::{
             conn::{
                 HEARTBEAT_INTERVAL, MAX_MISSED_HEARTBEATS, NodeConnections,
-                connect::{self, ConnectOptions, Drivers, format_endpoint},
+                connect::{self, ConnectOptions, Drivers},
                 errors::{self, TopologyKind},
             },
             preflight::{self, NodeError, SettingWarning},
@@ -43,15 +44,14 @@ const MAX_FAILOVER_BACKOFF: Duration = Duration::from_millis(250);
 const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
 
 /// A handle to a node that reconnects automatically. Dropping it stops the supervisor and closes the connections.
-#[derive(Debug)]
 pub(crate) struct SupervisedNode {
     /// Names the node in messages.
-    description: String,
+    pub(crate) description: String,
     state: Arc<watch::Sender<ConnectionState>>,
     /// Makes the next heartbeat run the preflight checks.
     recheck_requested: Arc<AtomicBool>,
     write_error_log: LogLimiter<60>,
-    task: AbortHandle,
+    _task: AbortOnDropHandle<()>,
 }
 
 #[derive(Clone, Debug)]
@@ -89,12 +89,8 @@ impl SupervisedNode {
             logged_warnings: Vec::new(),
             current: None,
         };
-        let task = tokio::spawn(supervisor.run()).abort_handle();
-        Self { description, state, recheck_requested, write_error_log: LogLimiter::new(), task }
-    }
-
-    pub(crate) fn description(&self) -> &str {
-        &self.description
+        let task = AbortOnDropHandle::new(tokio::spawn(supervisor.run()));
+        Self { description, state, recheck_requested, write_error_log: LogLimiter::new(), _task: task }
     }
 
     /// Waits for the current connection attempt. Fails only if the node is misconfigured.
@@ -124,12 +120,8 @@ impl SupervisedNode {
 
     /// Returns the connections, waiting until `deadline` if a reconnect is in progress.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
-        match self.wait_for_state(deadline, |state| !matches!(state, ConnectionState::Reconnecting)).await {
-            ConnectionState::Rechecking(conns, _) => Ok(conns),
-            state @ (ConnectionState::Up(_) | ConnectionState::Reconnecting | ConnectionState::Down(_)) => {
-                state.into_connections()
-            }
-        }
+        let state = self.wait_for_state(deadline, |state| !matches!(state, ConnectionState::Reconnecting)).await;
+        if let ConnectionState::Rechecking(conns, _) = state { Ok(conns) } else { state.into_connections() }
     }
 
     /// Like [`get`](Self::get), but also waits for any pending check of the node's role and permissions.
@@ -157,8 +149,8 @@ impl SupervisedNode {
         if !errors::needs_immediate_recheck(message) {
             // Only the first rejection per heartbeat takes the logging lock.
             let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
-            if !was_requested && errors::is_write_blocked(message) {
-                self.log_write_error(message);
+            if !was_requested && errors::is_write_blocked(message) && self.write_error_log.allow() {
+                tracing::error!("the store is rejecting new keys: {message}");
             }
             return;
         }
@@ -174,13 +166,6 @@ impl SupervisedNode {
             }
             true
         });
-    }
-
-    /// Logs a rejected write, at most once per minute.
-    fn log_write_error(&self, message: &str) {
-        if self.write_error_log.allow() {
-            tracing::error!("the store is rejecting new keys: {message}");
-        }
     }
 }
 
@@ -200,12 +185,6 @@ impl ConnectionState {
             ConnectionState::Rechecking(_, rejections) => rejections.count,
             ConnectionState::Up(_) | ConnectionState::Reconnecting | ConnectionState::Down(_) => 0,
         }
-    }
-}
-
-impl Drop for SupervisedNode {
-    fn drop(&mut self) {
-        self.task.abort();
     }
 }
 
@@ -258,8 +237,8 @@ impl Supervisor {
     /// Connects and runs the preflight checks.
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
         let endpoint = self.target.endpoint(self.options.timeout).await?;
-        let connected = NodeConnections::connect(&endpoint, &self.options).await;
-        let (conns, drivers) = match connected {
+        self.current = Some(endpoint.clone());
+        let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
             Err(error) => {
                 // Redis sends its reason, such as `maxclients`, before it drops a connection. Reconnect to read it.
@@ -268,23 +247,11 @@ impl Supervisor {
                 } else {
                     None
                 };
-                self.current = Some(endpoint);
                 return Err(self.classify_connect_error(&rejection.unwrap_or(error)));
             }
         };
-        self.current = Some(endpoint);
-        let warnings = self.run_preflight(&conns).await?;
-        self.log_warnings(warnings);
+        self.run_preflight(&conns).await?;
         Ok((conns, drivers))
-    }
-
-    fn log_warnings(&mut self, warnings: Vec<SettingWarning>) {
-        for warning in warnings {
-            if !self.logged_warnings.contains(&warning) {
-                self.logged_warnings.push(warning);
-                tracing::warn!(redis = %self.describe(), "{}", warning.message());
-            }
-        }
     }
 
     /// Classifies a connection error and appends its likely causes.
@@ -302,21 +269,22 @@ impl Supervisor {
         }
     }
 
-    /// Checks the server's settings and permissions.
-    async fn run_preflight(&self, conns: &NodeConnections) -> Result<Vec<SettingWarning>, NodeError> {
-        let warnings = match timeout(self.options.timeout, preflight::check_server(conns, &self.options)).await {
-            Ok(result) => result?,
-            Err(_) => return Err(timed_out()),
-        };
+    /// Checks the server's settings and permissions, and logs the risky settings.
+    async fn run_preflight(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
+        let checked = timeout(self.options.timeout, preflight::check_server(conns, &self.options)).await;
+        let warnings = checked.map_err(|_| timed_out())??;
         // Allow extra time, because this includes a replica wait that may time out.
-        match timeout(self.options.timeout * 5, preflight::check_commands(conns, &self.options)).await {
-            Ok(result) => {
-                // `Some` if Redis temporarily rejects writes. The node stays up, because replays still work.
-                conns.set_write_error(result?);
-                Ok(warnings)
+        let checked = timeout(self.options.timeout * 5, preflight::check_commands(conns, &self.options)).await;
+        let no_reply = |_| NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned());
+        // `Some` if Redis temporarily rejects writes. The node stays up, because replays still work.
+        conns.set_write_error(checked.map_err(no_reply)??);
+        for warning in warnings {
+            if !self.logged_warnings.contains(&warning) {
+                self.logged_warnings.push(warning);
+                tracing::warn!(redis = %self.describe(), "{warning}");
             }
-            Err(_) => Err(NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned())),
         }
+        Ok(())
     }
 
     /// Sends heartbeats and repeats the preflight checks until the connections must be replaced. Returns the cause.
@@ -357,16 +325,10 @@ impl Supervisor {
             }
             if needs_preflight {
                 let rejections_before = self.state.borrow().rejection_count();
-                alive = match self.run_preflight(conns).await {
-                    Ok(warnings) => {
-                        self.log_warnings(warnings);
-                        true
-                    }
+                match self.run_preflight(conns).await {
+                    Ok(()) => self.finish_recheck(rejections_before),
                     Err(failure @ NodeError::Unusable(_)) => return failure,
-                    Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => false,
-                };
-                if alive {
-                    self.finish_recheck(rejections_before);
+                    Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => alive = false,
                 }
             }
             missed = if alive { 0 } else { missed + 1 };
@@ -406,9 +368,7 @@ impl Supervisor {
 
     /// Returns the node's address for logs, without credentials.
     fn describe(&self) -> String {
-        self.current
-            .as_ref()
-            .map_or_else(|| self.target.describe(), |endpoint| format!("Redis at {}", format_endpoint(endpoint)))
+        self.current.as_ref().map_or_else(|| self.target.describe(), |endpoint| format!("Redis at {endpoint}"))
     }
 }
 
@@ -418,18 +378,15 @@ fn timed_out() -> NodeError {
 
 /// Returns 50-100% of `delay` at random, so that instances do not reconnect simultaneously.
 fn jittered(delay: Duration) -> Duration {
-    let mut byte = [0];
     // A failure here only removes the jitter.
-    let _ = getrandom::fill(&mut byte);
-    delay / 2 + delay * u32::from(byte[0]) / 512
+    delay / 2 + delay * (getrandom::u32().unwrap_or_default() % 256) / 512
 }
 
 /// The source of a node's address.
-#[derive(Debug)]
 pub(crate) enum Target {
     Fixed(RedisEndpoint),
     /// The primary currently reported by the Sentinels.
-    Sentinels(Arc<Sentinels>),
+    Sentinels(Sentinels),
 }
 
 impl Target {
@@ -447,7 +404,7 @@ impl Target {
         match (self, current) {
             (Self::Sentinels(sentinels), Some(current)) => {
                 let primary = sentinels.wait_for_new_primary(current).await;
-                NodeError::Unreachable(format!("the Sentinels report a new primary: {}", format_endpoint(&primary)))
+                NodeError::Unreachable(format!("the Sentinels report a new primary: {primary}"))
             }
             (Self::Fixed(_) | Self::Sentinels(_), _) => std::future::pending().await,
         }
@@ -456,8 +413,8 @@ impl Target {
     /// Returns a description for messages, without resolving the address.
     pub(crate) fn describe(&self) -> String {
         match self {
-            Self::Fixed(endpoint) => format!("Redis at {}", format_endpoint(endpoint)),
-            Self::Sentinels(sentinels) => sentinels.describe(),
+            Self::Fixed(endpoint) => format!("Redis at {endpoint}"),
+            Self::Sentinels(sentinels) => format!("Redis primary {} (via Sentinel)", sentinels.master),
         }
     }
 }
