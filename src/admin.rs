@@ -269,7 +269,7 @@ mod tests {
 
     fn fixture(token: Option<&str>) -> Fixture {
         let (store, faults) = stub();
-        let shutdown = Shutdown::new();
+        let shutdown = Shutdown::default();
         let settings = Settings { listen: None, token_file: None, token: token.map(str::to_owned) };
         let (reloads, _) = mpsc::channel(1);
         let admin = Admin::new(store, shutdown.clone(), reloads, Metrics::new(), Box::new(Report::default));

@@ -126,7 +126,7 @@ impl App {
             .await
             .map_err(AppError::ConfigChanged)?;
         scrape_metrics::store(&metrics, &store);
-        let shutdown = Shutdown::new();
+        let shutdown = Shutdown::default();
         let stop_admin = CancellationToken::new();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
@@ -437,7 +437,7 @@ pub(crate) async fn run(
     app.log_startup();
     let systemd = SystemdNotifier::from_environment();
     systemd.ready(&app.address);
-    let watchdog = systemd.spawn_watchdog();
+    let _watchdog = systemd.spawn_watchdog();
 
     let admin = Arc::clone(&app.admin);
     let mut drain_started: Option<Instant> = None;
@@ -511,9 +511,6 @@ pub(crate) async fn run(
         () = wait_for_stop_signal(&mut signals) => {}
     }
     app.shut_down_admin().await;
-    if let Some(watchdog) = watchdog {
-        watchdog.abort();
-    }
     tracing::info!(drain_seconds = drain_started.map(|since| since.elapsed().as_secs_f64()), "oncegate stopped");
     mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }

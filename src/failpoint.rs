@@ -8,7 +8,8 @@
 //! - `ONCEGATE_DEFECT`: the deliberate bug that a wrapper around the store adds.
 
 /// A location where a crash or panic can be injected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumIter, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub(crate) enum Point {
     /// After checking that the claim's lease is still valid, and before anything is written to the upstream.
     Dispatch,
@@ -30,6 +31,7 @@ pub(crate) enum Point {
     AfterCommit,
     /// A stage of a write to any store backend.
     #[cfg(any(test, feature = "failpoints"))]
+    #[strum(disabled)]
     Store(crate::idempotency::swap::WriteKind, Stage),
 }
 

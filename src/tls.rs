@@ -56,19 +56,6 @@ pub struct ClientSettings {
     pub verification: Verification,
 }
 
-impl fmt::Debug for ClientSettings {
-    /// Redacts the private key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ClientSettings")
-            .field("ca", &self.ca.is_some())
-            .field("cert", &self.cert.is_some())
-            .field("key", &self.key.as_ref().map(|_| "***"))
-            .field("server_name", &self.server_name)
-            .field("verification", &self.verification)
-            .finish()
-    }
-}
-
 /// An invalid value in [`ClientSettings`] or [`server::ServerSettings`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SettingsError {
@@ -94,7 +81,7 @@ pub enum Setting {
 /// A validated TLS client configuration. Two clients are equal if their settings are.
 #[derive(Clone)]
 pub struct Client {
-    settings: ClientSettings,
+    pub(crate) settings: ClientSettings,
     /// The validity period of the client certificate, if there is one.
     validity: Option<Validity>,
     name: Option<ServerName<'static>>,
@@ -112,8 +99,9 @@ impl PartialEq for Client {
 impl Eq for Client {}
 
 impl fmt::Debug for Client {
+    /// Omits the settings, which include the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.settings.fmt(f)
+        f.debug_struct("Client").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
@@ -150,10 +138,8 @@ impl Client {
                 builder.with_client_auth_cert(chain, key).map_err(|error| invalid(Setting::Key, error.to_string()))?
             }
         };
-        let name = match &settings.server_name {
-            Some(name) => Some(server_name(name).map_err(|error| invalid(Setting::ServerName, error.to_string()))?),
-            None => None,
-        };
+        let name = settings.server_name.as_deref().map(server_name).transpose();
+        let name = name.map_err(|error| invalid(Setting::ServerName, error.to_string()))?;
         let cert_requested = Arc::new(AtomicBool::new(false));
         let resolver = Arc::clone(&config.client_auth_cert_resolver);
         config.client_auth_cert_resolver =
@@ -171,16 +157,6 @@ impl Client {
         Arc::clone(&self.config)
     }
 
-    /// Returns [`ClientSettings::verification`].
-    pub(crate) fn verification(&self) -> Verification {
-        self.settings.verification
-    }
-
-    /// Returns [`ClientSettings::server_name`].
-    pub(crate) fn server_name(&self) -> Option<&str> {
-        self.settings.server_name.as_deref()
-    }
-
     /// Performs a TLS handshake with `host` over `stream`, offering the protocols in `alpn`.
     ///
     /// A TLS 1.3 server rejects a client certificate only after the client has finished its handshake. This function
@@ -192,10 +168,7 @@ impl Client {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = match &self.name {
-            Some(name) => name.clone(),
-            None => server_name(host).map_err(io::Error::other)?,
-        };
+        let name = self.name.clone().map_or_else(|| server_name(host), Ok).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let started = Instant::now();
         let protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();

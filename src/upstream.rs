@@ -416,7 +416,7 @@ impl Connection {
     #[must_use]
     pub fn with_permit(mut self, permit: &UpstreamPermit) -> Self {
         match &mut self.inner {
-            ConnectionKind::Http1(checkout) => checkout.hold_permit(permit.clone()),
+            ConnectionKind::Http1(checkout) => checkout.tracker().hold_permit(permit.clone()),
             ConnectionKind::Http2(stream) => stream.permit = Some(permit.clone()),
         }
         self
@@ -425,7 +425,7 @@ impl Connection {
     /// Returns a handle to the write progress of the request, or `None` on HTTP/2, where requests share a socket.
     pub fn progress(&self) -> Option<WriteProgress> {
         match &self.inner {
-            ConnectionKind::Http1(checkout) => Some(checkout.progress()),
+            ConnectionKind::Http1(checkout) => Some(WriteProgress(Arc::clone(checkout.tracker()))),
             ConnectionKind::Http2(_) => None,
         }
     }

@@ -16,7 +16,8 @@ use std::{
 };
 
 use rustix::net::SendFlags;
-use tokio::{task::JoinHandle, time::MissedTickBehavior};
+use tokio::time::MissedTickBehavior;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Prevents a stalled systemd from blocking the proxy.
 const SEND_TIMEOUT: Duration = Duration::from_millis(200);
@@ -66,19 +67,19 @@ impl SystemdNotifier {
         self.send(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}\nSTATUS=draining", within.as_micros()));
     }
 
-    /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a stalled runtime. Abort
-    /// the task to stop it.
-    pub(super) fn spawn_watchdog(&self) -> Option<JoinHandle<()>> {
+    /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a stalled runtime. Drop
+    /// the result to stop it.
+    pub(super) fn spawn_watchdog(&self) -> Option<AbortOnDropHandle<()>> {
         let socket = self.socket.as_ref()?.try_clone().ok()?;
         let mut ticks = tokio::time::interval(self.watchdog_timeout? / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Some(tokio::spawn(async move {
+        Some(AbortOnDropHandle::new(tokio::spawn(async move {
             loop {
                 ticks.tick().await;
                 // Ignore errors: the next tick retries before the watchdog expires.
                 let _ = rustix::net::send(&socket, b"WATCHDOG=1", SendFlags::DONTWAIT);
             }
-        }))
+        })))
     }
 
     fn send(&self, notification: &str) {

@@ -7,6 +7,7 @@
 use std::{io::Write, sync::LazyLock};
 
 use parking_lot::Mutex;
+use strum::IntoEnumIterator;
 
 use super::Point;
 use crate::idempotency::swap::WriteKind;
@@ -39,18 +40,6 @@ pub(crate) enum Stage {
 /// The version string printed by `--version`.
 pub(crate) const VERSION: &str =
     concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
-
-const POINTS: [(&str, Point); 9] = [
-    ("dispatch", Point::Dispatch),
-    ("dispatched", Point::Dispatched),
-    ("response-head", Point::ResponseHead),
-    ("response-read", Point::ResponseRead),
-    ("response-sent", Point::ResponseSent),
-    ("probe-request", Point::ProbeRequest),
-    ("probe-response", Point::ProbeResponse),
-    ("before-commit", Point::BeforeCommit),
-    ("after-commit", Point::AfterCommit),
-];
 
 const OPERATIONS: [(&str, WriteKind); 9] = [
     ("claim", WriteKind::Claim),
@@ -134,7 +123,7 @@ fn named_points() -> impl Iterator<Item = (String, Point)> {
             (format!("after-{name}"), Point::Store(operation, Stage::After)),
         ]
     });
-    store.chain(POINTS.map(|(name, point)| (name.to_owned(), point)))
+    store.chain(Point::iter().map(|point| (<&str>::from(point).to_owned(), point)))
 }
 
 /// Writes directly to stderr, because queued log lines are lost when the process is killed.

@@ -97,12 +97,6 @@ struct RefreshState {
     document: Vec<u8>,
 }
 
-/// An unparsed JWKS from a file or URL.
-struct LoadedDocument {
-    document: Vec<u8>,
-    refresh_after: Duration,
-}
-
 #[derive(Debug, thiserror::Error)]
 enum LoadError {
     #[error("cannot read the file: {0}")]
@@ -189,14 +183,12 @@ impl Shared {
     /// Loads the JWKS once and returns the delay until the next load.
     async fn load(&self, state: &mut RefreshState) -> Duration {
         let loaded = match &self.source {
-            JwksSource::File(path) => {
-                read_file(path).await.map(|document| LoadedDocument { document, refresh_after: FILE_POLL_INTERVAL })
-            }
+            JwksSource::File(path) => read_file(path).await.map(|document| (document, FILE_POLL_INTERVAL)),
             JwksSource::Url(url) => download(url).await,
         };
-        let loaded = loaded.and_then(|loaded| Ok((KeySet::parse(&loaded.document)?, loaded)));
+        let loaded = loaded.and_then(|(document, ttl)| Ok((KeySet::parse(&document)?, document, ttl)));
         let refresh_after = match loaded {
-            Ok((keys, LoadedDocument { document, refresh_after })) => {
+            Ok((keys, document, refresh_after)) => {
                 if state.document != document || state.failures > 0 {
                     let (count, skipped) = (keys.count(), keys.skipped);
                     tracing::info!(source = self.source.location(), count, skipped, "JWKS loaded");
@@ -236,7 +228,8 @@ impl Shared {
     }
 }
 
-async fn download(url: &JwksUrl) -> Result<LoadedDocument, LoadError> {
+/// Returns the unparsed JWKS, and the time until it should be downloaded again.
+async fn download(url: &JwksUrl) -> Result<(Vec<u8>, Duration), LoadError> {
     let client = HttpClient::new(url.tls.as_ref(), Limits { timeout: FETCH_TIMEOUT, max_body_bytes: MAX_JWKS_BYTES });
     let request = Request::get(&url.text).header(header::ACCEPT, "application/jwk-set+json, application/json");
     let (head, body) = match client.send(request.body(Bytes::new()).map_err(RequestError::from)?).await {
@@ -244,7 +237,7 @@ async fn download(url: &JwksUrl) -> Result<LoadedDocument, LoadError> {
         result => result?.into_parts(),
     };
     match head.status {
-        StatusCode::OK => Ok(LoadedDocument { document: body.into(), refresh_after: cache_ttl(&head.headers) }),
+        StatusCode::OK => Ok((body.into(), cache_ttl(&head.headers))),
         status if status.is_redirection() => Err(LoadError::Redirect(status)),
         status => Err(LoadError::Status(status)),
     }

@@ -67,12 +67,13 @@ pub struct MemoryBudget {
     counters: Arc<Counters>,
 }
 
+#[derive(Default)]
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
     /// The part of `used` that consists of large request bodies.
     large: AtomicU64,
-    uploads: WaitingUploads<PartialUpload>,
+    uploads: WaitingUploads,
     responses: WaitingResponses,
     /// Notified when a reservation grows under [pressure](MemoryBudget::pressure).
     pressure: Notify,
@@ -127,16 +128,7 @@ impl Drop for WaitingResponse {
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
-        Self {
-            counters: Arc::new(Counters {
-                limit: AtomicU64::new(limit),
-                used: AtomicU64::new(0),
-                large: AtomicU64::new(0),
-                uploads: WaitingUploads::new(),
-                responses: WaitingResponses::default(),
-                pressure: Notify::new(),
-            }),
-        }
+        Self { counters: Arc::new(Counters { limit: AtomicU64::new(limit), ..Counters::default() }) }
     }
 
     /// Changes the limit, and sheds the waiting responses that no longer fit. Other reservations are unaffected.

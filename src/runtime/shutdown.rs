@@ -1,13 +1,14 @@
 //! Graceful shutdown phases, and a handle that tasks use to wait for them.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use tokio::sync::watch;
 
 /// The progress of a graceful shutdown. Phases only advance.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     /// Shutdown has not started.
+    #[default]
     Running,
     /// The readiness check fails and clients are told to reconnect, but requests are served (`server.shutdown_delay`).
     NotReady,
@@ -18,23 +19,12 @@ pub enum Phase {
 }
 
 /// A handle to observe and advance the shutdown phase. Clones share the same state.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Shutdown {
-    phase: Arc<watch::Sender<Phase>>,
-}
-
-impl Default for Shutdown {
-    fn default() -> Self {
-        Self::new()
-    }
+    phase: watch::Sender<Phase>,
 }
 
 impl Shutdown {
-    /// Creates a handle in [`Phase::Running`].
-    pub fn new() -> Self {
-        Self { phase: Arc::new(watch::Sender::new(Phase::Running)) }
-    }
-
     /// Returns the current phase.
     pub fn phase(&self) -> Phase {
         *self.phase.borrow()

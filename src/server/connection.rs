@@ -19,7 +19,7 @@ use super::{
     lingering_close,
     request::handle,
     stall_timeout::StreamExecutor,
-    timeouts::{self, Activity, ActivityIo, StopReason, TimedConnection},
+    timeouts::{Activity, ActivityIo, StopReason, TimedConnection},
 };
 use crate::{
     proxy::{Settings, body::SEND_BUFFER_BYTES},
@@ -28,6 +28,15 @@ use crate::{
 };
 
 type Io = ActivityIo<Transport>;
+
+/// A client connection whose transport and HTTP version are known.
+pub(super) struct Connection<'a> {
+    pub(super) server: &'a Server,
+    /// The settings when the connection was accepted.
+    pub(super) settings: &'a Settings,
+    pub(super) client: Arc<Client>,
+    pub(super) activity: Arc<Activity>,
+}
 
 enum ServeResult {
     /// The connection has closed or must be closed. Here, `StopReason::Idle` means that shutdown is closing it with no
@@ -38,17 +47,12 @@ enum ServeResult {
 }
 
 /// Serves HTTP/1.1 requests until the connection closes.
-pub(super) async fn serve_http1(
-    server: &Server,
-    settings: &Settings,
-    mut io: Io,
-    client: Arc<Client>,
-    activity: Arc<Activity>,
-) {
+pub(super) async fn serve_http1(connection: &Connection<'_>, mut io: Io) {
+    let Connection { server, client, activity, .. } = connection;
     let reason = loop {
         // Boxed so that hyper's state is freed while the connection is idle. Buffers are three quarters of a
         // connection's memory.
-        match Box::pin(serve_until_idle(server, settings, io, &client, &activity)).await {
+        match Box::pin(serve_until_idle(connection, io)).await {
             ServeResult::Parked(parked) => io = parked,
             ServeResult::Closed(reason) => break reason,
         }
@@ -61,14 +65,14 @@ pub(super) async fn serve_http1(
             // Socket errors surface on the next read.
             biased;
             _ = client.socket.readable() => {}
-            () = activity.timed_out(settings.header_timeout, settings.idle_timeout) => break StopReason::TimedOut,
+            () = activity.timed_out() => break StopReason::TimedOut,
             () = server.drained.cancelled() => return,
         }
     };
     if let StopReason::Closed(Err(error)) = &reason
         && error.is_parse()
     {
-        report_unparsable(server, &client, error);
+        report_unparsable(server, client, error);
     }
     if activity.is_close_delimited() {
         // `request::handle` has set the socket to close with a TCP reset, so that a truncated body does not appear
@@ -112,13 +116,8 @@ fn report_unparsable(server: &Server, client: &Client, error: &hyper::Error) {
 }
 
 /// Serves requests until the connection closes or becomes idle.
-async fn serve_until_idle(
-    server: &Server,
-    settings: &Settings,
-    io: Io,
-    client: &Arc<Client>,
-    activity: &Arc<Activity>,
-) -> ServeResult {
+async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
+    let Connection { server, settings, client, activity } = connection;
     let service =
         service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
     let connection = http1::Builder::new()
@@ -132,8 +131,7 @@ async fn serve_until_idle(
         .max_header_size(settings.max_header_bytes)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
-    let mut timed =
-        TimedConnection::new(connection, Arc::clone(activity), settings.header_timeout, settings.idle_timeout);
+    let mut timed = TimedConnection::new(connection, Arc::clone(activity));
     let reason = tokio::select! {
         // Poll the connection first, so that `is_blocked` below is true only if output could not be flushed.
         biased;
@@ -160,13 +158,8 @@ async fn serve_until_idle(
 }
 
 /// Serves an HTTP/2 connection until it closes. Sends GOAWAY when shutdown starts.
-pub(super) async fn serve_http2(
-    server: &Server,
-    settings: &Settings,
-    io: Io,
-    client: Arc<Client>,
-    activity: Arc<Activity>,
-) {
+pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
+    let Connection { server, settings, client, activity } = connection;
     let shutdown = &server.proxy.shutdown;
     let (is_late, late_request) = (shutdown.phase() > Phase::Running, Notify::new());
     let service = service_fn(|request| {
@@ -175,15 +168,14 @@ pub(super) async fn serve_http2(
         }
         handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request)
     });
-    let timeout = timeouts::stall_timeout(settings.idle_timeout);
-    let connection = http2::Builder::new(StreamExecutor { timeout, activity: Arc::clone(&activity) })
+    let executor = StreamExecutor { timeout: activity.stall_timeout(), activity: Arc::clone(activity) };
+    let connection = http2::Builder::new(executor)
         .timer(TokioTimer::new())
         .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
         .max_concurrent_streams(u32::from(MAX_STREAMS))
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .serve_connection(TokioIo::new(io), service);
-    let mut timed =
-        TimedConnection::new(connection, Arc::clone(&activity), settings.header_timeout, settings.idle_timeout);
+    let mut timed = TimedConnection::new(connection, Arc::clone(activity));
     tokio::select! {
         _ = &mut timed => return,
         () = shutdown.reached(if is_late { Phase::Draining } else { Phase::NotReady }) => {}

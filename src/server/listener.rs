@@ -26,7 +26,8 @@ use tokio::{
 use super::{
     Server,
     client::{Client, Socket, SocketIo, Transport},
-    connection, lingering_close,
+    connection::{Connection, serve_http1, serve_http2},
+    lingering_close,
     timeouts::{Activity, ActivityIo},
 };
 use crate::{
@@ -222,8 +223,8 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     let settings = &config.settings;
     let socket = Arc::new(socket);
     let client = Client::new(Arc::clone(&socket), peer);
-    let activity = Activity::start();
-    let timeout = settings.header_timeout.min(settings.idle_timeout);
+    let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
+    let timeout = activity.shortest_timeout();
     // Each stage is boxed separately, so that an idle connection holds only the memory of its current stage.
     let negotiation = Box::pin(tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
     let negotiated = tokio::select! {
@@ -233,18 +234,19 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     };
     let Ok(Some(Negotiated { sniffed, h2, io, client })) = negotiated else { return };
     let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
-    let client = Arc::new(client);
+    let connection = Connection { server: &server, settings, client: Arc::new(client), activity };
+    let Connection { client, activity, .. } = &connection;
     let serving = if h2 {
         activity.set_h2();
-        connection::serve_http2(&server, settings, io, Arc::clone(&client), Arc::clone(&activity)).boxed()
+        serve_http2(&connection, io).boxed()
     } else {
-        connection::serve_http1(&server, settings, io, Arc::clone(&client), Arc::clone(&activity)).boxed()
+        serve_http1(&connection, io).boxed()
     };
     tokio::select! {
         biased;
         () = serving => {}
         // Completes if the memory budget aborts an unread response that only closing the connection can free.
-        () = client.backlogs.monitor(&server.proxy, &activity) => {
+        () = client.backlogs.monitor(&server.proxy, activity) => {
             // A normal close would leave the unread output in the kernel's memory.
             client.socket.reset_on_close();
             tracing::debug!("reset a client connection to free the memory of an unread response");

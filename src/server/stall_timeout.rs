@@ -9,6 +9,7 @@
 //! for, because hyper does that only on HTTP/1.
 
 use std::{
+    future::poll_fn,
     pin::Pin,
     sync::{
         Arc, OnceLock,
@@ -102,53 +103,45 @@ where
 {
     fn execute(&self, stream: F) {
         let progress = Arc::<StreamProgress>::default();
-        let timed = TimedStream {
-            stream: Box::pin(stream),
-            progress: Arc::clone(&progress),
-            executor: self.clone(),
-            timer: None,
-        };
+        let timed = self.clone().limit_stalls(Box::pin(stream), Arc::clone(&progress));
         let task = tokio::spawn(PROGRESS.scope(Arc::clone(&progress), timed));
         progress.task.get_or_init(|| task.abort_handle());
     }
 }
 
-/// A stream task that ends early if the client stalls. Dropping hyper's future resets the stream.
-struct TimedStream<F> {
-    stream: Pin<Box<F>>,
-    progress: Arc<StreamProgress>,
-    executor: StreamExecutor,
-    /// Created lazily, because most streams never wait.
-    timer: Option<Pin<Box<Sleep>>>,
-}
-
-impl<F: Future<Output = ()>> Future for TimedStream<F> {
-    type Output = ();
-
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
-        if self.stream.as_mut().poll(cx).is_ready() {
-            return Poll::Ready(());
-        }
-        loop {
-            // The body updates `progress` during the poll above.
-            let StreamExecutor { timeout, activity } = &self.executor;
-            let Some(mut deadline) = self.progress.deadline(*timeout) else { return Poll::Pending };
-            if deadline <= Instant::now() {
-                // If the whole socket is or was blocked, this stream may only be queued behind others. Measure the
-                // timeout from the socket's last blocked write instead.
-                deadline = activity.last_blocked() + *timeout;
-            }
-            if deadline <= Instant::now() {
-                tracing::debug!("reset an HTTP/2 stream because the client stopped reading the response");
+impl StreamExecutor {
+    /// Runs `stream`, but ends early if the client stalls. Dropping hyper's future resets the stream.
+    fn limit_stalls(
+        self,
+        mut stream: Pin<Box<impl Future>>,
+        progress: Arc<StreamProgress>,
+    ) -> impl Future<Output = ()> {
+        // Created lazily, because most streams never wait.
+        let mut timer: Option<Pin<Box<Sleep>>> = None;
+        poll_fn(move |cx| {
+            if stream.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
-            let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
-            // Deadlines only move later, so a running timer is left alone and is reset when it fires.
-            if timer.is_elapsed() {
-                timer.as_mut().reset(deadline);
+            loop {
+                // The body updates `progress` during the poll above.
+                let Some(mut deadline) = progress.deadline(self.timeout) else { return Poll::Pending };
+                if deadline <= Instant::now() {
+                    // If the whole socket is or was blocked, this stream may only be queued behind others. Measure the
+                    // timeout from the socket's last blocked write instead.
+                    deadline = self.activity.last_blocked() + self.timeout;
+                }
+                if deadline <= Instant::now() {
+                    tracing::debug!("reset an HTTP/2 stream because the client stopped reading the response");
+                    return Poll::Ready(());
+                }
+                let timer = timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+                // Deadlines only move later, so a running timer is left alone and is reset when it fires.
+                if timer.is_elapsed() {
+                    timer.as_mut().reset(deadline);
+                }
+                ready!(timer.as_mut().poll(cx));
             }
-            ready!(timer.as_mut().poll(cx));
-        }
+        })
     }
 }
 
@@ -242,7 +235,7 @@ mod tests {
     async fn slow_reader_continues_and_stalled_reader_is_reset() {
         let (open, window) = mpsc::unbounded_channel();
         let (reading, mut chunk_lengths) = reader(body_of_length(5 * CHUNK_BYTES + 1), window);
-        StreamExecutor { timeout: TIMEOUT, activity: Activity::start() }.execute(reading);
+        StreamExecutor { timeout: TIMEOUT, activity: Activity::start(TIMEOUT, TIMEOUT) }.execute(reading);
         for _ in 0..3 {
             assert_eq!(chunk_lengths.recv().await, Some(CHUNK_BYTES));
             tokio::time::sleep(TIMEOUT - Duration::from_millis(10)).await;
@@ -262,7 +255,7 @@ mod tests {
         });
         let (open, window) = mpsc::unbounded_channel();
         let (reading, mut chunk_lengths) = reader(StreamBody::new(slow).boxed_unsync(), window);
-        StreamExecutor { timeout: TIMEOUT, activity: Activity::start() }.execute(reading);
+        StreamExecutor { timeout: TIMEOUT, activity: Activity::start(TIMEOUT, TIMEOUT) }.execute(reading);
         for _ in 0..3 {
             open.send(()).unwrap();
             assert_eq!(chunk_lengths.recv().await, Some(5));

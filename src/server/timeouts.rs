@@ -27,14 +27,13 @@ const STALL_TIMEOUT_FACTOR: u32 = 4;
 /// A keep-alive connection that is idle for this long is parked, which frees its buffers. Resuming takes microseconds.
 const PARK_AFTER: Duration = Duration::from_secs(1);
 
-/// Returns how long a client may go without reading any of its response.
-pub(super) fn stall_timeout(idle_timeout: Duration) -> Duration {
-    idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
-}
-
 /// What a connection is doing. Other modules also use it to decide how to close the connection.
 #[derive(Debug)]
-pub(super) struct Activity(Mutex<State>);
+pub(super) struct Activity {
+    state: Mutex<State>,
+    header_timeout: Duration,
+    idle_timeout: Duration,
+}
 
 /// Reading and writing progress independently, so each has its own fields. On HTTP/2, where requests overlap and
 /// control frames arrive between them, `head` is never `Partial` and `upload` is always `Done`.
@@ -99,27 +98,12 @@ impl State {
         let is_idle = self.head == Head::Complete && self.is_read_pending && !self.is_h2 && !is_busy;
         is_idle.then(|| self.last_progress + PARK_AFTER)
     }
-
-    /// Returns when the connection times out in its current state, or `None` while a request is being served.
-    ///
-    /// A slow download has no deadline. A fully stalled one does, because it would hold the response's memory forever.
-    fn deadline(&self, header_timeout: Duration, idle_timeout: Duration) -> Option<Instant> {
-        if self.is_blocked {
-            return Some(self.blocked_since + stall_timeout(idle_timeout));
-        }
-        let timeout = match self.head {
-            Head::None => header_timeout.min(idle_timeout),
-            Head::Partial => header_timeout,
-            Head::Complete => idle_timeout,
-        };
-        (self.active_requests == 0).then(|| self.last_progress + timeout)
-    }
 }
 
 impl Activity {
-    pub(super) fn start() -> Arc<Self> {
+    pub(super) fn start(header_timeout: Duration, idle_timeout: Duration) -> Arc<Self> {
         let now = Instant::now();
-        Arc::new(Self(Mutex::new(State {
+        let state = Mutex::new(State {
             is_h2: false,
             active_requests: 0,
             last_progress: now,
@@ -130,11 +114,38 @@ impl Activity {
             is_blocked: false,
             blocked_since: now,
             is_close_delimited: false,
-        })))
+        });
+        Arc::new(Self { state, header_timeout, idle_timeout })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock()
+        self.state.lock()
+    }
+
+    /// Returns the time within which a new connection must start a request.
+    pub(super) fn shortest_timeout(&self) -> Duration {
+        self.header_timeout.min(self.idle_timeout)
+    }
+
+    /// Returns how long a client may go without reading any of its response.
+    pub(super) fn stall_timeout(&self) -> Duration {
+        self.idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
+    }
+
+    /// Returns when the connection times out in its current state, or `None` while a request is being served.
+    ///
+    /// A slow download has no deadline. A fully stalled one does, because it would hold the response's memory forever.
+    fn deadline(&self) -> Option<Instant> {
+        let state = self.state();
+        if state.is_blocked {
+            return Some(state.blocked_since + self.stall_timeout());
+        }
+        let timeout = match state.head {
+            Head::None => self.shortest_timeout(),
+            Head::Partial => self.header_timeout,
+            Head::Complete => self.idle_timeout,
+        };
+        (state.active_requests == 0).then(|| state.last_progress + timeout)
     }
 
     /// Marks the connection as HTTP/2. Must precede the first read.
@@ -205,9 +216,8 @@ impl Activity {
     }
 
     /// Waits until a parked connection times out. Later activity does not move the deadline.
-    pub(super) async fn timed_out(&self, header_timeout: Duration, idle_timeout: Duration) {
-        let deadline = self.state().deadline(header_timeout, idle_timeout);
-        match deadline {
+    pub(super) async fn timed_out(&self) {
+        match self.deadline() {
             Some(deadline) => tokio::time::sleep_until(deadline).await,
             None => std::future::pending().await,
         }
@@ -365,19 +375,12 @@ pub(super) struct TimedConnection<C> {
     connection: Pin<Box<C>>,
     activity: Arc<Activity>,
     timer: Pin<Box<Sleep>>,
-    header_timeout: Duration,
-    idle_timeout: Duration,
 }
 
 impl<C> TimedConnection<C> {
-    pub(super) fn new(
-        connection: C,
-        activity: Arc<Activity>,
-        header_timeout: Duration,
-        idle_timeout: Duration,
-    ) -> Self {
-        let timer = Box::pin(tokio::time::sleep(header_timeout.min(idle_timeout)));
-        Self { connection: Box::pin(connection), activity, timer, header_timeout, idle_timeout }
+    pub(super) fn new(connection: C, activity: Arc<Activity>) -> Self {
+        let timer = Box::pin(tokio::time::sleep(activity.shortest_timeout()));
+        Self { connection: Box::pin(connection), activity, timer }
     }
 
     pub(super) fn into_inner(self) -> C
@@ -418,7 +421,7 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
                 ready!(self.timer.as_mut().poll(cx));
             }
             let now = Instant::now();
-            let deadline = self.activity.state().deadline(self.header_timeout, self.idle_timeout);
+            let deadline = self.activity.deadline();
             if deadline.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(StopReason::TimedOut);
             }
@@ -427,7 +430,7 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
                 return Poll::Ready(StopReason::Idle);
             }
             // Without a deadline, check again after the shortest timeout.
-            let next_check = now + self.header_timeout.min(self.idle_timeout);
+            let next_check = now + self.activity.shortest_timeout();
             let next = [deadline, park_at].into_iter().flatten().min().unwrap_or(next_check);
             if self.timer.is_elapsed() || next < self.timer.deadline() {
                 self.timer.as_mut().reset(next);

@@ -39,13 +39,6 @@ pub struct Pem {
     pub file: Option<PathBuf>,
 }
 
-impl fmt::Debug for Pem {
-    /// Omits the contents, which may be a private key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Pem").field("file", &self.file).finish_non_exhaustive()
-    }
-}
-
 impl Pem {
     fn reload(&self) -> Result<Self, ReloadError> {
         let Some(file) = &self.file else { return Ok(self.clone()) };
@@ -55,7 +48,7 @@ impl Pem {
 }
 
 /// Unvalidated settings for a TLS [`Server`].
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ServerSettings {
     /// The server certificate, followed by its chain.
     pub cert: Pem,
@@ -84,8 +77,9 @@ impl PartialEq for Server {
 impl Eq for Server {}
 
 impl fmt::Debug for Server {
+    /// Omits the settings, which include the private key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.settings.fmt(f)
+        f.debug_struct("Server").field("validity", &self.validity).finish_non_exhaustive()
     }
 }
 
@@ -192,13 +186,11 @@ impl Server {
 
 fn verifier(settings: &ServerSettings) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
     let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
-    let ca = match (settings.client_auth, &settings.client_ca) {
-        (ClientAuth::None, _) => return Ok(Arc::new(NoClientAuth)),
-        (ClientAuth::Optional | ClientAuth::Required, None) => {
-            return Err(invalid("`client_ca` is required to verify client certificates".to_owned()));
-        }
-        (ClientAuth::Optional | ClientAuth::Required, Some(ca)) => ca,
-    };
+    if settings.client_auth == ClientAuth::None {
+        return Ok(Arc::new(NoClientAuth));
+    }
+    let missing = || invalid("`client_ca` is required to verify client certificates".to_owned());
+    let ca = settings.client_ca.as_ref().ok_or_else(missing)?;
     let roots = super::roots(Some(&ca.bytes))?;
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
     let builder = if settings.client_auth == ClientAuth::Optional { builder.allow_unauthenticated() } else { builder };

@@ -39,12 +39,8 @@ impl Drop for EndGuard {
 }
 
 impl TrackedBody {
-    pub(super) fn http1(inner: RequestBody, tracker: Arc<WriteTracker>, nominated: NominatedHeaders) -> Self {
-        Self { inner, end_guard: Some(EndGuard(tracker)), nominated }
-    }
-
-    pub(super) fn http2(inner: RequestBody, nominated: NominatedHeaders) -> Self {
-        Self { inner, end_guard: None, nominated }
+    pub(super) fn new(inner: RequestBody, tracker: Option<Arc<WriteTracker>>, nominated: NominatedHeaders) -> Self {
+        Self { inner, end_guard: tracker.map(EndGuard), nominated }
     }
 
     fn mark_ended(&self) {
@@ -128,7 +124,7 @@ impl UpstreamBody {
     #[must_use]
     pub fn release_permit(mut self) -> Self {
         match &mut self.held {
-            Some(ConnectionKind::Http1(checkout)) => checkout.release_permit(),
+            Some(ConnectionKind::Http1(checkout)) => drop(checkout.tracker().take_permit()),
             Some(ConnectionKind::Http2(stream)) => stream.permit = None,
             None => {}
         }

@@ -32,7 +32,7 @@ use self::{
     tracked_io::{WriteProgress, WriteTracker},
 };
 use super::{
-    ConnectionKind, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit,
+    ConnectionKind, RequestBody, SendError, SendState, UpstreamBody,
     body::TrackedBody,
     headers::{self, NominatedHeaders, framing},
 };
@@ -114,24 +114,13 @@ impl Http1Checkout {
         Self { connection, pool: Arc::downgrade(pool), is_reused }
     }
 
-    /// See [`super::Connection::with_permit`].
-    pub(super) fn hold_permit(&mut self, permit: UpstreamPermit) {
-        self.connection.tracker.hold_permit(permit);
-    }
-
-    /// See [`UpstreamBody::release_permit`].
-    pub(super) fn release_permit(&mut self) {
-        self.connection.tracker.take_permit();
+    pub(super) fn tracker(&self) -> &Arc<WriteTracker> {
+        &self.connection.tracker
     }
 
     /// Makes the connection available for reuse, after the response body has been read to its end.
     pub(super) fn finish(self) {
         self.connection.recycle(self.pool);
-    }
-
-    /// See [`super::Connection::progress`].
-    pub(super) fn progress(&self) -> WriteProgress {
-        WriteProgress::new(&self.connection.tracker)
     }
 
     /// See [`super::Connection::send`]. Dropping the future closes the connection.
@@ -163,7 +152,7 @@ impl Http1Checkout {
             if request.body().is_end_stream() {
                 self.connection.tracker.mark_body_ended();
             }
-            let request = request.map(|body| TrackedBody::http1(body, Arc::clone(&self.connection.tracker), nominated));
+            let request = request.map(|body| TrackedBody::new(body, Some(Arc::clone(self.tracker())), nominated));
             self.connection.sender.try_send_request(request)
         };
         match sending.await {
@@ -369,7 +358,7 @@ impl Http1Connection {
     /// reading. Drops `upload_token` once everything is written. The connection is never reused, because the upstream
     /// may leave part of the body unread.
     async fn finish_upload(self, upload_token: TaskTrackerToken) {
-        let (responded_at, progress) = (tokio::time::Instant::now(), WriteProgress::new(&self.tracker));
+        let (responded_at, progress) = (tokio::time::Instant::now(), WriteProgress(Arc::clone(&self.tracker)));
         let (mut upload_token, mut linger_token) = (Some(upload_token), None);
         // hyper has no notification for a fully written request, so poll. Stay connected afterwards: the upstream may
         // still be processing the request and could abort it on disconnect.

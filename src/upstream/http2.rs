@@ -177,7 +177,7 @@ impl Http2Stream {
             Ok(translated) => translated,
             Err(error) => return Err(unsent_error(body, error.into())),
         };
-        let request = Request::from_parts(translated, TrackedBody::http2(body, nominated));
+        let request = Request::from_parts(translated, TrackedBody::new(body, None, nominated));
         match self.connection.sender.clone().try_send_request(request).await {
             Ok(response) => {
                 let (head, body) = response.into_parts();

@@ -282,7 +282,7 @@ mod tests {
                 .settings
                 .store;
             let Location::Postgres(address) = store.location else { panic!("{query}") };
-            Ok::<_, String>((address.ssl_mode.unwrap(), store.tls.map(|client| client.verification())))
+            Ok::<_, String>((address.ssl_mode.unwrap(), store.tls.map(|client| client.settings.verification)))
         };
         let tls_ca = "tls.ca = 'ca.crt'";
         for (query, tls, mode, root_cert, expected) in [

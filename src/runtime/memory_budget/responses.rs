@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::uploads::STALLED_AFTER;
@@ -44,7 +44,7 @@ impl WaitingResponses {
     /// Adds a response that holds `bytes` of memory, and returns its ID.
     pub(super) fn insert(&self, response: Box<dyn UnreadResponse>, bytes: u64) -> u64 {
         let known_progress = response.last_progress();
-        let mut queue = self.queue();
+        let mut queue = self.0.lock();
         queue.last_id += 1;
         let id = queue.last_id;
         queue.bytes += bytes;
@@ -55,7 +55,7 @@ impl WaitingResponses {
 
     pub(super) fn remove(&self, id: u64) {
         // Bound to a name, so that the response is dropped after the lock is released.
-        let _entry = self.queue().remove(id);
+        let _entry = self.0.lock().remove(id);
     }
 
     /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`], sheds only stalled ones.
@@ -73,7 +73,7 @@ impl WaitingResponses {
 
     /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and returns its bytes.
     fn shed_oldest_if(&self, condition: impl Fn(u64, bool) -> bool) -> Option<u64> {
-        let mut queue = self.queue();
+        let mut queue = self.0.lock();
         let (last_progress, id) = queue.oldest()?;
         if !condition(queue.bytes, last_progress.elapsed() >= STALLED_AFTER) {
             return None;
@@ -83,10 +83,6 @@ impl WaitingResponses {
         drop(queue);
         entry.response.shed();
         Some(entry.bytes)
-    }
-
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.0.lock()
     }
 }
 

@@ -130,7 +130,7 @@ impl Connector {
             address: address.clone(),
             tls: Tls {
                 inner: MakeRustlsConnect::new(Arc::unwrap_or_clone(client.config())),
-                server_name: client.server_name().map(str::to_owned),
+                server_name: client.settings.server_name.clone(),
             },
             timeout: settings.timeout,
             assume_durable: settings.assume_durable,

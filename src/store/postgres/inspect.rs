@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     store::{OpenError, PostgresAddress, Settings, SslMode, finding::Finding},
-    tls::{self, Verification},
+    tls::Verification,
 };
 
 async fn connect(settings: &Settings, address: &PostgresAddress) -> Result<Connection, ConnectError> {
@@ -62,7 +62,7 @@ fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> 
         host.starts_with('/') || host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
     };
     let (host, _) = address.hosts.iter().find(|(host, _)| !is_local(host))?;
-    let verification = settings.tls.as_ref().map_or(Verification::None, tls::Client::verification);
+    let verification = settings.tls.as_ref().map_or(Verification::None, |client| client.settings.verification);
     (address.ssl_mode < Some(SslMode::Require) || verification == Verification::None).then(|| {
         let message = format!("{host} is not verified, so an attacker on the network could read and change records");
         let remedy = "add sslmode=verify-full to store.url, and sslrootcert=FILE for a private CA";

@@ -53,13 +53,9 @@ pub(in crate::upstream) struct WriteTracker {
 
 /// A handle for checking how far an HTTP/1.1 request has been written.
 #[derive(Debug)]
-pub struct WriteProgress(Arc<WriteTracker>);
+pub struct WriteProgress(pub(in crate::upstream) Arc<WriteTracker>);
 
 impl WriteProgress {
-    pub(super) fn new(tracker: &Arc<WriteTracker>) -> Self {
-        Self(Arc::clone(tracker))
-    }
-
     /// Returns the time of the last write, not counting the first write of a request. The time may therefore predate
     /// the current request.
     pub fn last_write(&self) -> Instant {
@@ -157,7 +153,7 @@ impl WriteTracker {
     }
 
     /// Holds `permit` until [`Self::take_permit`] is called or the socket closes.
-    pub(super) fn hold_permit(&self, permit: UpstreamPermit) {
+    pub(in crate::upstream) fn hold_permit(&self, permit: UpstreamPermit) {
         *self.permit.lock() = Some(permit);
     }
 
@@ -166,7 +162,7 @@ impl WriteTracker {
         self.permit.lock().is_some()
     }
 
-    pub(super) fn take_permit(&self) -> Option<UpstreamPermit> {
+    pub(in crate::upstream) fn take_permit(&self) -> Option<UpstreamPermit> {
         self.permit.lock().take()
     }
 

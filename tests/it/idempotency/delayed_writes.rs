@@ -86,7 +86,7 @@ impl InProcessProxy {
         );
         let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
         let runtime = tokio::runtime::Runtime::new().unwrap();
-        let shutdown = Shutdown::new();
+        let shutdown = Shutdown::default();
         let store = Arc::new(Delays {
             backend: Arc::default(),
             claims_to_delay: Mutex::new(claims_to_delay),
