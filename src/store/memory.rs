@@ -136,14 +136,10 @@ impl Shard {
 
     fn sweep(&mut self, now: StoreTime) {
         for _ in 0..SWEPT_PER_WRITE {
-            match self.expiries.first() {
-                Some(&(expiry, id)) if expiry <= now => {
-                    self.expiries.pop_first();
-                    self.entries.remove(&id);
-                    self.unresolved.remove(&id);
-                }
-                Some(_) | None => return,
-            }
+            let Some(&(_, id)) = self.expiries.first().filter(|(expiry, _)| *expiry <= now) else { return };
+            self.expiries.pop_first();
+            self.entries.remove(&id);
+            self.unresolved.remove(&id);
         }
     }
 }

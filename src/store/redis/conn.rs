@@ -36,7 +36,7 @@ use self::{
     batching::WriteBatcher,
     connect::{ConnectOptions, Drivers, open, open_batched, query},
     errors::to_store_error,
-    replica_wait::{Confirmation, ReplicaWaitQueue},
+    replica_wait::ReplicaWaitQueue,
 };
 use super::info::info_field;
 use crate::{
@@ -210,11 +210,7 @@ impl NodeConnections {
     /// Returns `Indeterminate` if too few replicas acknowledge in time, or `Refused` if a permission is missing.
     pub(super) async fn wait_for_replicas(&self) -> Result<(), StoreError> {
         let Some(replicas) = &self.replicas else { return Ok(()) };
-        match replicas.confirm().await {
-            Confirmation::Replicated => Ok(()),
-            Confirmation::Unconfirmed(text) => Err(StoreError::Indeterminate(text.into())),
-            Confirmation::Forbidden(text) => Err(StoreError::Refused(text)),
-        }
+        replicas.confirm().await
     }
 
     /// Returns whether `store.wait_replicas` is set.

@@ -8,6 +8,7 @@ use std::{io, sync::Arc, time::Duration};
 use redis::{
     AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError, aio::MultiplexedConnection, cmd,
 };
+use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader},
     net::{TcpStream, UnixStream},
@@ -137,31 +138,50 @@ async fn open_as(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    match endpoint {
-        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
-            let stream = with_timeout(options.timeout, TcpStream::connect((host.as_str(), *port))).await?;
-            stream.set_nodelay(true)?;
-            // Reset on close, so that buffered commands are discarded instead of arriving late.
-            stream.set_zero_linger()?;
-            rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32)
-                .map_err(io::Error::from)?;
-            match &options.tls {
-                // Allow extra time for the handshake's round trips and cryptography.
-                Some(tls) => {
-                    let handshake = with_timeout(options.timeout * 4, async {
-                        let mut stream = tls.connect(host, stream, &[]).await?;
-                        confirm_tls_accepted(&mut stream).await.map(|()| stream)
-                    });
-                    authenticate(batcher, credentials, handshake.await?, options.timeout, drivers).await
-                }
-                None => authenticate(batcher, credentials, stream, options.timeout, drivers).await,
-            }
-        }
-        RedisEndpoint::Unix(path) => {
-            let stream = with_timeout(options.timeout, UnixStream::connect(path)).await?;
-            authenticate(batcher, credentials, stream, options.timeout, drivers).await
-        }
+    let stream = dial(endpoint, options).await?;
+    let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
+    if let Some(username) = &credentials.username {
+        info = info.set_username(username);
     }
+    if let Some(password) = &credentials.password {
+        info = info.set_password(password);
+    }
+    // Callers apply their own deadlines, so the library's timers would be redundant.
+    let config = AsyncConnectionConfig::new()
+        .set_connection_timeout(None)
+        .set_response_timeout(None)
+        .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
+    let setup = MultiplexedConnection::new_with_config(&info, stream, config);
+    let (connection, driver) = with_timeout(options.timeout, setup).await?;
+    drivers.spawn(batcher.clone().run(Box::pin(driver)));
+    Ok(connection)
+}
+
+/// A TCP, TLS or Unix socket.
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
+
+/// Opens the socket, and performs any TLS handshake.
+async fn dial(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Result<Box<dyn Socket>, RedisError> {
+    let (host, port) = match endpoint {
+        RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => (host.as_str(), *port),
+        RedisEndpoint::Unix(path) => {
+            return Ok(Box::new(with_timeout(options.timeout, UnixStream::connect(path)).await?));
+        }
+    };
+    let stream = with_timeout(options.timeout, TcpStream::connect((host, port))).await?;
+    stream.set_nodelay(true)?;
+    // Reset on close, so that buffered commands are discarded instead of arriving late.
+    stream.set_zero_linger()?;
+    set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32).map_err(io::Error::from)?;
+    let Some(tls) = &options.tls else { return Ok(Box::new(stream)) };
+    // Allow extra time for the handshake's round trips and cryptography.
+    let handshake = with_timeout(options.timeout * 4, async {
+        let mut stream = tls.connect(host, stream, &[]).await?;
+        confirm_tls_accepted(&mut stream).await.map(|()| stream)
+    });
+    Ok(Box::new(handshake.await?))
 }
 
 /// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected mode).
@@ -171,23 +191,11 @@ pub(crate) async fn read_rejection(endpoint: &RedisEndpoint, options: &ConnectOp
     if options.tls.is_some() {
         return None;
     }
-    let read = async {
-        match endpoint {
-            RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => {
-                read_line(TcpStream::connect((host.as_str(), *port)).await?).await
-            }
-            RedisEndpoint::Unix(path) => read_line(UnixStream::connect(path).await?).await,
-        }
-    };
-    let line: io::Result<Vec<u8>> = timeout(options.timeout, read).await.ok()?;
-    redis::parse_redis_value(&line.ok()?).ok()?.extract_error().err()
-}
-
-/// Reads one line of at most 512 bytes.
-async fn read_line(stream: impl AsyncRead + Unpin) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
-    BufReader::new(stream.take(512)).read_until(b'\n', &mut line).await?;
-    Ok(line)
+    let read =
+        async { BufReader::new(dial(endpoint, options).await.ok()?.take(512)).read_until(b'\n', &mut line).await.ok() };
+    timeout(options.timeout, read).await.ok()??;
+    redis::parse_redis_value(&line).ok()?.extract_error().err()
 }
 
 /// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only after the handshake.
@@ -211,31 +219,6 @@ async fn confirm_tls_accepted(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)
         line.extend(byte);
     }
     Ok(())
-}
-
-async fn authenticate(
-    batcher: &WriteBatcher,
-    credentials: &Credentials,
-    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    limit: Duration,
-    drivers: &mut Drivers,
-) -> Result<MultiplexedConnection, RedisError> {
-    let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
-    if let Some(username) = &credentials.username {
-        info = info.set_username(username);
-    }
-    if let Some(password) = &credentials.password {
-        info = info.set_password(password);
-    }
-    // Callers apply their own deadlines, so the library's timers would be redundant.
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None)
-        .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
-    let setup = MultiplexedConnection::new_with_config(&info, stream, config);
-    let (connection, driver) = with_timeout(limit, setup).await?;
-    drivers.spawn(batcher.clone().run(Box::pin(driver)));
-    Ok(connection)
 }
 
 /// Runs one command within `store.timeout`.

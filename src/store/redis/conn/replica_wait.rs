@@ -17,9 +17,12 @@ use tokio::{
 
 use super::{MAX_MISSED_HEARTBEATS, connect::ConnectOptions, errors};
 use crate::{
-    store::redis::{
-        info::info_field,
-        partition::{PARTITIONS, Partition},
+    store::{
+        StoreError,
+        redis::{
+            info::info_field,
+            partition::{PARTITIONS, Partition},
+        },
     },
     telemetry::LogLimiter,
 };
@@ -33,16 +36,26 @@ const WATERMARK_KEYS: usize = 8192;
 /// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when Redis is full.
 const WATERMARK_SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
-/// The result of waiting for replicas.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Confirmation {
-    /// Enough replicas acknowledged the write.
-    Replicated,
+/// Why a write is not known to be replicated.
+#[derive(Clone, Debug, thiserror::Error)]
+enum WaitError {
     /// Too few replicas acknowledged in time, or the wait failed.
+    #[error("{0}")]
     Unconfirmed(String),
     /// The Redis user lacks a required permission.
+    #[error("{0}")]
     Forbidden(String),
+    /// The server's role or replication ID changed since connecting.
+    #[error("Redis changed role during a replica wait")]
+    RoleChanged,
+    /// The dummy key written before `WAIT` belongs to another cluster node.
+    #[error("found no writable slot on this node")]
+    WrongNode,
+    #[error("Redis did not reply")]
+    TimedOut,
 }
+
+type Confirmation = Result<(), WaitError>;
 
 /// A handle to the task that waits for one node's replicas.
 #[derive(Clone, Debug)]
@@ -53,13 +66,16 @@ pub(crate) struct ReplicaWaitQueue {
 
 impl ReplicaWaitQueue {
     /// Waits for replicas to acknowledge all writes that completed before this call.
-    pub(crate) async fn confirm(&self) -> Confirmation {
-        let ended = || Confirmation::Unconfirmed("the replica wait connection was closed".to_owned());
+    pub(crate) async fn confirm(&self) -> Result<(), StoreError> {
         let (sender, confirmed) = oneshot::channel();
-        if self.queue.send(sender).is_err() {
-            return ended();
+        // If the task has ended, this drops `sender`.
+        let _ = self.queue.send(sender);
+        match confirmed.await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(WaitError::Forbidden(text))) => Err(StoreError::Refused(text)),
+            Ok(Err(error)) => Err(StoreError::Indeterminate(error.into())),
+            Err(_) => Err(StoreError::Indeterminate("the replica wait connection was closed".into())),
         }
-        confirmed.await.unwrap_or_else(|_| ended())
     }
 
     /// Returns the error of the last wait, if it failed.
@@ -101,16 +117,6 @@ struct Waiter {
     error_log: LogLimiter<60>,
 }
 
-enum WaitError {
-    Unconfirmed(String),
-    Forbidden(String),
-    /// The server's role or replication ID changed since connecting.
-    RoleChanged,
-    /// The dummy key written before `WAIT` belongs to another cluster node.
-    WrongNode,
-    TimedOut,
-}
-
 impl Waiter {
     async fn run(mut self, mut requests: mpsc::UnboundedReceiver<oneshot::Sender<Confirmation>>) {
         let mut timeouts = 0;
@@ -126,23 +132,14 @@ impl Waiter {
             }
             let confirmed = self.confirm().await;
             timeouts = if matches!(confirmed, Err(WaitError::TimedOut)) { timeouts + 1 } else { 0 };
-            let confirmation = match confirmed {
-                Ok(()) => Confirmation::Replicated,
-                Err(WaitError::TimedOut) => Confirmation::Unconfirmed("Redis did not reply".to_owned()),
-                Err(WaitError::Unconfirmed(text)) => Confirmation::Unconfirmed(text),
-                Err(WaitError::WrongNode) => {
-                    Confirmation::Unconfirmed("found no writable slot on this node".to_owned())
-                }
-                Err(WaitError::Forbidden(text)) => Confirmation::Forbidden(text),
-                Err(WaitError::RoleChanged) => {
-                    tracing::warn!("Redis changed role during a replica wait; reconnecting");
-                    return;
-                }
-            };
-            self.record_result(&confirmation);
+            if let Err(error @ WaitError::RoleChanged) = confirmed {
+                tracing::warn!("{error}; reconnecting");
+                return;
+            }
+            self.record_result(&confirmed);
             for waiter in batch {
                 // The receiver may already have timed out.
-                let _ = waiter.send(confirmation.clone());
+                let _ = waiter.send(confirmed.clone());
             }
             // A middlebox may have dropped just this connection without closing it.
             if timeouts >= MAX_MISSED_HEARTBEATS {
@@ -211,21 +208,21 @@ impl Waiter {
     /// Updates `last_error`, and logs failures (rate-limited) and recovery.
     fn record_result(&mut self, confirmation: &Confirmation) {
         let mut last_error = self.last_error.lock();
-        let (Confirmation::Unconfirmed(text) | Confirmation::Forbidden(text)) = confirmation else {
+        let Err(error) = confirmation else {
             *last_error = None;
             if self.error_log.reset().is_some() {
                 tracing::info!("replicas confirm writes again: new keys are accepted");
             }
             return;
         };
-        *last_error = Some(text.clone());
+        *last_error = Some(error.to_string());
         if !self.error_log.allow() {
             return;
         }
-        if let Confirmation::Forbidden(_) = confirmation {
-            tracing::error!("new keys are rejected because waiting for replicas is not permitted: {text}");
+        if let WaitError::Forbidden(_) = error {
+            tracing::error!("new keys are rejected because waiting for replicas is not permitted: {error}");
         } else {
-            tracing::error!("new keys are rejected: {text}. Check the Redis replicas");
+            tracing::error!("new keys are rejected: {error}. Check the Redis replicas");
         }
     }
 }

@@ -72,56 +72,48 @@ impl LossCounter {
     }
 }
 
-/// How data loss was detected. Its name is the value of a `quarantine` key.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
+/// How data loss was detected. Its name is the value of a `quarantine` key, and its message includes the remedy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, thiserror::Error)]
 #[strum(serialize_all = "snake_case")]
 pub(super) enum LossCause {
     /// A partition has no epoch.
+    #[error(
+        "Redis lost oncegate's metadata: it was flushed or restarted empty, a slot was reassigned without its keys, \
+         or an allkeys-* policy evicted the key. Set appendonly yes, use a dedicated Redis with maxmemory-policy \
+         noeviction, and fail over only to replicas that are in sync"
+    )]
     EpochMissing,
     /// A partition has another epoch than this instance last read.
+    #[error(
+        "Redis lost data: its dataset was replaced, or another instance reported a loss. Check the other instances' \
+         logs for the cause"
+    )]
     EpochReplaced,
     /// An acknowledged write is missing.
+    #[error(
+        "Redis rolled back acknowledged writes: an old dump was restored, the append-only file was truncated, or a \
+         lagging replica was promoted. Set appendfsync always (or at least everysec), and fail over only to replicas \
+         that are in sync"
+    )]
     RolledBack,
     /// Redis evicted keys.
+    #[error(
+        "Redis has evicted keys, possibly including oncegate records: set maxmemory-policy noeviction and use a \
+         dedicated Redis"
+    )]
     Evicted,
     /// The Redis clock jumped forward, expiring records early.
+    #[error(
+        "the Redis clock jumped forward by more than a minute, so records expired early: configure the host to slew \
+         its clock instead of stepping it"
+    )]
     ClockJump,
     /// A claim disappeared while its request was executing.
+    #[error(
+        "a record was deleted or evicted from Redis before it expired, and others may be missing too: use a dedicated \
+         Redis with maxmemory-policy noeviction"
+    )]
     RecordMissing,
-}
-
-impl LossCause {
-    /// Returns the cause and remedy, for the log.
-    pub(super) fn message(self) -> &'static str {
-        match self {
-            Self::EpochMissing => {
-                "Redis lost oncegate's metadata: it was flushed or restarted empty, a slot was reassigned without its \
-                 keys, or an allkeys-* policy evicted the key. Set appendonly yes, use a dedicated Redis with \
-                 maxmemory-policy noeviction, and fail over only to replicas that are in sync"
-            }
-            Self::EpochReplaced => {
-                "Redis lost data: its dataset was replaced, or another instance reported a loss. Check the other \
-                 instances' logs for the cause"
-            }
-            Self::RolledBack => {
-                "Redis rolled back acknowledged writes: an old dump was restored, the append-only file was \
-                 truncated, or a lagging replica was promoted. Set appendfsync always (or at least everysec), and \
-                 fail over only to replicas that are in sync"
-            }
-            Self::Evicted => {
-                "Redis has evicted keys, possibly including oncegate records: set maxmemory-policy noeviction and \
-                 use a dedicated Redis"
-            }
-            Self::ClockJump => {
-                "the Redis clock jumped forward by more than a minute, so records expired early: configure the host \
-                 to slew its clock instead of stepping it"
-            }
-            Self::RecordMissing => {
-                "a record was deleted or evicted from Redis before it expired, and others may be missing too: use a \
-                 dedicated Redis with maxmemory-policy noeviction"
-            }
-        }
-    }
 }
 
 #[cfg(test)]

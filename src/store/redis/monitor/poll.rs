@@ -162,7 +162,7 @@ impl Monitor {
         let node = &node.description;
         let lost: Vec<_> =
             partitions.iter().filter_map(|partition| self.state(partition).active_quarantine()).collect();
-        match lost.first().map(|quarantine| quarantine.cause.message()) {
+        match lost.first().map(|quarantine| quarantine.cause) {
             Some(cause) => {
                 let message = format!("{node} has {} of {PARTITIONS} partitions that lost data: {cause}", lost.len());
                 log.suspend(SuspendReason::DataLoss, &message);

@@ -340,15 +340,13 @@ impl Supervisor {
 
     /// Sets the state back to `Up`, unless Redis rejected more commands during the preflight check.
     fn finish_recheck(&self, rejections_before: u64) {
-        self.state.send_if_modified(|state| match state {
-            ConnectionState::Rechecking(conns, rejections) if rejections.count == rejections_before => {
+        self.state.send_if_modified(|state| {
+            let ConnectionState::Rechecking(conns, rejections) = state else { return false };
+            let has_passed = rejections.count == rejections_before;
+            if has_passed {
                 *state = ConnectionState::Up(Arc::clone(conns));
-                true
             }
-            ConnectionState::Rechecking(..)
-            | ConnectionState::Up(_)
-            | ConnectionState::Reconnecting
-            | ConnectionState::Down(_) => false,
+            has_passed
         });
     }
 
