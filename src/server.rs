@@ -16,9 +16,10 @@ mod timeouts;
 
 use std::{sync::Arc, time::Duration};
 
+use tokio::sync::Notify;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use self::listener::{ConnectionLimiter, Listener, accept_loop};
+use self::listener::{Listener, accept_loop};
 use crate::{
     proxy::{ConfigSnapshot, Proxy},
     runtime::{shutdown::Phase, workers::Workers},
@@ -34,9 +35,10 @@ const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_millis(100);
 /// Serves a [`Proxy`] to clients and tracks their connections.
 pub struct Server {
     proxy: Arc<Proxy>,
-    /// Open client connections. Shutdown waits for them to flush their last responses.
+    /// Open client connections, for `server.max_connections`. Shutdown waits for them to flush their last responses.
     connections: TaskTracker,
-    connection_limiter: ConnectionLimiter,
+    /// Wakes the accept loop after a connection closes or the limit changes.
+    capacity_changed: Notify,
     /// Cancelled when shutdown has drained all requests. Connections then flush and close.
     drained: CancellationToken,
 }
@@ -44,18 +46,14 @@ pub struct Server {
 impl Server {
     /// Creates a server for `proxy`. Call [`serve`](Self::serve) to start accepting connections.
     pub fn new(proxy: Arc<Proxy>) -> Arc<Self> {
-        Arc::new(Self {
-            proxy,
-            connections: TaskTracker::new(),
-            connection_limiter: ConnectionLimiter::default(),
-            drained: CancellationToken::new(),
-        })
+        let (connections, drained) = (TaskTracker::new(), CancellationToken::new());
+        Arc::new(Self { proxy, connections, capacity_changed: Notify::new(), drained })
     }
 
     /// Replaces the configuration for new connections and requests.
     pub fn reload(&self, config: ConfigSnapshot) {
         self.proxy.reload(config);
-        self.connection_limiter.notify();
+        self.capacity_changed.notify_one();
     }
 
     /// Returns the server's and the proxy's metrics that are sampled at scrape time.

@@ -7,10 +7,7 @@ use std::{
     cell::Cell,
     env, io,
     num::NonZero,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::Arc,
     thread::{self, JoinHandle},
 };
 
@@ -37,22 +34,14 @@ pub(crate) fn default_count() -> usize {
 /// store's background tasks or the admin API.
 #[derive(Debug)]
 pub struct Workers {
-    all: Vec<Worker>,
+    all: Vec<Arc<Worker>>,
     stop: CancellationToken,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
+/// One worker. Each of its connections holds a reference, so the reference count measures its load.
 #[derive(Debug)]
-struct Worker {
-    connections: Arc<AtomicUsize>,
-    /// `None` if this worker is the main runtime.
-    runtime: Option<Handle>,
-}
-
-/// Counts one connection towards a worker's load until dropped.
-#[derive(Debug)]
-pub(crate) struct Assignment {
-    connections: Arc<AtomicUsize>,
+pub(crate) struct Worker {
     /// The worker's runtime, or `None` for the main runtime.
     pub(crate) runtime: Option<Handle>,
 }
@@ -65,12 +54,11 @@ impl Workers {
     pub fn start(count: usize) -> io::Result<Self> {
         let stop = CancellationToken::new();
         if count <= 1 {
-            let current = Worker { connections: Arc::default(), runtime: None };
-            return Ok(Self { all: vec![current], stop, threads: Mutex::default() });
+            return Ok(Self { all: vec![Arc::new(Worker { runtime: None })], stop, threads: Mutex::default() });
         }
         let start_worker = |index| {
             let (runtime, thread) = spawn_worker(index, stop.clone())?;
-            Ok((Worker { connections: Arc::default(), runtime: Some(runtime) }, thread))
+            Ok((Arc::new(Worker { runtime: Some(runtime) }), thread))
         };
         let started: io::Result<(Vec<_>, Vec<_>)> = (1..=count).map(start_worker).collect();
         let (all, threads) = started.inspect_err(|_| stop.cancel())?;
@@ -82,12 +70,9 @@ impl Workers {
         self.all.iter().filter_map(|worker| worker.runtime.clone()).collect()
     }
 
-    /// Assigns a connection to the worker that has the fewest open connections.
-    pub(crate) fn assign(&self) -> Assignment {
-        let least_loaded =
-            self.all.iter().min_by_key(|worker| worker.connections.load(Relaxed)).unwrap_or(&self.all[0]);
-        least_loaded.connections.fetch_add(1, Relaxed);
-        Assignment { connections: Arc::clone(&least_loaded.connections), runtime: least_loaded.runtime.clone() }
+    /// Returns the worker that has the fewest open connections. The new connection must keep it until it closes.
+    pub(crate) fn assign(&self) -> Arc<Worker> {
+        Arc::clone(self.all.iter().min_by_key(|worker| Arc::strong_count(worker)).unwrap_or(&self.all[0]))
     }
 
     /// Cancels all worker tasks and blocks until the threads have exited.
@@ -97,12 +82,6 @@ impl Workers {
             // An error means that the thread panicked, so it has exited anyway.
             let _ = thread.join();
         }
-    }
-}
-
-impl Drop for Assignment {
-    fn drop(&mut self) {
-        self.connections.fetch_sub(1, Relaxed);
     }
 }
 
@@ -140,9 +119,9 @@ mod tests {
     fn connection_goes_to_least_loaded_worker() {
         let workers = Workers::start(3).expect("workers start");
         let loads = |workers: &Workers| -> Vec<usize> {
-            workers.all.iter().map(|worker| worker.connections.load(Relaxed)).collect()
+            workers.all.iter().map(|worker| Arc::strong_count(worker) - 1).collect()
         };
-        let assignments: Vec<Assignment> = (0..6).map(|_| workers.assign()).collect();
+        let assignments: Vec<_> = (0..6).map(|_| workers.assign()).collect();
         assert_eq!(loads(&workers), [2, 2, 2]);
         assert!(
             assignments.iter().all(|assignment| assignment.runtime.is_some()),

@@ -15,7 +15,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use rustix::net::{RecvFlags, sockopt::set_socket_linger};
 use tokio::{
-    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready},
     net::{TcpStream, UnixStream},
 };
 use tokio_rustls::server::TlsStream;
@@ -44,14 +44,6 @@ macro_rules! with_stream {
             Socket::Unix($stream) => $body,
         }
     };
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CloseState {
-    Open,
-    /// The client has closed its write side.
-    HalfClosed,
-    Reset,
 }
 
 /// How long a client that has closed its write side is assumed to be still reading.
@@ -139,11 +131,13 @@ impl ClientConnection for Client {
                 match self.peek_len().await {
                     Ok(0) => return tokio::time::sleep(grace).await,
                     // Input may stay unread until the response ends, so check the socket's close flags instead.
-                    Ok(_) => match self.socket.close_state().await {
-                        Ok(CloseState::Open) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
+                    Ok(_) => match self.socket.readiness().await {
+                        // The client has reset the connection.
+                        Ok(ready) if ready.is_write_closed() => return,
                         // The unread input may be an upload that the upstream is consuming slowly.
-                        Ok(CloseState::HalfClosed) => return tokio::time::sleep(response_timeout).await,
-                        Ok(CloseState::Reset) | Err(_) => return,
+                        Ok(ready) if ready.is_read_closed() => return tokio::time::sleep(response_timeout).await,
+                        Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
+                        Err(_) => return,
                     },
                     Err(_) => return,
                 }
@@ -184,14 +178,9 @@ impl Socket {
         with_stream!(self, |stream| stream.async_io(Interest::READABLE, || peek(stream, buffer)).await)
     }
 
-    /// Returns whether the peer has closed the connection, regardless of unread input.
-    async fn close_state(&self) -> io::Result<CloseState> {
-        let both = Interest::READABLE | Interest::WRITABLE;
-        let ready = with_stream!(self, |stream| stream.ready(both).await)?;
-        if ready.is_write_closed() {
-            return Ok(CloseState::Reset);
-        }
-        Ok(if ready.is_read_closed() { CloseState::HalfClosed } else { CloseState::Open })
+    /// Returns the flags that show whether the peer has closed the connection, regardless of unread input.
+    async fn readiness(&self) -> io::Result<Ready> {
+        with_stream!(self, |stream| stream.ready(Interest::READABLE | Interest::WRITABLE).await)
     }
 
     /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket is marked readable.

@@ -7,10 +7,7 @@ use std::{
     net::IpAddr,
     os::unix::fs::{FileTypeExt, PermissionsExt},
     path::PathBuf,
-    sync::{
-        Arc,
-        atomic::{AtomicUsize, Ordering::Relaxed},
-    },
+    sync::Arc,
     time::Duration,
 };
 
@@ -20,7 +17,6 @@ use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, UnixListener, UnixSocket},
     runtime::Handle,
-    sync::Notify,
 };
 
 use super::{
@@ -43,23 +39,20 @@ use crate::{
 pub struct Listener {
     acceptor: Acceptor,
     local_address: String,
-    _file: Option<SocketFile>,
 }
 
 #[derive(Debug)]
 enum Acceptor {
     Tcp(TcpListener),
-    Unix(UnixListener),
+    Unix(UnixListener, PathBuf),
 }
 
-/// Removes a Unix socket file on drop.
-#[derive(Debug)]
-struct SocketFile(PathBuf);
-
-impl Drop for SocketFile {
+impl Drop for Acceptor {
     fn drop(&mut self) {
-        // The file may already have been removed.
-        let _ = std::fs::remove_file(&self.0);
+        if let Self::Unix(_, path) = self {
+            // The file may already have been removed.
+            let _ = std::fs::remove_file(path);
+        }
     }
 }
 
@@ -77,7 +70,7 @@ impl Listener {
                 let _ = rustix::net::listen(&listener, ACCEPT_QUEUE_LENGTH);
                 limit_unsent_bytes(&listener);
                 let local_address = listener.local_addr()?.to_string();
-                Ok(Self { acceptor: Acceptor::Tcp(listener), local_address, _file: None })
+                Ok(Self { acceptor: Acceptor::Tcp(listener), local_address })
             }
             ListenAddress::Unix(path) => {
                 let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
@@ -90,7 +83,7 @@ impl Listener {
                 std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
                 let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
                 let local_address = format!("unix:{}", path.display());
-                Ok(Self { acceptor: Acceptor::Unix(listener), local_address, _file: Some(SocketFile(path.clone())) })
+                Ok(Self { acceptor: Acceptor::Unix(listener, path.clone()), local_address })
             }
         }
     }
@@ -113,7 +106,7 @@ impl Listener {
                 let _ = stream.set_nodelay(true);
                 Ok((Socket::Tcp(stream), Some(peer.ip().to_canonical())))
             }
-            Acceptor::Unix(listener) => Ok((Socket::Unix(listener.accept().await?.0), None)),
+            Acceptor::Unix(listener, _) => Ok((Socket::Unix(listener.accept().await?.0), None)),
         }
     }
 }
@@ -128,31 +121,31 @@ const ACCEPT_QUEUE_LENGTH: i32 = 16 * 1024;
 pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
     let error_log = LogLimiter::<60>::new();
     loop {
-        let permit = tokio::select! {
-            permit = ConnectionPermit::acquire(server) => permit,
+        tokio::select! {
+            () = wait_for_capacity(server) => {}
             () = server.proxy.shutdown.reached(Phase::Draining) => return,
-        };
+        }
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = server.proxy.shutdown.reached(Phase::Draining) => return,
         };
         match accepted {
             Ok((socket, peer)) => {
-                let (task_server, assignment) = (Arc::clone(server), workers.assign());
+                let (server, token, worker) = (Arc::clone(server), server.connections.token(), workers.assign());
                 // `None` selects the main runtime, where the socket is already registered.
-                let runtime = assignment.runtime.clone().unwrap_or_else(Handle::current);
+                let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
                 // Create the connection future inside the task. A future moved into an async block is stored twice.
-                runtime.spawn(server.connections.track_future(async move {
-                    let socket =
-                        if assignment.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
+                runtime.spawn(async move {
+                    let socket = if worker.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
                     match socket {
-                        Ok(socket) => serve_connection(task_server, socket, peer).await,
+                        Ok(socket) => serve_connection(&server, socket, peer).await,
                         Err(error) => {
                             tracing::warn!(%error, "failed to move a connection to its worker thread; closing it")
                         }
                     }
-                    drop((permit, assignment));
-                }));
+                    drop((token, worker));
+                    server.capacity_changed.notify_one();
+                });
             }
             // No backoff here, or a client that resets many connections could delay all others.
             Err(error) if is_connection_error(&error) => {
@@ -173,41 +166,12 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
     }
 }
 
-/// Counts open connections for `server.max_connections`.
-#[derive(Debug, Default)]
-pub(super) struct ConnectionLimiter {
-    open: AtomicUsize,
-    changed: Notify,
-}
-
-impl ConnectionLimiter {
-    /// Wakes the accept loop after a connection closes or the limit changes.
-    pub(super) fn notify(&self) {
-        self.changed.notify_one();
-    }
-}
-
-/// Counts one connection towards `server.max_connections` until dropped.
-struct ConnectionPermit(Arc<Server>);
-
-impl ConnectionPermit {
-    /// Waits until the count is below the limit. Only the accept loop may call this, because the check and the
-    /// increment are not atomic.
-    async fn acquire(server: &Arc<Server>) -> Self {
-        while server.connection_limiter.open.load(Relaxed) >= server.proxy.config.load().settings.max_connections {
-            // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
-            server.proxy.memory.shed_stalled_uploads();
-            let _ = tokio::time::timeout(SHED_INTERVAL, server.connection_limiter.changed.notified()).await;
-        }
-        server.connection_limiter.open.fetch_add(1, Relaxed);
-        Self(Arc::clone(server))
-    }
-}
-
-impl Drop for ConnectionPermit {
-    fn drop(&mut self) {
-        self.0.connection_limiter.open.fetch_sub(1, Relaxed);
-        self.0.connection_limiter.notify();
+/// Waits until fewer than `server.max_connections` are open. Only the accept loop adds connections.
+async fn wait_for_capacity(server: &Server) {
+    while server.connections.len() >= server.proxy.config.load().settings.max_connections {
+        // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
+        server.proxy.memory.shed_stalled_uploads();
+        let _ = tokio::time::timeout(SHED_INTERVAL, server.capacity_changed.notified()).await;
     }
 }
 
@@ -218,7 +182,7 @@ fn is_connection_error(error: &io::Error) -> bool {
 
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAddr>) {
+async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>) {
     let config = server.proxy.config.load_full();
     let settings = &config.settings;
     let socket = Arc::new(socket);
@@ -234,7 +198,7 @@ async fn serve_connection(server: Arc<Server>, socket: Socket, peer: Option<IpAd
     };
     let Ok(Some(Negotiated { sniffed, h2, io, client })) = negotiated else { return };
     let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
-    let connection = Connection { server: &server, settings, client: Arc::new(client), activity };
+    let connection = Connection { server, settings, client: Arc::new(client), activity };
     let Connection { client, activity, .. } = &connection;
     let serving = if h2 {
         activity.set_h2();

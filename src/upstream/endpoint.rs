@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use super::{
     ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target, connect,
-    http1::{self, Http1Checkout, Uploads, pool::Pool},
+    http1::{self, Http1Checkout, Http1Connection, Uploads, pool::Pool},
     http2::{Http2Connection, Http2Pool},
 };
 use crate::tls;
@@ -202,7 +202,7 @@ impl Endpoint {
             if allows_http2 {
                 self.prefers_http1.store(true, Relaxed);
             }
-            let connection = connect::handshake_http1(socket, uploads).await?;
+            let connection = Http1Connection::handshake(socket, uploads).await?;
             Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool, false))))
         } else {
             Err(ConnectError::NotHttp2)

@@ -19,12 +19,13 @@ use http::{HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version
 use http_body::Body as _;
 use hyper::{
     body::Incoming,
-    client::conn::{TrySendError, http1::SendRequest},
+    client::conn::{
+        TrySendError,
+        http1::{Builder, SendRequest},
+    },
 };
-use tokio::{
-    task::JoinHandle,
-    time::{sleep, timeout},
-};
+use hyper_util::rt::TokioIo;
+use tokio::time::{sleep, timeout};
 use tokio_util::task::{AbortOnDropHandle, TaskTracker, task_tracker::TaskTrackerToken};
 
 use self::{
@@ -32,12 +33,18 @@ use self::{
     tracked_io::{WriteProgress, WriteTracker},
 };
 use super::{
-    ConnectionKind, RequestBody, SendError, SendState, UpstreamBody,
+    ConnectError, ConnectionKind, RequestBody, SendError, SendState, UpstreamBody,
     body::TrackedBody,
     headers::{self, NominatedHeaders, framing},
+    socket::Socket,
 };
 use crate::{BoxError, runtime::workers};
 
+/// Maximum number of response headers. Higher than hyper's default of 100, because exceeding it loses the response to a
+/// request that has already executed.
+const MAX_HEADERS: usize = 500;
+/// Size limit of hyper's buffer in bytes. It limits the size of the response headers.
+const MAX_BUFFER: usize = 512 * 1024;
 /// Connections idle for longer are not reused.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -304,21 +311,35 @@ fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
 }
 
 impl Http1Connection {
-    pub(super) fn new(
-        sender: SendRequest<TrackedBody>,
-        task: JoinHandle<()>,
-        tracker: Arc<WriteTracker>,
-        uploads: Arc<Uploads>,
-    ) -> Self {
-        Self {
+    /// Starts an HTTP/1.1 client on `socket` and spawns the task that drives it. Sends nothing.
+    pub(super) async fn handshake(socket: Box<dyn Socket>, uploads: &Arc<Uploads>) -> Result<Self, ConnectError> {
+        let (tracker, tracked_io) = WriteTracker::new(socket);
+        let (sender, connection) = Builder::new()
+            .preserve_header_case(true)
+            // Use Title-Case for header names whose original case is unknown, such as those from HTTP/2 clients. Some
+            // old APIs match `Content-Type` case-sensitively.
+            .title_case_headers(true)
+            // A gateway may replace a line fold with a space (RFC 9112 §5.2). Refusing it would lose the response.
+            .allow_obsolete_multiline_headers_in_responses(true)
+            .max_headers(MAX_HEADERS)
+            .max_buf_size(MAX_BUFFER)
+            .handshake(TokioIo::new(tracked_io))
+            .await
+            .map_err(ConnectError::Handshake)?;
+        let task = tokio::spawn(async move {
+            if let Err(error) = connection.with_upgrades().await {
+                tracing::debug!(%error, "upstream HTTP/1.1 connection failed");
+            }
+        });
+        Ok(Self {
             sender,
             task: Some(AbortOnDropHandle::new(task)),
             tracker,
             keep_alive: IDLE_TIMEOUT,
             after_response: AfterResponse::Close,
             worker: workers::current_index(),
-            uploads,
-        }
+            uploads: Arc::clone(uploads),
+        })
     }
 
     /// Returns whether the connection task has exited.

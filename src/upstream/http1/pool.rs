@@ -199,7 +199,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::upstream::connect::handshake_http1;
 
     impl Pool {
         pub(in crate::upstream) fn len(&self) -> usize {
@@ -225,7 +224,7 @@ mod tests {
     /// Puts a new connection into the pool, and returns the upstream's end.
     async fn put(pool: &Arc<Pool>, now: Instant) -> UnixStream {
         let (client, server) = UnixStream::pair().unwrap();
-        pool.put(handshake_http1(Box::new(client), &Arc::default()).await.unwrap(), now);
+        pool.put(Http1Connection::handshake(Box::new(client), &Arc::default()).await.unwrap(), now);
         server
     }
 
