@@ -253,7 +253,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        idempotency::codec::DecodeError,
+        idempotency::record::codec::DecodeError,
         store::{
             StoreError,
             suspension::SuspendReason,

@@ -23,37 +23,37 @@ pub mod idempotency {
         StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
     };
     pub mod acquire {
-        pub use crate::idempotency::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
+        pub use crate::idempotency::protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
     }
     pub mod codec {
-        pub use crate::idempotency::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
+        pub use crate::idempotency::record::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
     }
     pub mod decide {
-        pub use crate::idempotency::decide::{LocalExecution, on_existing, settle};
+        pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, settle};
     }
     pub mod extract {
-        pub use crate::idempotency::extract::{FieldSource, Message};
+        pub use crate::idempotency::message::{FieldSource, Message};
     }
     pub mod policy {
         pub use crate::idempotency::policy::{BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown};
     }
     pub mod probe {
-        pub use crate::idempotency::probe::{
-            ProbePath,
-            verdict::{ProbeResponse, Verdict},
+        pub use crate::idempotency::{
+            policy::probe_plan::ProbePath,
+            probe::verdict::{ProbeResponse, Verdict},
         };
     }
     pub mod record {
         pub use crate::idempotency::record::UnknownReasonKind;
     }
     pub mod response {
-        pub use crate::idempotency::response::{TRACE_LINK_HEADER, is_replayable};
+        pub use crate::idempotency::record::response::{TRACE_LINK_HEADER, is_replayable};
     }
     pub mod stamp {
-        pub use crate::idempotency::stamp::{Insertion, Stamp};
+        pub use crate::idempotency::identity::stamp::{Insertion, Stamp};
     }
     pub mod swap {
-        pub use crate::idempotency::swap::WriteKind;
+        pub use crate::idempotency::protocol::swap::WriteKind;
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. `key_set` parses
 //! the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token against them.
-//! [`crate::idempotency::caller`] derives the caller from the verified claims.
+//! [`crate::idempotency::identity::caller`] derives the caller from the verified claims.
 //!
 //! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate without any check.
 
@@ -19,7 +19,7 @@ pub(crate) use self::{
     verify::{ClaimRules, TokenError, unverified_claims, verify},
 };
 use crate::{
-    idempotency::caller::{CertificateName, VerifiedToken},
+    idempotency::identity::caller::{CertificateName, VerifiedToken},
     tls,
 };
 

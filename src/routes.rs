@@ -23,8 +23,10 @@ pub(crate) use path::{PathTemplate, canonical};
 use when::FailedCondition;
 
 use crate::idempotency::{
-    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName, condition::Condition, decide,
-    fingerprint::overriding_methods, policy::Mode, rejection::InvalidRequest,
+    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName,
+    identity::fingerprint::overriding_methods,
+    policy::{Mode, condition::Condition},
+    protocol::{decide, rejection::InvalidRequest},
 };
 
 /// One `[[route]]`, or the `[defaults]`.

@@ -68,7 +68,7 @@ pub(crate) use self::{
 use crate::{
     idempotency::{
         ClaimToken, Expect, Record, RecordId, StoredRecord, SwapResult, Write,
-        swap::{Condition, Phase, Transition, WriteKind},
+        protocol::swap::{Condition, Phase, Transition, WriteKind},
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::metrics::{StoreMetrics, StoreOp},

@@ -19,7 +19,7 @@ use sha2::{Digest, Sha256};
 use tempfile::NamedTempFile;
 
 use super::{audit::RejectionLog, error::ApiError};
-use crate::idempotency::caller::bearer_token;
+use crate::idempotency::identity::caller::bearer_token;
 
 /// Checks requests against the current value of `admin.token`.
 #[derive(Default)]

@@ -8,7 +8,7 @@ use http::{StatusCode, header};
 use serde_json::json;
 
 use crate::{
-    idempotency::{operator::ActionError, rejection},
+    idempotency::protocol::{operator::ActionError, rejection},
     store::StoreError,
 };
 

@@ -2,7 +2,7 @@
 //!
 //! Responses never include credentials, the fingerprint, the fencing token, or stored headers and body. The caller
 //! appears only as a hash, and the key only if it is a reference. The rules for which changes are allowed are in
-//! `idempotency::operator`.
+//! `idempotency::protocol::operator`.
 
 mod list;
 mod purge;
@@ -27,7 +27,7 @@ use super::{
     extract::{Json, RecordPath},
 };
 use crate::{
-    idempotency::operator::ActionError,
+    idempotency::protocol::operator::ActionError,
     store::{IndexProgress, StoreError},
     telemetry::timestamp,
 };
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use crate::idempotency::{
         StoredBody,
-        operator::{OperatorAction, Resolution},
+        protocol::operator::{OperatorAction, Resolution},
     };
 
     fn parse_query(text: &str) -> Result<(), ApiError> {

@@ -8,9 +8,9 @@ use crate::{
     config::{Settings, is_credential_name},
     idempotency::{
         IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
-        acquire::ProbeOutcome,
-        extract::FieldSource,
-        probe::{Placeholder, escape},
+        message::FieldSource,
+        policy::probe_plan::{Placeholder, escape},
+        protocol::acquire::ProbeOutcome,
         record::FirstAttempt,
     },
     proxy::probe::{Subject, run_for_operator},

@@ -9,7 +9,7 @@ use crate::{
     config::Settings,
     idempotency::{
         Caller, IdempotencyKey, Policy, RecordId,
-        caller::{CallerError, CertificateName, VerifiedIdentity},
+        identity::caller::{CallerError, CertificateName, VerifiedIdentity},
     },
     jwt,
 };

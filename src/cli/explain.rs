@@ -18,7 +18,7 @@ use crate::{
     config::Settings,
     idempotency::{
         RequestHead, WallMillis,
-        caller::{UpstreamIdentity, VerifiedIdentity},
+        identity::caller::{UpstreamIdentity, VerifiedIdentity},
         probe::verdict,
     },
 };

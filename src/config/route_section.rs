@@ -15,14 +15,13 @@ use super::{
 };
 use crate::{
     idempotency::{
-        condition::Condition,
-        extract::{FieldSource, JsonPointer, ParseSourceError},
+        message::{FieldSource, JsonPointer, ParseSourceError},
         policy::{
-            Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ScopeSource,
-            StatusPattern, Uniqueness,
+            Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ReferenceSource,
+            ScopeSource, StatusPattern, Uniqueness,
+            condition::Condition,
+            probe_plan::{ProbePath, Template},
         },
-        probe::{ProbePath, Template},
-        reference::ReferenceSource,
     },
     routes::{HostPattern, PathTemplate},
     upstream::Target,

@@ -30,8 +30,8 @@ use crate::{
     admin, format_host_port,
     idempotency::{
         Policy, RouteName,
-        details::MAX_REFERENCES,
         policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
+        record::details::MAX_REFERENCES,
     },
     proxy::{self, ListenAddress},
     routes::{Matcher, OwnFields, PathTemplate, Route, RouteTable},

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use strum::IntoEnumIterator;
 
 use super::Point;
-use crate::idempotency::swap::WriteKind;
+use crate::idempotency::protocol::swap::WriteKind;
 
 /// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -183,8 +183,10 @@ fn point_name(point: Point) -> String {
 #[cfg(test)]
 mod tests {
     use super::{Plan, Trigger, names, parse_point, point_name};
-    use crate::failpoint::{Defect, Point, Stage};
-    use crate::idempotency::swap::WriteKind;
+    use crate::{
+        failpoint::{Defect, Point, Stage},
+        idempotency::protocol::swap::WriteKind,
+    };
 
     fn trigger(text: &str) -> Trigger {
         Trigger::parse("VARIABLE", text).unwrap()

@@ -1,15 +1,22 @@
 //! Per-route idempotency settings, as resolved from the configuration.
 
-use std::{fmt, time::Duration};
+pub(crate) mod condition;
+mod key_rules;
+pub(crate) mod probe_plan;
+pub(super) mod slash_redirect;
+mod upstream_status;
+
+use std::{fmt, str::FromStr, time::Duration};
 
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
-pub use super::key::KeyRules;
-use super::{condition::Condition, extract::FieldSource, probe::ProbePlan, reference::ReferenceSource};
-pub(crate) use super::{
-    key::{KeyPattern, KeySource},
-    status::{StatusClass, StatusClasses, StatusPattern},
+pub use self::key_rules::KeyRules;
+use self::{condition::Condition, probe_plan::ProbePlan};
+pub(crate) use self::{
+    key_rules::{KeyPattern, KeySource},
+    upstream_status::{StatusClass, StatusClasses, StatusPattern},
 };
+use super::message::{FieldSource, ParseSourceError};
 
 /// The idempotency settings of one route.
 #[derive(Clone, Debug, PartialEq)]
@@ -32,7 +39,7 @@ pub struct Policy {
     pub retention: Duration,
     /// How to handle a retry when the outcome is unknown.
     pub unknown: OnUnknown,
-    /// The field in which a [stamp](super::stamp) is added to forwarded requests.
+    /// The field in which a [stamp](super::identity::stamp) is added to forwarded requests.
     pub stamp: Option<FieldSource>,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
@@ -359,6 +366,39 @@ pub struct AuthorizeRequest {
 impl fmt::Display for AuthorizeRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.target)
+    }
+}
+
+/// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReferenceSource {
+    /// A header, a query parameter or a field of the body.
+    Field(FieldSource),
+    /// `path`: the request path as sent, without the query.
+    Path,
+    /// `key`: the idempotency key, if the client sent one.
+    Key,
+}
+
+impl FromStr for ReferenceSource {
+    type Err = ParseSourceError;
+
+    fn from_str(text: &str) -> Result<Self, ParseSourceError> {
+        match text {
+            "path" => Ok(Self::Path),
+            "key" => Ok(Self::Key),
+            _ => text.parse().map(Self::Field),
+        }
+    }
+}
+
+impl fmt::Display for ReferenceSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Field(field) => write!(f, "{field}"),
+            Self::Path => f.write_str("path"),
+            Self::Key => f.write_str("key"),
+        }
     }
 }
 

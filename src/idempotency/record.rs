@@ -1,14 +1,18 @@
 //! The idempotency record, its three states, the types of its fields, and the summary that listings show.
 //!
-//! See [`swap`](super::swap) for the allowed transitions and [`codec`](super::codec) for the storage format.
+//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`](self::codec) for the storage format.
+
+pub(crate) mod codec;
+pub(crate) mod details;
+pub(crate) mod reference;
+pub(crate) mod response;
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use http::StatusCode;
 
-use super::{
-    caller::CallerTag, details::RequestDetails, fingerprint::Fingerprint, response::StoredResponse, stamp::Stamp,
-};
+use self::{details::RequestDetails, response::StoredResponse};
+use super::identity::{caller::CallerTag, fingerprint::Fingerprint, stamp::Stamp};
 
 /// A time on the store's clock, measured from a store-specific starting point. Leases and retention expire by this
 /// clock only.
@@ -401,7 +405,7 @@ pub(super) mod tests {
     use super::*;
     use crate::idempotency::{
         StoredBody, StoredResponse,
-        response::NotStored,
+        record::response::NotStored,
         samples::{claim, policy},
     };
 

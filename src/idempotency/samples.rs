@@ -6,13 +6,13 @@ use http::{HeaderName, Method, StatusCode, header};
 
 use super::{
     Fingerprint,
-    caller::{CallerTag, RecordId},
-    claim::{Claim, ClaimRequest},
+    identity::caller::{CallerTag, RecordId},
     policy::{
         BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
         ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
+        probe_plan::{ProbePath, ProbePlan},
     },
-    probe::{ProbePath, ProbePlan},
+    protocol::claim::{Claim, ClaimRequest},
     record::{ClaimToken, Record, RouteName, State, WallMillis},
 };
 

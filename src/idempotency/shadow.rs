@@ -10,16 +10,19 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
 use super::{
-    caller::{Caller, RecordId},
-    claim::ClaimRequest,
-    decide::Decision,
-    digest::Digest,
-    fingerprint::{Fingerprint, RequestHead, is_multipart},
-    key::IdempotencyKey,
+    RequestHead,
+    identity::{
+        caller::{Caller, RecordId},
+        digest::Digest,
+        fingerprint::{Fingerprint, is_multipart},
+        key::IdempotencyKey,
+    },
     policy::{BodyFormat, FingerprintRules, Policy},
-    record::RouteName,
-    rejection::Rejection,
-    response::{NotStored, StoredBody, StoredResponse},
+    protocol::{claim::ClaimRequest, decide::Decision, rejection::Rejection},
+    record::{
+        RouteName,
+        response::{NotStored, StoredBody, StoredResponse},
+    },
 };
 
 /// The decision that enforce mode would have made for a request.
@@ -40,7 +43,7 @@ pub enum ShadowDecision {
 }
 
 impl ShadowDecision {
-    /// Converts the result of [`on_existing`](super::decide::on_existing).
+    /// Converts the result of [`on_existing`](super::protocol::decide::on_existing).
     pub fn from_decision(decision: &Decision) -> Self {
         match decision {
             // The first outcome is unknown, and the route allows executing again.
@@ -258,8 +261,8 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        caller::VerifiedIdentity,
-        decide::on_existing,
+        identity::caller::VerifiedIdentity,
+        protocol::decide::on_existing,
         record::{State, StoredRecord, UnknownReason},
         samples,
     };

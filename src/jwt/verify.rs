@@ -10,7 +10,7 @@ use serde::{
 use serde_json::Value;
 
 use super::key_set::{ALGORITHMS, KeySet};
-use crate::idempotency::caller::{ClaimValue, VerifiedToken};
+use crate::idempotency::identity::caller::{ClaimValue, VerifiedToken};
 
 /// Allowed clock skew between the issuer and this instance.
 const LEEWAY_SECS: u64 = 30;
@@ -229,7 +229,7 @@ mod tests {
     use serde_json::json;
 
     use super::{ClaimRules, TokenError, unverified_claims, verify};
-    use crate::{idempotency::caller::ClaimValue, jwt::key_set::KeySet};
+    use crate::{idempotency::identity::caller::ClaimValue, jwt::key_set::KeySet};
 
     /// An expiry time in the year 2286.
     const FUTURE: u64 = 10_000_000_000;

@@ -11,13 +11,12 @@ use tokio::time::Instant;
 
 use super::{
     ConfigSnapshot, Proxy, client,
-    context::RequestContext,
-    context::{InboundHead, is_trusted},
+    context::{InboundHead, RequestContext, is_trusted},
     problem::Problem,
     response::IdempotencyStatus,
 };
 use crate::{
-    idempotency::{Admission, RecordId, Rejection, extract::FieldSource, key::KeyRules},
+    idempotency::{Admission, RecordId, Rejection, message::FieldSource, policy::KeyRules},
     routes::Route,
     telemetry::{
         metrics::{RequestOutcome, RouteMetrics},

@@ -20,9 +20,11 @@ use super::{
 use crate::{
     idempotency::{
         Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
-        acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
+        protocol::{
+            acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
+            rejection::Overload,
+        },
         record::{FirstAttempt, Resolver},
-        rejection::Overload,
     },
     runtime::boot_time::BootTime,
     store::retry::swap_with_retry,

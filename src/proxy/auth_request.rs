@@ -15,7 +15,9 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::{NotStored, Policy, RouteName, caller, policy::AuthorizeRequest, request::filter_headers},
+    idempotency::{
+        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers, policy::AuthorizeRequest,
+    },
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,
     upstream::{UpstreamBody, headers},

@@ -31,7 +31,7 @@ use crate::{
     BoxError,
     idempotency::{
         HeaderList, Rejection,
-        rejection::{InvalidRequest, Overload},
+        protocol::rejection::{InvalidRequest, Overload},
     },
     upstream::{self, headers::list},
 };

@@ -32,8 +32,9 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write, acquire::Event,
-        record::Resolver, rejection::Overload,
+        Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write,
+        protocol::{acquire::Event, rejection::Overload},
+        record::Resolver,
     },
     routes::Route,
     runtime::boot_time::BootTime,

@@ -17,7 +17,7 @@ use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 
 use super::body::Body;
-use crate::{BoxError, idempotency::caller::CertificateName};
+use crate::{BoxError, idempotency::identity::caller::CertificateName};
 
 /// How long a streaming response waits for its next frame after the client has half-closed the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,7 +18,10 @@ use tokio::sync::Semaphore;
 use super::body::{Body, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
     BoxError,
-    idempotency::{HeaderList, StoredBody, StoredResponse, rejection::Overload, response::UNREQUESTED_CODING_HEADER},
+    idempotency::{
+        HeaderList, StoredBody, StoredResponse, protocol::rejection::Overload,
+        record::response::UNREQUESTED_CODING_HEADER,
+    },
     runtime::{
         blocking,
         memory_budget::{MemoryBudget, Reservation},

@@ -18,7 +18,7 @@ use super::{
     validate::{ProtocolError, ValidatedHead},
 };
 use crate::{
-    idempotency::{RequestHead, rejection::Overload},
+    idempotency::{RequestHead, protocol::rejection::Overload},
     routes::Route,
     upstream::headers::{self, ClientHop, RequestKind, RewriteError},
 };

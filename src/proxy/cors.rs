@@ -19,7 +19,7 @@ use super::{
     response::IdempotencyStatus,
 };
 use crate::{
-    idempotency::{decide::is_preflight, response::STATUS_HEADER},
+    idempotency::{protocol::decide::is_preflight, record::response::STATUS_HEADER},
     upstream::headers::list,
 };
 

@@ -15,7 +15,7 @@ use super::{
     validate::ProtocolError,
 };
 use crate::{
-    idempotency::{Rejection, UnknownReason, WallMillis, rejection::Overload},
+    idempotency::{Rejection, UnknownReason, WallMillis, protocol::rejection::Overload},
     routes::Route,
     telemetry::metrics::RequestOutcome,
 };

@@ -41,10 +41,10 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason, decide,
+        NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason,
         probe::shape::Sample,
-        rejection::Overload,
-        response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
+        protocol::{decide, rejection::Overload},
+        record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     routes::Route,
     runtime::memory_budget::with_guard,

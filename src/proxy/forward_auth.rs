@@ -13,9 +13,11 @@ use super::{
 use crate::{
     idempotency::{
         Rejection,
-        caller::{self, UpstreamIdentity},
-        digest::Digest,
-        extract::{FieldSource, Message},
+        identity::{
+            caller::{self, UpstreamIdentity},
+            digest::Digest,
+        },
+        message::{FieldSource, Message},
         policy::ForwardAuth,
     },
     routes::Route,

@@ -16,8 +16,8 @@ use super::{
 use crate::{
     idempotency::{
         Caller, Policy, Rejection,
-        caller::{CallerError, VerifiedIdentity, bearer_token, signed::is_ntlm},
-        rejection::{InvalidRequest, TokenRejection},
+        identity::caller::{CallerError, VerifiedIdentity, bearer_token, signed::is_ntlm},
+        protocol::rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
     routes::Route,

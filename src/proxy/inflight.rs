@@ -18,7 +18,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::idempotency::{RecordId, decide::LocalExecution};
+use crate::idempotency::{RecordId, protocol::decide::LocalExecution};
 
 /// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]

@@ -10,8 +10,8 @@ use http::{HeaderMap, HeaderName, header};
 use crate::{
     idempotency::{
         Policy,
+        message::request::{is_same_name, remove_headers},
         policy::Mode,
-        request::{is_same_name, remove_headers},
     },
     routes::Route,
 };

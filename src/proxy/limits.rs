@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    idempotency::{NotStored, RouteName, Settlement, StoredBody, caller::CallerTag, rejection::Overload},
+    idempotency::{
+        NotStored, RouteName, Settlement, StoredBody, identity::caller::CallerTag, protocol::rejection::Overload,
+    },
     routes::{Route, RouteTable},
     store::Store,
     telemetry::LogLimiter,

@@ -17,10 +17,12 @@ use super::{
 use crate::{
     idempotency::{
         Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection,
-        details::{References, RequestDetails},
+        identity::stamp::{Insertion, Stamp},
         policy::{BodyFormat, FingerprintRules},
-        reference,
-        stamp::{Insertion, Stamp},
+        record::{
+            details::{References, RequestDetails},
+            reference,
+        },
     },
     routes::Route,
     runtime::blocking,
@@ -78,7 +80,7 @@ impl<'a> Operation<'a> {
             lease: policy.lease,
             retention: policy.retention,
             // For a `request-hash` key, how long the completed record is kept instead of `retention`.
-            window: policy.key.window_for(key),
+            window: key.window(&policy.key),
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
         let body_hash = if ignores_body { Box::pin(ignored_body_hash(context, &body)).await } else { None };

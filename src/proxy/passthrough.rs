@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::decide::connection_lists,
+    idempotency::protocol::decide::connection_lists,
     runtime::{atomic_instant::AtomicInstant, shutdown},
     telemetry::{
         metrics::{RequestOutcome, UpstreamPhase},

@@ -20,7 +20,7 @@ use super::{
 use crate::{
     idempotency::{
         HeaderList, Policy, RecordId, Rejection, UnknownReason,
-        rejection::{self, Overload, SdkError, TokenRejection, retry_after},
+        protocol::rejection::{self, Overload, SdkError, TokenRejection, retry_after},
     },
     telemetry::timestamp::{self, rfc3339_seconds},
 };

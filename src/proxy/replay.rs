@@ -17,7 +17,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Rejection, StoredResponse, policy::AuthorizeRequest, rejection::Overload, response::BODY_HASH_HEADER,
+        Rejection, StoredResponse, policy::AuthorizeRequest, protocol::rejection::Overload,
+        record::response::BODY_HASH_HEADER,
     },
     routes::Route,
     telemetry::metrics::{RequestOutcome, RouteEvent},

@@ -6,8 +6,8 @@ use super::{ConfigSnapshot, Proxy, context::RequestContext, probe::check::Histor
 use crate::{
     idempotency::{
         Admission, BypassReason, ProbePlan, Rejection,
-        details::Reference,
         policy::{Mode, OnUnknown},
+        record::details::Reference,
     },
     routes::{
         Route,

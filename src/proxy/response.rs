@@ -8,10 +8,9 @@ use super::body::{self, Body};
 use crate::{
     idempotency::{
         HeaderList, StoredBody, StoredResponse,
+        message::request::remove_headers,
         policy::ReplayRules,
-        request::remove_headers,
-        response as stored_response,
-        response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
+        record::response::{self as stored_response, REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
     },
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers,

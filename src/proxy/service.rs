@@ -26,7 +26,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Admission, BypassReason, Rejection, RequestHead, caller::strip_untrusted_headers, decide::is_grpc, policy::Mode,
+        Admission, BypassReason, Rejection, RequestHead, identity::caller::strip_untrusted_headers, policy::Mode,
+        protocol::decide::is_grpc,
     },
     routes::{Route, Routed},
     runtime::{blocking, shutdown::Phase},

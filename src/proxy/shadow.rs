@@ -32,9 +32,8 @@ use crate::{
     BoxError,
     idempotency::{
         Admission, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection, Settlement,
-        acquire::Event,
-        caller::VerifiedIdentity,
-        decide,
+        identity::caller::VerifiedIdentity,
+        protocol::{acquire::Event, decide},
         record::UnknownReason,
         shadow::{self, BodyHasher, ShadowDecision},
     },
@@ -294,7 +293,7 @@ impl Observer {
             details: None,
             lease: policy.lease,
             retention: policy.retention,
-            window: policy.key.window_for(&key),
+            window: key.window(&policy.key),
         };
         let request = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
         let taken_over_record = None;

@@ -9,9 +9,9 @@ use std::{cell::LazyCell, collections::HashMap, sync::Arc};
 use super::{Route, Routed};
 use crate::idempotency::{
     Admission, BypassReason, Rejection, RequestHead,
-    condition::Condition,
-    extract::{ExtractError, Message},
-    rejection::InvalidRequest,
+    message::{ExtractError, Message},
+    policy::condition::Condition,
+    protocol::rejection::InvalidRequest,
 };
 
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(

@@ -24,7 +24,7 @@ use tokio_util::either::Either;
 use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
-    idempotency::caller::CertificateName,
+    idempotency::identity::caller::CertificateName,
     proxy::client::{ClientConnection, HalfCloseGrace},
     tls::Identity,
 };

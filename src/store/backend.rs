@@ -19,8 +19,8 @@ use super::{
 };
 use crate::idempotency::{
     ClaimToken, Record, RecordId,
-    codec::{self, DecodeError},
-    swap::{Condition, WriteKind},
+    protocol::swap::{Condition, WriteKind},
+    record::codec::{self, DecodeError},
 };
 
 /// The most bytes of a row that a backend returns, except for [`Part::Full`].

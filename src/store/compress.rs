@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::idempotency::{
     RecordId,
-    codec::{self, DecodeError, Encoding},
+    record::codec::{self, DecodeError, Encoding},
 };
 
 /// Shorter responses rarely compress well.
@@ -82,7 +82,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        idempotency::{Keyring, Record, State, StoreKey, StoredBody, StoredResponse, codec, samples::record},
+        idempotency::{Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec, samples::record},
         store::encoder::RecordEncoder,
     };
 

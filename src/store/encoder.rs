@@ -21,8 +21,10 @@ use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
 use super::compress::{compress, decompress, may_compress};
 use crate::idempotency::{
     KeyId, Keyring, Record, RecordId, RecordSummary, StoreKey,
-    codec::{self, DecodeError, Encoding, decode_references, encode_references},
-    details::{References, RequestDetails},
+    record::{
+        codec::{self, DecodeError, Encoding, decode_references, encode_references},
+        details::{References, RequestDetails},
+    },
 };
 
 const NONCE_LEN: usize = 24;
@@ -87,7 +89,7 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    /// Like [`crate::idempotency::codec::decode_summary`], and also decrypts the references.
+    /// Like [`crate::idempotency::record::codec::decode_summary`], and also decrypts the references.
     pub(crate) fn decode_summary(
         &self,
         id: &RecordId,
@@ -230,8 +232,11 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        Keyring, RouteName, State, StoreKey, StoredBody, StoredResponse, UnknownReason, codec,
-        details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference},
+        Keyring, RouteName, State, StoreKey, StoredBody, StoredResponse, UnknownReason,
+        record::{
+            codec,
+            details::{MAX_REFERENCES, MAX_SOURCE_LEN, MAX_VALUE_LEN, Reference},
+        },
         samples::record,
     };
 
@@ -438,7 +443,7 @@ mod tests {
             request_id: Some("i".repeat(128)),
             trace_id: Some([7; 16]),
             references: References::Plain(vec![reference; MAX_REFERENCES]),
-            stamp: Some(crate::idempotency::stamp::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
+            stamp: Some(crate::idempotency::identity::stamp::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
             first_started_at: Some(3),
             later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
         };

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::suspension::SuspendReason;
 use crate::{
     BoxError,
-    idempotency::{codec::DecodeError, decide::StoreFailure},
+    idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError},
     telemetry::metrics::StoreErrorKind,
 };
 

@@ -16,8 +16,9 @@ use super::{
 use crate::{
     failpoint::{self, Defect, Point, Stage},
     idempotency::{
-        Record, RecordId, State, UnknownReason, codec,
-        swap::{Condition, Phase, WriteKind},
+        Record, RecordId, State, UnknownReason,
+        protocol::swap::{Condition, Phase, WriteKind},
+        record::codec,
     },
 };
 

@@ -16,7 +16,7 @@ use super::{
     health::Health,
     listing::{Cursor, Page},
 };
-use crate::idempotency::{RecordId, State, StoreTime, codec};
+use crate::idempotency::{RecordId, State, StoreTime, record::codec};
 
 /// Number of independently locked shards, to reduce contention.
 const SHARDS: usize = 16;
@@ -181,7 +181,8 @@ mod tests {
     use super::*;
     use crate::{
         idempotency::{
-            CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write, swap::Transition,
+            CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write,
+            protocol::swap::Transition,
         },
         store::backend::NewRow,
     };

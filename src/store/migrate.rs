@@ -21,8 +21,8 @@ use super::{
 use crate::{
     idempotency::{
         CallerTag, ClaimToken, Fingerprint, Record, RecordId, State, UnknownReason, WallMillis,
-        codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
-        swap::{Condition, Phase, WriteKind},
+        protocol::swap::{Condition, Phase, WriteKind},
+        record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
     },
     routes::id_settings::IdSettings,
     telemetry::log::with_sources,

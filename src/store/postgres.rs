@@ -34,7 +34,7 @@ use super::{
 };
 use crate::idempotency::{
     RecordId,
-    codec::{MAX_MILLIS, SUMMARY_LEN},
+    record::codec::{MAX_MILLIS, SUMMARY_LEN},
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";

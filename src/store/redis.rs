@@ -47,8 +47,9 @@ use super::{
 };
 use crate::{
     idempotency::{
-        ClaimToken, Record, RecordId, State, codec,
-        swap::{Condition, WriteKind},
+        ClaimToken, Record, RecordId, State,
+        protocol::swap::{Condition, WriteKind},
+        record::codec,
     },
     telemetry::timestamp,
 };

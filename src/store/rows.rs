@@ -25,7 +25,9 @@ use super::{
     settings::Settings,
 };
 use crate::{
-    idempotency::{ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, codec::DecodeError},
+    idempotency::{
+        ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord, record::codec::DecodeError,
+    },
     runtime::{
         blocking,
         memory_budget::{MemoryBudget, Reservation, with_guard},

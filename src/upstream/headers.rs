@@ -16,7 +16,7 @@ pub(crate) use self::forwarded::is_forwarding;
 use super::{HostPolicy, Settings};
 use crate::idempotency::{
     RecordId,
-    request::{is_same_name, remove_headers, trim_ows},
+    message::request::{is_same_name, remove_headers, trim_ows},
 };
 
 /// How a request reached the proxy.

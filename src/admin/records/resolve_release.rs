@@ -15,8 +15,10 @@ use crate::{
     },
     idempotency::{
         ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult, Write,
-        claim::Attempt,
-        operator::{self, ActionError, Lookup, OperatorAction, Resolution},
+        protocol::{
+            claim::Attempt,
+            operator::{self, ActionError, Lookup, OperatorAction, Resolution},
+        },
         record::Resolver,
     },
     store::{

@@ -8,10 +8,12 @@ use crate::{
     admin::api_types::{RecordInfo, RecordState},
     idempotency::{
         RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
-        claim::Attempt,
-        codec::DecodeError,
-        details::{KEPT_PATH, References},
-        record::Resolver,
+        protocol::claim::Attempt,
+        record::{
+            Resolver,
+            codec::DecodeError,
+            details::{KEPT_PATH, References},
+        },
     },
     telemetry::timestamp::rfc3339,
 };

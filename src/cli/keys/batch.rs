@@ -20,7 +20,7 @@ use crate::{
         error::CliError,
         output,
     },
-    idempotency::{RecordId, claim::Attempt},
+    idempotency::{RecordId, protocol::claim::Attempt},
 };
 
 /// The members of `GET /records/{id}` that show whether a verdict still applies.

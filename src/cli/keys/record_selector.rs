@@ -11,7 +11,7 @@ use crate::{
     config::{Flags, Settings},
     idempotency::{
         IdempotencyKey, RecordId,
-        caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
+        identity::caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
         policy::{KeyRules, Mode, ScopeSource, Uniqueness},
     },
     jwt,

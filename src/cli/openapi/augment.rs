@@ -12,7 +12,7 @@ use super::{
     humanize, yaml,
 };
 use crate::{
-    idempotency::{Policy, extract::FieldSource, policy::InFlight},
+    idempotency::{Policy, message::FieldSource, policy::InFlight},
     routes::{Route, RouteTable},
 };
 

@@ -15,10 +15,7 @@ use crate::{
         suggest::quoted_list,
         value::{FromText, List, Located, Span, ValueError, parse_value},
     },
-    idempotency::{
-        condition::Condition,
-        policy::{StatusClass, StatusClasses, StatusPattern},
-    },
+    idempotency::policy::{StatusClass, StatusClasses, StatusPattern, condition::Condition},
 };
 
 /// The table form of `outcome`.

@@ -11,7 +11,7 @@ use crate::{
         value::{List, Located, Span, later_span},
     },
     idempotency::{
-        extract::FieldSource,
+        message::FieldSource,
         policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
     },
 };

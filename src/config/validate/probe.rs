@@ -16,9 +16,11 @@ use crate::{
     },
     idempotency::{
         ProbePlan,
-        extract::{FieldSource, JsonPointer},
-        policy::{BodyFormat, KeySource, Mode, OnUnknown, StatusPattern},
-        probe::{Placeholder, ProbePath, Search, Template},
+        message::{FieldSource, JsonPointer},
+        policy::{
+            BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
+            probe_plan::{Placeholder, ProbePath, Search, Template},
+        },
     },
     proxy::ListenAddress,
     routes::PathTemplate,

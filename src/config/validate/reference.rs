@@ -8,11 +8,10 @@ use crate::{
         value::{FromText, ParseError},
     },
     idempotency::{
-        caller::is_credential_header,
-        details::{MAX_REFERENCES, MAX_SOURCE_LEN},
-        extract::{FieldSource, ParseSourceError},
-        reference::ReferenceSource,
-        request::is_same_name,
+        identity::caller::is_credential_header,
+        message::{FieldSource, ParseSourceError, request::is_same_name},
+        policy::ReferenceSource,
+        record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},
     },
 };
 

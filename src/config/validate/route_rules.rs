@@ -15,9 +15,8 @@ use crate::{
         value::{Located, Span, later_span},
     },
     idempotency::{
-        extract::JsonPointer,
+        message::{JsonPointer, xml::XmlPath},
         policy::{BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules, ScopeSource},
-        xml::XmlPath,
     },
     proxy::ListenAddress,
     tls::server::ClientAuth,

@@ -5,11 +5,14 @@
 
 use uuid::Uuid;
 
-use super::{
-    Placeholder, ProbePlan, Values,
-    verdict::{ProbeResponse, Verdict},
+use super::verdict::{ProbeResponse, Verdict};
+use crate::idempotency::{
+    WallMillis,
+    policy::{
+        KeyRules,
+        probe_plan::{Placeholder, ProbePlan, Values},
+    },
 };
-use crate::idempotency::{WallMillis, policy::KeyRules};
 
 /// The fewest random characters in a [`decoy`]. Nine digits are the most that always fit a 32-bit integer.
 const MIN_RANDOM_CHARACTERS: usize = 9;
@@ -103,7 +106,10 @@ mod tests {
     use http::{HeaderMap, StatusCode};
 
     use super::*;
-    use crate::idempotency::{probe::ProbePath, samples, status::StatusPattern};
+    use crate::idempotency::{
+        policy::{StatusPattern, probe_plan::ProbePath},
+        samples,
+    };
 
     #[test]
     fn decoy_has_the_format_of_the_original() {

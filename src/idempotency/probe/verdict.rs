@@ -6,10 +6,10 @@ use http::{HeaderMap, StatusCode, header};
 use serde_json::value::RawValue;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
-use super::{ProbePlan, Search, Values};
 use crate::idempotency::{
     WallMillis,
-    extract::{JsonPointer, Message},
+    message::{JsonPointer, Message},
+    policy::probe_plan::{ProbePlan, Search, Values},
 };
 
 /// How far the upstream's clock may differ from ours, in seconds.
@@ -209,7 +209,7 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        probe::{ProbePath, Template},
+        policy::probe_plan::{ProbePath, Template},
         samples,
     };
 

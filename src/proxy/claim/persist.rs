@@ -8,7 +8,7 @@ use tokio::time::Instant;
 use crate::{
     idempotency::{
         Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
-        operator::{LateOutcome, classify_late_outcome},
+        protocol::operator::{LateOutcome, classify_late_outcome},
     },
     proxy::Proxy,
     runtime::shutdown::Phase,

@@ -13,7 +13,7 @@ use crate::{
     failpoint::{self, Point},
     idempotency::{
         HeaderList, NotStored, Policy, RouteName, UnknownReason,
-        stamp::{Insertion, Stamp},
+        identity::stamp::{Insertion, Stamp},
     },
     proxy::{
         ConfigSnapshot, Proxy,

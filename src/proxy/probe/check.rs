@@ -13,8 +13,8 @@ use super::{read_subject, run_for_client};
 use crate::{
     idempotency::{
         Claim, ProbePlan, State, StoredBody, StoredResponse,
-        acquire::ProbeOutcome,
         probe::{control::Control, shape},
+        protocol::acquire::ProbeOutcome,
     },
     proxy::operation::Operation,
     routes::Route,

@@ -4,11 +4,13 @@ use http::HeaderMap;
 
 use crate::idempotency::{
     Policy, WallMillis,
-    caller::{compared_headers, is_credential_header},
-    extract::FieldSource,
-    key::KeyError,
+    identity::{
+        caller::{compared_headers, is_credential_header},
+        key::KeyError,
+    },
+    message::FieldSource,
     policy::{Anonymous, OnUnknown, Uniqueness},
-    rejection::{InvalidRequest, Overload},
+    protocol::rejection::{InvalidRequest, Overload},
 };
 
 /// Lists where a client can send the key, such as `idempotency-key header or JSON member /id`.

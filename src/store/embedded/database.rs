@@ -18,7 +18,7 @@ use super::{
     tables,
 };
 use crate::{
-    idempotency::{RecordId, codec},
+    idempotency::{RecordId, record::codec},
     store::backend::Row,
 };
 

@@ -7,7 +7,7 @@ use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::clock::ClockSample;
 use crate::{
-    idempotency::{RecordId, StoreTime, codec, swap::Phase},
+    idempotency::{RecordId, StoreTime, protocol::swap::Phase, record::codec},
     store::backend::{HEAD_LEN, Row, Selection},
 };
 

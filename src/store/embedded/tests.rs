@@ -13,7 +13,7 @@ use super::*;
 use crate::{
     idempotency::{
         CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, State, StoreTime, StoredBody, StoredResponse,
-        SwapResult, UnknownReason, WallMillis, Write, codec, swap::Transition,
+        SwapResult, UnknownReason, WallMillis, Write, protocol::swap::Transition, record::codec,
     },
     store::{Store, backend::NewRow, listing::MAX_PAGE_SIZE, retry::swap_with_retry, tests::store_over},
 };

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     failpoint::{self, Point},
-    idempotency::{ClaimToken, RecordId, StoreTime, swap::Condition},
+    idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Condition},
     store::{
         Cursor, Health, Page, StoreError,
         backend::{Change, Row, RowPage, Selection, Tombstones, When, Written},

@@ -28,7 +28,7 @@ use super::{
     scripts::{self, Script},
 };
 use crate::{
-    idempotency::{ClaimToken, RecordId, codec, swap::Phase},
+    idempotency::{ClaimToken, RecordId, protocol::swap::Phase, record::codec},
     store::{
         StoreError,
         backend::{Row, RowPage},

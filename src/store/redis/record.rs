@@ -25,8 +25,8 @@ use super::{
 use crate::{
     idempotency::{
         RecordId,
-        codec::{self, DecodeError},
-        swap::{Condition, Phase},
+        protocol::swap::{Condition, Phase},
+        record::codec::{self, DecodeError},
     },
     store::{
         StoreError,

@@ -11,7 +11,7 @@ use super::{
     router::{Purpose, Route, Router},
 };
 use crate::{
-    idempotency::{RecordId, codec},
+    idempotency::{RecordId, record::codec},
     store::{
         StoreError,
         backend::{Row, RowPage},

@@ -11,7 +11,7 @@ use super::{
     conn::errors,
     router::{Replies, Route},
 };
-use crate::{idempotency::codec, store::StoreError};
+use crate::{idempotency::record::codec, store::StoreError};
 
 static ALLOW_OOM: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
 static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap.lua")));

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use super::{RequestInfo, ResponseInfo};
 use crate::{
-    idempotency::request::filter_headers,
+    idempotency::message::request::filter_headers,
     telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId},
 };
 

@@ -4,7 +4,7 @@
 use http::HeaderMap;
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
-use crate::{idempotency::request::filter_headers, upstream::headers};
+use crate::{idempotency::message::request::filter_headers, upstream::headers};
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the proxy has checked.
 const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [

@@ -107,7 +107,7 @@ fn forbidden_imports_are_detected_in_any_syntax() {
         ("src/store/redis.rs", "fn f() { crate::admin::run() }", "crate::admin::run"),
         ("src/store/redis.rs", "use super::super::proxy::Settings;", "super::super::proxy::Settings"),
         ("src/store.rs", "use super::proxy::Settings;", "super::proxy::Settings"),
-        ("src/idempotency/swap/tests.rs", "use crate::store::Store;", "crate::store::Store"),
+        ("src/idempotency/protocol/swap/tests.rs", "use crate::store::Store;", "crate::store::Store"),
         ("src/store.rs", "mod tests { use super::super::proxy; }", "super::super::proxy"),
         ("src/runtime.rs", "use crate::idempotency;", "crate::idempotency"),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),

@@ -6,7 +6,7 @@ use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
-use crate::idempotency::decide::StoreFailure;
+use crate::idempotency::protocol::decide::StoreFailure;
 
 /// Runs the calling test in a child process, because the file size limit would affect other tests. Returns `true` in
 /// the child, and `false` in the parent once the child has passed.

@@ -5,7 +5,7 @@
 
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
-use crate::{idempotency::codec::DecodeError, store::StoreError};
+use crate::{idempotency::record::codec::DecodeError, store::StoreError};
 
 /// The type of Redis deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

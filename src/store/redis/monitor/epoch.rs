@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Monitor, PartitionState, loss::LossCause};
 use crate::{
-    idempotency::codec,
+    idempotency::record::codec,
     runtime::boot_time::BootTime,
     store::{
         StoreError,

@@ -1,0 +1,123 @@
+//! Conditions on a request or response, as in `when`, `outcome.release_if` and `outcome.unknown_if`.
+
+use std::{fmt, str::FromStr};
+
+use crate::idempotency::message::{ExtractError, FieldSource, Message};
+
+/// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this syntax.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The field to test.
+    pub field: FieldSource,
+    /// The exact value, which is never empty, or `None` to test for presence.
+    pub value: Option<String>,
+}
+
+impl Condition {
+    /// Returns whether the condition holds for `message`.
+    ///
+    /// # Errors
+    /// Fails if the field cannot be read.
+    pub fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+        match &self.value {
+            None => self.field.is_present(message),
+            Some(value) => Ok(self.field.try_scalar(message)?.as_ref() == Some(value)),
+        }
+    }
+
+    /// Returns whether the two conditions require different values of one field.
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.field == other.field && self.value.is_some() && other.value.is_some() && self.value != other.value
+    }
+
+    /// Returns whether `other` holds whenever this condition does. A JSON `false` has a value, but counts as absent.
+    pub fn implies(&self, other: &Self) -> bool {
+        self == other || (self.field == other.field && other.value.is_none() && self.value.as_deref() != Some("false"))
+    }
+}
+
+impl FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (field, value) = text.split_once('=').map_or((text, None), |(field, value)| (field, Some(value)));
+        if field.trim() != field || value.is_some_and(|value| value.is_empty() || value.trim() != value) {
+            return Err("expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded".to_owned());
+        }
+        let field = field.parse::<FieldSource>().map_err(|error| error.to_string())?;
+        Ok(Self { field, value: value.map(str::to_owned) })
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.field)?;
+        self.value.iter().try_for_each(|value| write!(f, "={value}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+
+    use super::{ExtractError::*, *};
+
+    fn holds(condition: &str, content: &str) -> Result<bool, ExtractError> {
+        let message = Message { headers: &HeaderMap::new(), query: content, body: content.as_bytes() };
+        condition.parse::<Condition>().unwrap().holds(&message)
+    }
+
+    #[test]
+    fn value_is_compared_exactly() {
+        for (condition, content, expected) in [
+            ("json:/a=x=y", r#"{"a": "x\u003dy"}"#, Ok(true)),
+            ("json:/a=429", r#"{"a": 429}"#, Ok(true)),
+            ("json:/a=1.5", r#"{"a": 1.5}"#, Ok(true)),
+            ("json:/a=false", r#"{"a": false}"#, Ok(true)),
+            ("json:/a=x", r#"{"a": "X"}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": "xy"}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": ["x"]}"#, Ok(false)),
+            ("json:/a=null", r#"{"a": null}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": "y", "a": "x"}"#, Err(Ambiguous)),
+            ("xml:/r/a=x", "<r><a> x </a></r>", Ok(true)),
+            ("xml:/r/a=x", "<r><a>x</a><a>x</a></r>", Err(Ambiguous)),
+            ("query:a=x y", "a=x+y", Ok(true)),
+            ("query:a=x", "a=x&a=x", Err(Ambiguous)),
+        ] {
+            assert_eq!(holds(condition, content), expected, "{condition} in {content}");
+        }
+    }
+
+    #[test]
+    fn only_null_false_and_an_empty_array_are_absent() {
+        for value in ["null", "false", "[]", "[ \n]"] {
+            assert_eq!(holds("json:/a", &format!(r#"{{"a": {value}}}"#)), Ok(false), "{value}");
+        }
+        for value in ["true", "0", r#""""#, r#""false""#, "{}", "[null]", "[[]]"] {
+            assert_eq!(holds("json:/a", &format!(r#"{{"a": {value}}}"#)), Ok(true), "{value}");
+        }
+        for (condition, content, expected) in [
+            ("json:/a", "{}", Ok(false)),
+            ("json:/a", r#"{"a": 1, "a": 1}"#, Err(Ambiguous)),
+            ("xml:/r/a", "<r><a/></r>", Ok(true)),
+            ("xml:/r/a", "<r><a><b/></a><a/></r>", Ok(true)),
+            ("xml:/r/a/b", "<r><a><b/></a><a/></r>", Err(Ambiguous)),
+            ("xml:/r/b", "<r><a><b/></a></r>", Ok(false)),
+            ("query:a", "a", Ok(true)),
+            ("query:a", "a=%FF", Ok(true)),
+            ("query:a", "a&a", Err(Ambiguous)),
+        ] {
+            assert_eq!(holds(condition, content), expected, "{condition} in {content}");
+        }
+    }
+
+    #[test]
+    fn conditions_round_trip_and_invalid_ones_are_refused() {
+        for text in ["json:/a", "json:/a=x=y", "header:a=\"b\"", "xml:/a/@b=c:d", "form:a"] {
+            assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
+        }
+        for text in ["", "json:/a=", "json:/a = x", "json:/a ", "json:a=x", "header:=x", "a=x"] {
+            assert!(text.parse::<Condition>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
+//!
+//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style `error` member that
+//! the proxy and the admin API both add to a problem's JSON body.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use serde::Serialize;
+
+use crate::idempotency::{identity::key::KeyError, record::WallMillis};
+
+/// The reason a request is neither forwarded nor replayed.
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Rejection {
+    /// The route requires a key and there is none.
+    KeyMissing,
+    /// The key is invalid or ambiguous, or the body that may contain it cannot be parsed.
+    KeyInvalid(KeyError),
+    /// The request has none of the credentials listed in `scope`, and the route does not accept it as anonymous.
+    CallerUnknown,
+    /// The route requires a verified JWT, and the request has no acceptable one.
+    #[strum(serialize = "caller-unknown")]
+    CallerUnverified(TokenRejection),
+    /// The JWT verification keys are unavailable, or the `forward-auth` lookup failed.
+    IdentityUnavailable,
+    /// The key was first used with a different credential or tenant header.
+    CallerChanged,
+    /// The request is malformed, or ambiguous in a way that could hide the key or the caller.
+    RequestInvalid(InvalidRequest),
+    /// The body did not arrive in time.
+    RequestTimeout,
+    /// The body exceeds the route's size limit.
+    RequestTooLarge {
+        /// The route's `max_request_body`, in bytes.
+        limit: u64,
+    },
+    /// The key was already used for a different request.
+    KeyReused,
+    /// The first request is still executing.
+    InProgress {
+        /// When the first request arrived, by the claim holder's clock.
+        started_at: WallMillis,
+    },
+    /// The first request may have been executed, so it is not sent again.
+    OutcomeUnknown {
+        /// When the first request arrived, or `None` if the record is unreadable.
+        since: Option<WallMillis>,
+    },
+    /// The first request was executed, but its response was not stored.
+    #[strum(serialize = "answer-not-kept")]
+    ResponseNotStored {
+        /// The status of the first response, if known.
+        original_status: Option<StatusCode>,
+    },
+    /// The store is unavailable.
+    StoreUnavailable,
+    /// A resource limit was reached.
+    Overloaded(Overload),
+    /// The proxy is shutting down.
+    Draining,
+}
+
+/// The reason a request's JWT does not identify a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenRejection {
+    /// The request has no Bearer token.
+    Missing,
+    /// Verification failed. The message never includes data from the token.
+    Invalid(&'static str),
+    /// The JWT lacks a claim that is listed in `scope`.
+    MissingClaim,
+}
+
+/// The way in which a request is malformed or ambiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InvalidRequest {
+    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing header or a fingerprinted
+    /// header.
+    HopByHopAbuse,
+    /// A header or cookie listed in `scope` appears more than once.
+    DuplicateCredential,
+    /// A method override header selects a method for which a route requires a key.
+    MethodOverride,
+    /// `application/grpc` on a route that requires a key.
+    Grpc,
+    /// The body is truncated or its framing is invalid.
+    BodyBroken,
+    /// The target, authority or framing is not valid HTTP. The message never includes data from the client.
+    Http(&'static str),
+}
+
+/// The limit that caused an `overloaded` rejection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Overload {
+    /// `limits.body_memory`.
+    BodyMemory,
+    /// `upstream.max_connections`.
+    UpstreamConnections,
+    /// The route's `max_executions`.
+    Executions,
+    /// `limits.new_keys_per_caller`.
+    NewKeys,
+    /// The request matches no route, and the rest of the store is reserved for requests that do.
+    StoreSpace,
+    /// The key was claimed several times, but each time too little of the lease was left to send the request.
+    StaleClaims,
+}
+
+impl Rejection {
+    /// Returns the name used in logs and metrics, which matches the problem type sent to the client.
+    pub fn label(&self) -> &'static str {
+        self.into()
+    }
+}
+
+/// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age itself, clamped between
+/// 1 and 30.
+pub(crate) fn retry_after(age: Duration) -> u64 {
+    age.as_secs().clamp(1, 30)
+}
+
+#[derive(Serialize)]
+pub(crate) struct SdkError<'a> {
+    #[serde(rename = "type")]
+    category: &'static str,
+    code: &'a str,
+    message: &'a str,
+}
+
+/// Returns the `error` member of a problem response. `code` is the problem type without its prefix.
+///
+/// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors). stripe-node treats any
+/// JSON body without this member as a success, whatever its status.
+pub(crate) fn sdk_error<'a>(status: StatusCode, code: &'a str, message: &'a str) -> SdkError<'a> {
+    let category = match code {
+        "key-missing" | "key-invalid" | "key-reused" | "in-progress" | "caller-changed" => "idempotency_error",
+        // These can have status 409, but are not caused by the request.
+        "outcome-unknown" | "answer-not-kept" => "api_error",
+        _ if status.is_server_error() => "api_error",
+        _ => "invalid_request_error",
+    };
+    SdkError { category, code, message }
+}
