@@ -7,37 +7,21 @@
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
-//! `replay`, `response`, `error` and `problem` build the response for the client. This file defines what requests
+//! `request` holds what the client sent, and `reply` builds what it receives. This file defines what requests
 //! share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload replaces.
 
 pub(crate) mod access_log;
-mod acquire;
-mod auth_request;
 pub(crate) mod body;
-mod claim;
-pub(crate) mod client;
-mod content_coding;
-mod context;
-pub(crate) mod cors;
 mod error;
-mod execute;
-mod forward_auth;
-mod identify;
-mod inflight;
-mod key_forwarding;
 mod limits;
-mod operation;
 mod passthrough;
-pub(crate) mod probe;
-mod problem;
-mod protect;
-mod replay;
+pub(crate) mod protect;
+pub(crate) mod reply;
 mod report;
-pub(crate) mod response;
+pub(crate) mod request;
 pub(crate) mod service;
 mod shadow;
 mod suspected_duplicates;
-mod validate;
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +33,7 @@ use std::{
 use arc_swap::ArcSwap;
 use tokio_util::task::TaskTracker;
 
-pub use self::response::IdempotencyStatus;
+pub use self::reply::IdempotencyStatus;
 use crate::{
     idempotency::{HashKey, RouteName},
     jwt::Verifier,
@@ -99,7 +83,7 @@ pub struct Settings {
     /// Prefix of every problem `type`.
     pub problem_base: String,
     /// Access for browser scripts on other origins (`[cors]`).
-    pub cors: cors::Settings,
+    pub cors: reply::cors::Settings,
     /// Whether to log each request's path instead of its route's template (`log.path`).
     pub log_path: bool,
     /// `store.namespace`, which is hashed into every record ID.
@@ -143,7 +127,7 @@ pub struct ConfigSnapshot {
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
     /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
-    identities: forward_auth::IdentityCache,
+    identities: protect::forward_auth::IdentityCache,
     /// The warning about forwarding headers from an untrusted peer. It is logged again after a reload.
     untrusted_peer_warning: Once,
 }
@@ -169,7 +153,7 @@ impl ConfigSnapshot {
             upstream,
             verifier,
             tracer,
-            identities: forward_auth::IdentityCache::default(),
+            identities: protect::forward_auth::IdentityCache::default(),
             untrusted_peer_warning: Once::new(),
             route_metrics,
         }
@@ -202,9 +186,9 @@ pub struct Proxy {
     pub(crate) metrics: Arc<Metrics>,
     /// Metrics for requests that end before routing.
     unrouted_metrics: Arc<RouteMetrics>,
-    in_flight: Arc<inflight::InFlightTable>,
-    probes: probe::ProbeTable,
-    probe_checks: probe::check::ProbeChecks,
+    in_flight: Arc<protect::inflight::InFlightTable>,
+    probes: protect::probe::ProbeTable,
+    probe_checks: protect::probe::check::ProbeChecks,
     recent_executions: suspected_duplicates::RecentExecutions,
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
@@ -242,8 +226,8 @@ impl Proxy {
             unrouted_metrics: metrics.no_route(),
             metrics,
             in_flight: Arc::default(),
-            probes: probe::ProbeTable::default(),
-            probe_checks: probe::check::ProbeChecks::default(),
+            probes: protect::probe::ProbeTable::default(),
+            probe_checks: protect::probe::check::ProbeChecks::default(),
             recent_executions: suspected_duplicates::RecentExecutions::new(),
             executions: Arc::default(),
             waiting: Arc::default(),
@@ -253,7 +237,7 @@ impl Proxy {
             shadow,
             requests: TaskTracker::new(),
             outcome_tasks: TaskTracker::new(),
-            pseudonym: claim::random_pseudonym(),
+            pseudonym: protect::claim::random_pseudonym(),
         })
     }
 

@@ -13,7 +13,7 @@ use crate::{
         protocol::acquire::ProbeOutcome,
         record::FirstAttempt,
     },
-    proxy::probe::{Subject, run_for_operator},
+    proxy::protect::probe::{Subject, run_for_operator},
     routes::Route,
     telemetry::timestamp,
 };

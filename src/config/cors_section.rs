@@ -8,7 +8,7 @@ use super::{
     report::Report,
     value::{FromText, List, Located, ParseError},
 };
-use crate::proxy::cors;
+use crate::proxy::reply::cors;
 
 /// The `[cors]` section: access for browser scripts on other origins.
 #[derive(Deserialize, JsonSchema)]

@@ -10,10 +10,9 @@ use memchr::memmem;
 use tokio::time::Instant;
 
 use super::{
-    ConfigSnapshot, Proxy, client,
-    context::{InboundHead, RequestContext, is_trusted},
-    problem::Problem,
-    response::IdempotencyStatus,
+    ConfigSnapshot, Proxy,
+    reply::{IdempotencyStatus, problem::Problem},
+    request::{InboundHead, RequestContext, client, is_trusted},
 };
 use crate::{
     idempotency::{Admission, RecordId, Rejection, message::FieldSource, policy::KeyRules},

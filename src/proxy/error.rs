@@ -8,11 +8,9 @@ use super::{
     ConfigSnapshot,
     access_log::AccessLog,
     body::{self, Upload},
-    context::RequestContext,
     limits,
-    problem::Problem,
-    response::{IdempotencyStatus, Reply},
-    validate::ProtocolError,
+    reply::{IdempotencyStatus, Reply, problem::Problem},
+    request::{RequestContext, validate::ProtocolError},
 };
 use crate::{
     idempotency::{Rejection, UnknownReason, WallMillis, protocol::rejection::Overload},

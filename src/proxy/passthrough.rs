@@ -24,11 +24,8 @@ use super::{
     Proxy,
     access_log::AccessLog,
     body::{self, Body},
-    client::HalfCloseGrace,
-    context::RequestContext,
-    execute::upstream_call,
-    problem::Problem,
-    validate::ProtocolError,
+    reply::problem::Problem,
+    request::{RequestContext, client::HalfCloseGrace, validate::ProtocolError},
 };
 use crate::{
     BoxError,
@@ -231,7 +228,7 @@ async fn send_tracked(
     let (error, unsent_request) = match result {
         Ok(response) => return Ok(response),
         Err(SendError { state, request, source }) => {
-            (ForwardError { state, phase: upstream_call::failure_phase(state), source }, request)
+            (ForwardError { state, phase: failure_phase(state), source }, request)
         }
     };
     let retry = match (error.state, unsent_request) {
@@ -281,7 +278,7 @@ impl ForwardError {
 
 impl From<SendError> for ForwardError {
     fn from(SendError { state, source, .. }: SendError) -> Self {
-        Self { state, phase: upstream_call::failure_phase(state), source }
+        Self { state, phase: failure_phase(state), source }
     }
 }
 
@@ -427,5 +424,14 @@ impl http_body::Body for TrackedUpload {
 
     fn size_hint(&self) -> SizeHint {
         self.body.size_hint()
+    }
+}
+
+/// Returns the `phase` metric label for a failed upstream request.
+pub(super) fn failure_phase(state: SendState) -> UpstreamPhase {
+    match state {
+        SendState::NeverWritten | SendState::Refused => UpstreamPhase::Unsent,
+        SendState::HeadIncomplete => UpstreamPhase::Sent,
+        SendState::ResponseLost => UpstreamPhase::Headers,
     }
 }

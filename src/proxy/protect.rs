@@ -1,22 +1,35 @@
 //! Handles a protected request: one with an idempotency key on an enforcing route.
 
+mod acquire;
+pub(super) mod auth_request;
+pub(super) mod claim;
+mod execute;
+pub(super) mod forward_auth;
+pub(super) mod identify;
+pub(super) mod inflight;
+pub(super) mod operation;
+pub(crate) mod probe;
+mod replay;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{
-    access_log::AccessLog,
+use self::{
     acquire::{Acquired, Acquirer},
     auth_request::AuthResponse,
-    body::{self, Upload},
-    context::RequestContext,
-    error::{ProxyError, UnreadBody, discard_upload},
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
-    passthrough::{self, OnDisconnect},
     replay::replay,
-    response::{self, IdempotencyStatus, Reply},
+};
+use super::{
+    access_log::AccessLog,
+    body::{self, Upload},
+    error::{ProxyError, UnreadBody, discard_upload},
+    passthrough::{self, OnDisconnect},
+    reply::{self, IdempotencyStatus, Reply},
+    request::RequestContext,
 };
 use crate::{
     idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome, upstream::headers::RequestKind,
@@ -65,6 +78,6 @@ async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Rep
     let body = body::full(operation.body.clone());
     let (mut response, _) =
         passthrough::call_upstream(operation.context, head, body, OnDisconnect::KeepWaiting, access).await;
-    response::strip_idempotency_headers(response.headers_mut());
+    reply::strip_idempotency_headers(response.headers_mut());
     Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: RequestOutcome::Bypassed })
 }

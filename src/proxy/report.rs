@@ -2,12 +2,11 @@
 
 use std::sync::Arc;
 
-use super::{ConfigSnapshot, Proxy, context::RequestContext, probe::check::History};
+use super::{ConfigSnapshot, Proxy, protect::probe::check::History, request::RequestContext};
 use crate::{
     idempotency::{
         Admission, BypassReason, ProbePlan, Rejection,
         policy::{Mode, OnUnknown},
-        record::details::Reference,
     },
     routes::{
         Route,
@@ -37,17 +36,6 @@ pub(super) fn count_key(context: &RequestContext, route: &Route, admission: &Adm
         Admission::Bypass(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => return,
     };
     counter.inc();
-}
-
-/// Counts which of the route's own fields a protected request could supply.
-pub(super) fn count_fields(config: &ConfigSnapshot, route: &Route, references: &[Reference], has_stamp: bool) {
-    let tally = &config.route_metrics(route).tally;
-    for field in &route.own_fields.references {
-        tally.references.record(field, references.iter().any(|reference| reference.source == *field));
-    }
-    if let Some(field) = &route.own_fields.stamp {
-        tally.stamps.record(field, has_stamp);
-    }
 }
 
 impl Proxy {

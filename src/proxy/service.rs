@@ -12,17 +12,18 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
-    client::ClientConnection,
-    context::{RequestContext, is_trusted, request_head},
-    cors::CorsRequest,
     error::problem_reply,
-    identify, operation, passthrough,
-    problem::Problem,
-    protect::protect,
+    passthrough,
+    protect::{identify, operation, protect},
+    reply::{IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem},
     report,
-    response::{IdempotencyStatus, Reply, add_idempotency_headers},
+    request::{
+        RequestContext,
+        client::ClientConnection,
+        is_trusted, request_head,
+        validate::{self, ProtocolError},
+    },
     shadow,
-    validate::{self, ProtocolError},
 };
 use crate::{
     idempotency::{

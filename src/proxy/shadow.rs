@@ -21,11 +21,13 @@ use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
     body::{Body, MemoryBudget, Reservation, Upload},
-    claim,
-    context::{self, InboundHead, RequestContext},
-    identify::{self, Identified, from_request, with_forward_auth},
-    key_forwarding, limits,
+    limits,
     passthrough::{self, ForwardOutcome},
+    protect::{
+        claim,
+        identify::{self, Identified, from_request, with_forward_auth},
+    },
+    request::{self, InboundHead, RequestContext, key_forwarding},
     suspected_duplicates::RequestHash,
 };
 use crate::{
@@ -96,7 +98,7 @@ pub(super) async fn forward(
         ForwardOutcome::NotSent => (None, Outcome::NotSent),
         ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
     };
-    let settlement = decide::settle(&route.policy, &context::request_head(&inbound), outcome);
+    let settlement = decide::settle(&route.policy, &request::request_head(&inbound), outcome);
     // The receiver is gone if the observation was skipped.
     let _ = sender.send(Forwarded { status, settlement });
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
@@ -255,13 +257,13 @@ impl Observer {
         let observed_body = observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
         let (policy, mut key) = (&self.route.policy, pending.key);
         let rules = &policy.fingerprint;
-        let head = context::request_head(&self.inbound);
+        let head = request::request_head(&self.inbound);
         let fingerprint = match observed_body {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
                 let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
                 let parsed = blocking::run_for_body(bytes.len(), move || {
-                    let head = context::request_head(&inbound);
+                    let head = request::request_head(&inbound);
                     let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
                     (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))
                 });

@@ -25,7 +25,7 @@ use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
     idempotency::identity::caller::CertificateName,
-    proxy::client::{ClientConnection, HalfCloseGrace},
+    proxy::request::client::{ClientConnection, HalfCloseGrace},
     tls::Identity,
 };
 

@@ -25,7 +25,7 @@ use crate::{
         Proxy,
         access_log::AccessLog,
         body::{Body, CheckedBody},
-        response, service,
+        reply, service,
     },
     runtime::shutdown::Phase,
 };
@@ -47,7 +47,7 @@ pub(super) fn handle(
     // Only HTTP/1.0 responses can be close-delimited and need the socket option set below.
     let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
     // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so `track_progress` drops them.
-    let wants_trailers = version != Version::HTTP_2 || response::wants_trailers(request.headers());
+    let wants_trailers = version != Version::HTTP_2 || reply::wants_trailers(request.headers());
     let shutdown = proxy.shutdown.clone();
     let (parts, body) = request.into_parts();
     // `keep_alive` forbids reusing the connection after a chunked body that has trailers or is not read to its end.

@@ -133,7 +133,7 @@ fn exit_code_table_matches_help() {
 
 #[test]
 fn problem_type_table_matches_source() {
-    let source = read_repo_file("src/proxy/problem.rs");
+    let source = read_repo_file("src/proxy/reply/problem.rs");
     // Each problem is constructed as `Self::new(status, "type", ...)` or `Self::unavailable("type", ...)`.
     let literals = |call, position| {
         source.split(call).skip(1).filter_map(move |arguments: &str| {

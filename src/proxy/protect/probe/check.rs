@@ -16,7 +16,7 @@ use crate::{
         probe::{control::Control, shape},
         protocol::acquire::ProbeOutcome,
     },
-    proxy::operation::Operation,
+    proxy::protect::operation::Operation,
     routes::Route,
     runtime::boot_time::BootTime,
     telemetry::metrics::ProbeVerdict,
@@ -123,7 +123,10 @@ fn has_same_probe(one: &Route, other: &Route) -> bool {
 }
 
 /// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a successful response.
-pub(in crate::proxy) fn prepare(operation: &Operation<'_>, claim: &Claim) -> Option<oneshot::Sender<shape::Sample>> {
+pub(in crate::proxy::protect) fn prepare(
+    operation: &Operation<'_>,
+    claim: &Claim,
+) -> Option<oneshot::Sender<shape::Sample>> {
     let Operation { context, route, .. } = *operation;
     route.policy.probe().filter(|plan| plan.verify && claim.previous.is_none())?;
     context.proxy.probe_checks.with_history(route, |history| history.is_due(BootTime::now())).then_some(())?;

@@ -6,23 +6,23 @@ use bytes::Bytes;
 use http::{HeaderValue, Version};
 use tokio::time::Instant;
 
-use super::{
-    access_log::AccessLog,
-    body::{self, Upload},
-    claim,
-    context::{RequestContext, request_head},
-    report, response,
-    suspected_duplicates::RequestHash,
-};
+use super::claim;
 use crate::{
     idempotency::{
         Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection,
         identity::stamp::{Insertion, Stamp},
         policy::{BodyFormat, FingerprintRules},
         record::{
-            details::{References, RequestDetails},
+            details::{Reference, References, RequestDetails},
             reference,
         },
+    },
+    proxy::{
+        access_log::AccessLog,
+        body::{self, Upload},
+        reply,
+        request::{RequestContext, request_head},
+        suspected_duplicates::RequestHash,
     },
     routes::Route,
     runtime::blocking,
@@ -91,12 +91,12 @@ impl<'a> Operation<'a> {
     /// Returns whether the client accepts response trailers.
     pub(super) fn wants_trailers(&self) -> bool {
         let parts = &self.context.inbound.parts;
-        parts.version > Version::HTTP_10 && response::wants_trailers(&parts.headers)
+        parts.version > Version::HTTP_10 && reply::wants_trailers(&parts.headers)
     }
 }
 
 /// Buffers the request body, of at most `limit` bytes.
-pub(super) async fn read_body(
+pub(crate) async fn read_body(
     context: &RequestContext,
     limit: u64,
     upload: &mut impl Upload,
@@ -129,7 +129,7 @@ async fn collect_details(
         let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
         blocking::run_for_body(length, read).await.unwrap_or_default()
     };
-    report::count_fields(&context.config, route, &references, stamp.is_some());
+    count_fields(context, route, &references, stamp.is_some());
     references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
     let method = &context.inbound.parts.method;
     Arc::new(RequestDetails {
@@ -169,4 +169,15 @@ async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &
     let computed = blocking::run_for_body(body.len(), compute).await;
     // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
     computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
+}
+
+/// Counts which of the route's own fields a protected request could supply, for the report.
+fn count_fields(context: &RequestContext, route: &Route, references: &[Reference], has_stamp: bool) {
+    let tally = &context.config.route_metrics(route).tally;
+    for field in &route.own_fields.references {
+        tally.references.record(field, references.iter().any(|reference| reference.source == *field));
+    }
+    if let Some(field) = &route.own_fields.stamp {
+        tally.stamps.record(field, has_stamp);
+    }
 }

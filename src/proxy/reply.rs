@@ -1,5 +1,9 @@
 //! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status` header.
 
+pub(super) mod content_coding;
+pub(crate) mod cors;
+pub(super) mod problem;
+
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header, response};
 use hyper::ext::ReasonPhrase;

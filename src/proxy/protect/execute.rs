@@ -24,20 +24,7 @@ use self::{
     streaming::{RunningGuard, StreamingBody},
     upstream_call::{BufferedRequest, NotSent, UpstreamCall, UpstreamResult},
 };
-use super::{
-    ConfigSnapshot, Proxy,
-    access_log::{AccessLog, Timings},
-    claim::ClaimGuard,
-    client::HalfCloseGrace,
-    content_coding,
-    context::{InboundHead, request_head},
-    error::ProxyError,
-    key_forwarding, limits,
-    operation::Operation,
-    probe,
-    response::{self, IdempotencyStatus, Reply},
-    suspected_duplicates::RequestHash,
-};
+use super::{claim::ClaimGuard, operation::Operation, probe};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
@@ -45,6 +32,15 @@ use crate::{
         probe::shape::Sample,
         protocol::{decide, rejection::Overload},
         record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
+    },
+    proxy::{
+        ConfigSnapshot, Proxy,
+        access_log::{AccessLog, Timings},
+        error::ProxyError,
+        limits,
+        reply::{self, IdempotencyStatus, Reply, content_coding},
+        request::{InboundHead, client::HalfCloseGrace, key_forwarding, request_head},
+        suspected_duplicates::RequestHash,
     },
     routes::Route,
     runtime::memory_budget::with_guard,
@@ -56,7 +52,7 @@ use crate::{
 };
 
 /// The result of [`execute`].
-pub(super) enum Executed {
+pub(crate) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
     /// The request was not sent, because less than half of the claim's lease remained. The claim was released, and the
@@ -67,7 +63,7 @@ pub(super) enum Executed {
 type ReplySender = oneshot::Sender<(Result<Executed, ProxyError>, Timings)>;
 
 /// Spawns the execution task and waits for its reply. Dropping this future does not cancel the task.
-pub(super) async fn execute(
+pub(crate) async fn execute(
     operation: &Operation<'_>,
     guard: Box<ClaimGuard>,
     access: &mut AccessLog,
@@ -282,7 +278,7 @@ impl Execution {
         // Add notes for `replay`, as headers that are removed before a client sees them: a custom reason phrase,
         // whether the request did not accept the response's content coding, the hash of an ignored request body, and
         // the execution's trace.
-        headers.extend(response::reason_header(head));
+        headers.extend(reply::reason_header(head));
         content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
         headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
         if let Some(Ok(origin)) =
@@ -313,7 +309,7 @@ impl Execution {
             UpstreamResult::Complete { head, bytes, trailers, reservation } => {
                 let trailers = if self.wants_trailers { trailers } else { Vec::new() };
                 let bytes = with_guard(if offset == 0 { bytes } else { bytes.slice(offset..) }, reservation);
-                response::buffered(head, bytes, &trailers, &self.inbound.parts.method)
+                reply::buffered(head, bytes, &trailers, &self.inbound.parts.method)
             }
             UpstreamResult::Streaming { mut head, buffer, reason } => {
                 // Tells `server` how much memory the stream holds. The argument is the part already reserved.

@@ -18,9 +18,10 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Reservation, ResponseBuffer},
-        claim::ClaimGuard,
-        context::InboundHead,
-        response,
+        passthrough::failure_phase,
+        protect::claim::ClaimGuard,
+        reply,
+        request::InboundHead,
     },
     runtime::shutdown::{Phase, Shutdown},
     telemetry::{metrics, otlp::UpstreamSpan},
@@ -96,7 +97,7 @@ impl UpstreamResult {
             }
             Ok(()) | Err(_) => {
                 let (bytes, mut trailers) = (buffer.take_bytes(), buffer.trailers);
-                trailers.retain(|(name, _)| !response::is_idempotency_header(name.as_str()));
+                trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
                 Self::Complete { head, bytes, trailers, reservation: Arc::new(buffer.reservation) }
             }
         }
@@ -282,7 +283,7 @@ impl UpstreamCall<'_> {
     async fn read_body(&mut self, response: Response<UpstreamBody>) -> UpstreamResult {
         failpoint::hit(Point::ResponseHead);
         let (mut head, body) = response.into_parts();
-        response::strip_idempotency_headers(&mut head.headers);
+        reply::strip_idempotency_headers(&mut head.headers);
         let may_stream = self.may_stream(&head, &body);
         let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
         let (stall_timeout, shutdown) = (self.policy.response_timeout, &self.proxy.shutdown);
@@ -358,15 +359,6 @@ async fn wait_for_response(
                 Some(_) | None => return WaitResult::Aborted(UnknownReason::UpstreamTimeout),
             },
         }
-    }
-}
-
-/// Returns the `phase` metric label for a failed upstream request.
-pub(crate) fn failure_phase(state: SendState) -> metrics::UpstreamPhase {
-    match state {
-        SendState::NeverWritten | SendState::Refused => metrics::UpstreamPhase::Unsent,
-        SendState::HeadIncomplete => metrics::UpstreamPhase::Sent,
-        SendState::ResponseLost => metrics::UpstreamPhase::Headers,
     }
 }
 

@@ -8,11 +8,11 @@ use crate::upstream::headers::list;
 
 /// Values derived from a valid request head.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct ValidatedHead {
+pub(crate) struct ValidatedHead {
     /// The effective authority. Empty if `Host` is empty, or absent from an HTTP/1.0 request.
     pub(super) authority: String,
     /// Whether this is an OPTIONS request with `Max-Forwards: 0`, which must not be forwarded (RFC 9110 §7.6.2).
-    pub(super) is_final_recipient: bool,
+    pub(crate) is_final_recipient: bool,
 }
 
 /// Why a request is rejected at the HTTP level.
@@ -34,7 +34,7 @@ pub(crate) enum ProtocolError {
 ///
 /// # Errors
 /// Returns the first violation found.
-pub(super) fn validate_head(parts: &Parts, pseudonym: &str) -> Result<ValidatedHead, ProtocolError> {
+pub(crate) fn validate_head(parts: &Parts, pseudonym: &str) -> Result<ValidatedHead, ProtocolError> {
     if parts.method == Method::CONNECT {
         return Err(ProtocolError::MethodNotAllowed { close: true });
     }

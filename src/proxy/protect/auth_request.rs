@@ -7,16 +7,16 @@ use bytes::Bytes;
 use http::{HeaderName, Request, Response, StatusCode, header, request};
 use tokio::time::timeout;
 
-use super::{
-    body::{self, Reservation, ResponseBuffer},
-    context::RequestContext,
-    passthrough,
-    response::{self, IdempotencyStatus, Reply},
-};
 use crate::{
     BoxError,
     idempotency::{
         NotStored, Policy, RouteName, identity::caller, message::request::filter_headers, policy::AuthorizeRequest,
+    },
+    proxy::{
+        body::{self, Reservation, ResponseBuffer},
+        passthrough,
+        reply::{self, IdempotencyStatus, Reply},
+        request::RequestContext,
     },
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,
@@ -47,7 +47,7 @@ impl AuthError {
 }
 
 /// A final response from the upstream.
-pub(super) struct AuthResponse {
+pub(crate) struct AuthResponse {
     pub(super) head: http::response::Parts,
     /// Empty if the body was not requested.
     pub(super) body: Bytes,
@@ -59,9 +59,9 @@ impl AuthResponse {
     /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
         let Self { mut head, body, reservation } = self;
-        response::strip_idempotency_headers(&mut head.headers);
+        reply::strip_idempotency_headers(&mut head.headers);
         let body = reservation.attach_to(body);
-        let response = response::buffered(head, body, &Vec::new(), &context.inbound.parts.method);
+        let response = reply::buffered(head, body, &Vec::new(), &context.inbound.parts.method);
         Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
     }
 }

@@ -15,14 +15,7 @@ use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::{sync::watch, time::timeout};
 
-use super::{
-    ConfigSnapshot, Proxy, auth_request,
-    body::{self, ResponseBuffer},
-    claim,
-    context::InboundHead,
-    operation::Operation,
-    passthrough, response,
-};
+use super::{auth_request, claim, operation::Operation};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
@@ -46,6 +39,12 @@ use crate::{
             response::{is_replayable, replayable_headers},
         },
     },
+    proxy::{
+        ConfigSnapshot, Proxy,
+        body::{self, ResponseBuffer},
+        passthrough, reply,
+        request::InboundHead,
+    },
     routes::Route,
     runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     telemetry::{metrics::RouteEvent, timestamp},
@@ -57,7 +56,7 @@ use crate::{
 
 /// Ensures that this process runs at most one probe per record at a time.
 #[derive(Debug, Default)]
-pub(super) struct ProbeTable(Mutex<Entries>);
+pub(crate) struct ProbeTable(Mutex<Entries>);
 
 #[derive(Debug, Default)]
 struct Entries {
@@ -433,8 +432,8 @@ impl Lookup<'_> {
             // is omitted because it is the probe's, and would be reported as that of the original response.
             return StoredResponse { status: None, headers: Vec::new(), body };
         };
-        trailers.retain(|(name, _)| is_replayable(name, rules) && !response::is_idempotency_header(name.as_str()));
-        response::strip_idempotency_headers(&mut headers);
+        trailers.retain(|(name, _)| is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str()));
+        reply::strip_idempotency_headers(&mut headers);
         let headers = replayable_headers(&headers, rules);
         StoredResponse { status: Some(status), headers, body: StoredBody::Full { bytes, trailers } }
     }

@@ -22,7 +22,7 @@ use crate::idempotency::{RecordId, protocol::decide::LocalExecution};
 
 /// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]
-pub(super) struct InFlightTable {
+pub(crate) struct InFlightTable {
     records: Mutex<HashMap<RecordId, RecordEntry>>,
     /// Total number of waiters. Modified only while `records` is locked.
     waiting: AtomicUsize,
@@ -99,7 +99,7 @@ impl InFlightTable {
     }
 
     /// Returns the number of waiters on all keys.
-    pub(super) fn waiters(&self) -> usize {
+    pub(crate) fn waiters(&self) -> usize {
         self.waiting.load(Relaxed)
     }
 

@@ -16,15 +16,15 @@ use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use tokio::runtime::Handle;
 
+use super::Execution;
 use crate::{
     BoxError,
     idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
         body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},
-        execute::Execution,
         limits::ExecutionPermit,
-        response,
+        reply,
     },
     runtime::shutdown::Phase,
     telemetry::metrics,
@@ -107,7 +107,7 @@ impl StreamingBody {
             }
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
-                    response::strip_idempotency_headers(trailers);
+                    reply::strip_idempotency_headers(trailers);
                 }
                 Poll::Ready(Some(Ok(frame)))
             }

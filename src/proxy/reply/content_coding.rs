@@ -15,13 +15,13 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use tokio::sync::Semaphore;
 
-use super::body::{Body, SEND_BUFFER_BYTES, StreamingMemory};
 use crate::{
     BoxError,
     idempotency::{
         HeaderList, StoredBody, StoredResponse, protocol::rejection::Overload,
         record::response::UNREQUESTED_CODING_HEADER,
     },
+    proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,
         memory_budget::{MemoryBudget, Reservation},
@@ -42,14 +42,14 @@ const ENCODED_ONLY: [&str; 6] =
 
 /// Marks the `headers` of a new response if its own `request` does not accept its coding. The client receives it
 /// encoded nevertheless, so an identical retry must too.
-pub(super) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
+pub(crate) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
     if to_remove(headers, request).is_some() {
         headers.push((HeaderName::from_static(UNREQUESTED_CODING_HEADER), HeaderValue::from_static("1")));
     }
 }
 
 /// Returns the coding in the `stored` headers if it is supported, may be removed, and the request does not accept it.
-pub(super) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
+pub(crate) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
     let members = |wanted: HeaderName| {
         stored.iter().filter(move |(name, _)| *name == wanted).flat_map(|(_, value)| list_members(value))
     };
@@ -64,7 +64,7 @@ pub(super) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Codi
 
 /// Returns the decoded content of a new response, for `outcome` conditions, or `None` if it cannot be decoded. Decoding
 /// runs on the calling thread, so it fails beyond 64 KiB.
-pub(super) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
+pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;
     let mut codings = list(headers, header::CONTENT_ENCODING);
     let Some(name) = codings.next() else { return Some(body.clone()) };
@@ -95,7 +95,7 @@ fn is_zero_weight(parameter: &[u8]) -> bool {
 }
 
 /// The body of a stored response, known to decode to `length` bytes.
-pub(super) struct DecodedBody {
+pub(crate) struct DecodedBody {
     decoder: Decoder,
     length: u64,
     memory: StreamingMemory,
@@ -108,7 +108,7 @@ impl DecodedBody {
     ///
     /// # Errors
     /// Fails if the decoder's buffers do not fit in `budget`.
-    pub(super) async fn take(
+    pub(crate) async fn take(
         stored: &mut StoredResponse,
         coding: Coding,
         budget: &MemoryBudget,
@@ -138,7 +138,7 @@ impl DecodedBody {
     }
 
     /// Inserts the decoded content into `response`, whose body must be empty except for trailers.
-    pub(super) fn attach_to(self, mut response: Response<Body>) -> Response<Body> {
+    pub(crate) fn attach_to(self, mut response: Response<Body>) -> Response<Body> {
         // HTTP/1.1 can send trailers only with chunked framing.
         if !response.headers().contains_key(header::TRAILER) {
             response.headers_mut().insert(header::CONTENT_LENGTH, self.length.into());
@@ -191,7 +191,7 @@ type Decoder = Box<dyn Read + Send>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString)]
 #[strum(ascii_case_insensitive)]
-pub(super) enum Coding {
+pub(crate) enum Coding {
     #[strum(serialize = "gzip", serialize = "x-gzip")]
     Gzip,
     Deflate,

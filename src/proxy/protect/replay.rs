@@ -7,25 +7,29 @@ use http::StatusCode;
 use tokio::time::Instant;
 
 use super::{
-    access_log::AccessLog,
     auth_request::{self, AuthError},
-    content_coding::{self, DecodedBody},
-    context::RequestContext,
-    error::ProxyError,
     operation::Operation,
-    response::{self, IdempotencyStatus, Reply},
 };
 use crate::{
     idempotency::{
         Rejection, StoredResponse, policy::AuthorizeRequest, protocol::rejection::Overload,
         record::response::BODY_HASH_HEADER,
     },
+    proxy::{
+        access_log::AccessLog,
+        error::ProxyError,
+        reply::{
+            self, IdempotencyStatus, Reply,
+            content_coding::{self, DecodedBody},
+        },
+        request::RequestContext,
+    },
     routes::Route,
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
-pub(super) async fn replay(
+pub(crate) async fn replay(
     operation: &Operation<'_>,
     mut stored: StoredResponse,
     access: &mut AccessLog,
@@ -41,7 +45,7 @@ pub(super) async fn replay(
             return Ok(denial);
         }
     }
-    if let Some(trace) = response::original_trace(&stored) {
+    if let Some(trace) = reply::original_trace(&stored) {
         access.span.link_to(&trace);
     }
     // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it, because it may be a
@@ -57,7 +61,7 @@ pub(super) async fn replay(
         Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,
         None => None,
     };
-    let mut response = response::replay(stored, &policy.replay, operation.wants_trailers())
+    let mut response = reply::replay(stored, &policy.replay, operation.wants_trailers())
         .ok_or(Rejection::ResponseNotStored { original_status: None })?;
     if let Some(body) = decoded {
         response = body.attach_to(response);

@@ -8,7 +8,7 @@ use std::{
 
 use crate::{
     idempotency::{Claim, Expect, SwapResult},
-    proxy::inflight::InFlightGuard,
+    proxy::protect::inflight::InFlightGuard,
     runtime::boot_time::BootTime,
     store::{Store, StoreError},
     telemetry::metrics::{RouteEvent, RouteMetrics},
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
     use crate::{
         idempotency::{CallerTag, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis},
-        proxy::inflight::{ClaimKind, InFlightTable},
+        proxy::protect::inflight::{ClaimKind, InFlightTable},
         store,
         telemetry::metrics::Metrics,
     };

@@ -21,7 +21,7 @@ use crate::{
     proxy::{
         access_log::Timings,
         body::{Body, ResponseBuffer},
-        response::{IdempotencyStatus, Reply},
+        reply::{IdempotencyStatus, Reply},
     },
     runtime::shutdown::Phase,
     telemetry::metrics,

@@ -8,12 +8,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{
-    access_log::AccessLog,
     claim::{self, ClaimGuard},
-    context::RequestContext,
-    error::ProxyError,
     inflight::{ClaimKind, Waiter},
-    limits::{self, ExecutionPermit, UNLIMITED},
     operation::Operation,
     probe::{self, ProbeGuard},
 };
@@ -25,6 +21,12 @@ use crate::{
             rejection::Overload,
         },
         record::{FirstAttempt, Resolver},
+    },
+    proxy::{
+        access_log::AccessLog,
+        error::ProxyError,
+        limits::{self, ExecutionPermit, UNLIMITED},
+        request::RequestContext,
     },
     runtime::boot_time::BootTime,
     store::retry::swap_with_retry,

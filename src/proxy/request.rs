@@ -1,6 +1,10 @@
 //! The per-request context: the validated head, the client, and the configuration snapshot. It also rewrites the
 //! *inbound* head, as the client sent it, into the *outbound* head for the upstream.
 
+pub(crate) mod client;
+pub(super) mod key_forwarding;
+pub(super) mod validate;
+
 use std::{
     net::IpAddr,
     sync::{Arc, OnceLock},
@@ -9,14 +13,11 @@ use std::{
 
 use http::{Request, Version, header, request::Parts};
 
-use super::{
-    ConfigSnapshot, Proxy,
-    body::Body,
+use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
-    key_forwarding,
-    limits::ExecutionPermit,
     validate::{ProtocolError, ValidatedHead},
 };
+use super::{ConfigSnapshot, Proxy, body::Body, limits::ExecutionPermit};
 use crate::{
     idempotency::{RequestHead, protocol::rejection::Overload},
     routes::Route,
@@ -183,7 +184,7 @@ fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts
 }
 
 /// Returns the view of the request head that is routed and fingerprinted. The path and query are not normalized.
-pub(crate) fn request_head(InboundHead { parts, validated, .. }: &InboundHead) -> RequestHead<'_> {
+pub(super) fn request_head(InboundHead { parts, validated, .. }: &InboundHead) -> RequestHead<'_> {
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     RequestHead { method: &parts.method, authority: &validated.authority, target, headers: &parts.headers }
 }

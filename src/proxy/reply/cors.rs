@@ -13,13 +13,10 @@ use http::{
     },
 };
 
-use super::{
-    body::{self, Body},
-    problem::IsProblem,
-    response::IdempotencyStatus,
-};
+use super::{IdempotencyStatus, problem::IsProblem};
 use crate::{
     idempotency::{protocol::decide::is_preflight, record::response::STATUS_HEADER},
+    proxy::body::{self, Body},
     upstream::headers::list,
 };
 
@@ -81,7 +78,7 @@ impl Preflight {
 
 impl CorsRequest {
     /// Reads `request`, and rewrites it if it is a preflight. Returns `None` if no origin is configured.
-    pub(super) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
+    pub(crate) fn prepare<B>(settings: &Settings, request: &mut Request<B>) -> Option<Box<Self>> {
         if settings.allow_origins.is_empty() {
             return None;
         }

@@ -23,7 +23,7 @@ const RESEND_HEADERS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 const GO_PROXIES: [&str; 3] = ["Caddy", "Traefik", "Skipper"];
 
 /// Returns whether key headers are removed from the route's requests. Shadow and off modes never change a request.
-pub(super) fn is_withheld(policy: &Policy) -> bool {
+pub(crate) fn is_withheld(policy: &Policy) -> bool {
     !policy.key.forward && policy.mode == Mode::Enforce
 }
 
@@ -34,7 +34,7 @@ pub(super) fn remove_key(headers: &mut HeaderMap, policy: &Policy) {
 }
 
 /// Warns once per process if an upstream response names a proxy that may resend the route's requests.
-pub(super) fn warn_about_resending_proxy(route: &Route, response: &HeaderMap) {
+pub(crate) fn warn_about_resending_proxy(route: &Route, response: &HeaderMap) {
     static WARNING: Once = Once::new();
     let key = &route.policy.key;
     if key.forward

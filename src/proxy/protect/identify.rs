@@ -8,9 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::time::Instant;
 
 use super::{
-    access_log::AccessLog,
     auth_request::AuthResponse,
-    context::RequestContext,
     forward_auth::{self, Lookup},
 };
 use crate::{
@@ -20,18 +18,19 @@ use crate::{
         protocol::rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
+    proxy::{access_log::AccessLog, request::RequestContext},
     routes::Route,
 };
 
 /// The result of identifying a caller.
-pub(super) enum Identified {
+pub(crate) enum Identified {
     Caller(Caller),
     /// The upstream rejected the `forward-auth` request. The client gets this response.
     Denied(Box<AuthResponse>),
 }
 
 /// Identifies the caller on an enforcing route. Does not access the store.
-pub(super) async fn identify(
+pub(crate) async fn identify(
     context: &RequestContext,
     route: &Route,
     access: &mut AccessLog,
@@ -50,7 +49,7 @@ pub(super) async fn identify(
 }
 
 /// Identifies the caller from `verified` and, if `scope` lists `forward-auth`, from the upstream's answer.
-pub(super) async fn with_forward_auth(
+pub(crate) async fn with_forward_auth(
     context: &RequestContext,
     route: &Route,
     mut verified: VerifiedIdentity,
@@ -68,7 +67,7 @@ pub(super) async fn with_forward_auth(
 }
 
 /// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and the request head.
-pub(super) fn from_request(
+pub(crate) fn from_request(
     context: &RequestContext,
     policy: &Policy,
     verified: &VerifiedIdentity,
@@ -91,7 +90,7 @@ async fn verify_credentials(context: &RequestContext, policy: &Policy) -> Result
 }
 
 /// Like [`verify_credentials`], but never waits for a JWKS refresh. Shadow mode uses this to avoid delaying requests.
-pub(super) fn verify_with_cached_keys(
+pub(crate) fn verify_with_cached_keys(
     context: &RequestContext,
     policy: &Policy,
 ) -> Result<VerifiedIdentity, Rejection> {
@@ -135,7 +134,7 @@ fn to_rejection(error: CallerError) -> Rejection {
 }
 
 /// Warns once per process if a request uses NTLM, with or without a key.
-pub(super) fn warn_if_ntlm(headers: &http::HeaderMap) {
+pub(crate) fn warn_if_ntlm(headers: &http::HeaderMap) {
     static WARNED: AtomicBool = AtomicBool::new(false);
     let credential = headers.get(http::header::AUTHORIZATION);
     if credential.is_some_and(|value| is_ntlm(value.as_bytes())) && !WARNED.swap(true, Relaxed) {

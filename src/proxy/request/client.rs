@@ -16,8 +16,7 @@ use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
 
-use super::body::Body;
-use crate::{BoxError, idempotency::identity::caller::CertificateName};
+use crate::{BoxError, idempotency::identity::caller::CertificateName, proxy::body::Body};
 
 /// How long a streaming response waits for its next frame after the client has half-closed the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +100,7 @@ const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
 /// Returns the nearest address that is not a trusted proxy, reading `X-Forwarded-For` from right to left. Entries
 /// further left could be forged. If an entry is missing or invalid, returns the proxy that should have added it.
-pub(super) fn find_address(
+pub(crate) fn find_address(
     peer: Option<IpAddr>,
     headers: &HeaderMap,
     is_trusted: impl Fn(Option<IpAddr>) -> bool,

@@ -11,35 +11,35 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::{Map, Value, json};
 
-use super::{
-    body::{self, Body},
-    error::ProxyError,
-    response::IdempotencyStatus,
-    validate::ProtocolError,
-};
+use super::IdempotencyStatus;
 use crate::{
     idempotency::{
         HeaderList, Policy, RecordId, Rejection, UnknownReason,
         protocol::rejection::{self, Overload, SdkError, TokenRejection, retry_after},
+    },
+    proxy::{
+        body::{self, Body},
+        error::ProxyError,
+        request::validate::ProtocolError,
     },
     telemetry::timestamp::{self, rfc3339_seconds},
 };
 
 /// An error response, before serialization.
 #[derive(Clone, Debug)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     status: StatusCode,
     /// The end of the `type` URI, such as `key-missing`.
     slug: &'static str,
     title: &'static str,
     detail: Cow<'static, str>,
     /// The value of the `Idempotency-Status` header, which is sent only if the request is protected.
-    pub(super) idempotency_status: IdempotencyStatus,
+    pub(crate) idempotency_status: IdempotencyStatus,
     /// Headers that only some problems have, such as `Retry-After`.
     headers: HeaderList,
     members: Map<String, Value>,
     /// Whether the connection must be closed after this response.
-    pub(super) close: bool,
+    pub(crate) close: bool,
 }
 
 /// The JSON form of a [`Problem`].
@@ -99,7 +99,7 @@ impl Problem {
     }
 
     /// Adds the `record_id` member if the problem is about an existing record.
-    pub(super) fn with_record_id(self, id: Option<RecordId>) -> Self {
+    pub(crate) fn with_record_id(self, id: Option<RecordId>) -> Self {
         let has_record = matches!(
             self.slug,
             "in-progress" | "outcome-unknown" | "key-reused" | "answer-not-kept" | "caller-changed"
@@ -108,17 +108,17 @@ impl Problem {
     }
 
     /// Returns the problem type without its `problem_base` prefix.
-    pub(super) fn slug(&self) -> &'static str {
+    pub(crate) fn slug(&self) -> &'static str {
         self.slug
     }
 
     /// Returns whether this is a 408 Request Timeout.
-    pub(super) fn is_timeout(&self) -> bool {
+    pub(crate) fn is_timeout(&self) -> bool {
         self.status == StatusCode::REQUEST_TIMEOUT
     }
 
     /// Returns the problem for a request that failed HTTP validation.
-    pub(super) fn protocol_error(protocol_error: ProtocolError) -> Self {
+    pub(crate) fn protocol_error(protocol_error: ProtocolError) -> Self {
         match protocol_error {
             ProtocolError::Invalid(description) => Self::request_invalid(description),
             ProtocolError::Framing(description) => Self { close: true, ..Self::request_invalid(description) },
@@ -161,7 +161,7 @@ impl Problem {
     }
 
     /// Returns the problem for a routed request with these `headers`.
-    pub(super) fn from_error(error: &ProxyError, policy: &Policy, headers: &HeaderMap) -> Self {
+    pub(crate) fn from_error(error: &ProxyError, policy: &Policy, headers: &HeaderMap) -> Self {
         let unknown = |status, cause: &str| {
             let on_retry = detail::retry_behavior(policy);
             let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
@@ -349,16 +349,16 @@ impl Problem {
             .with_header(header::WWW_AUTHENTICATE, challenge)
     }
 
-    pub(super) fn upstream_unreachable(detail: &'static str) -> Self {
+    pub(crate) fn upstream_unreachable(detail: &'static str) -> Self {
         Self::new(StatusCode::BAD_GATEWAY, "upstream-unreachable", "Upstream unreachable", detail)
     }
 
-    pub(super) fn upstream_timeout(detail: &'static str) -> Self {
+    pub(crate) fn upstream_timeout(detail: &'static str) -> Self {
         Self::new(StatusCode::GATEWAY_TIMEOUT, "upstream-timeout", "Upstream timeout", detail)
     }
 
     /// Serializes the problem. `base` is the prefix of its `type` URI.
-    pub(super) fn into_response(self, base: &str) -> Response<Body> {
+    pub(crate) fn into_response(self, base: &str) -> Response<Body> {
         let document = Document {
             type_uri: [base, self.slug].concat(),
             title: self.title,

@@ -22,20 +22,14 @@ use self::{
     lease::{Lease, Renewer},
     persist::release_in_background,
 };
-use super::{
-    Proxy,
-    body::Reservation,
-    context::RequestContext,
-    inflight::{ClaimKind, InFlightGuard},
-    limits::ExecutionPermit,
-    response::IdempotencyStatus,
-};
+use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
     idempotency::{
         Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write,
         protocol::{acquire::Event, rejection::Overload},
         record::Resolver,
     },
+    proxy::{Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus, request::RequestContext},
     routes::Route,
     runtime::boot_time::BootTime,
     store::{
@@ -271,7 +265,7 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
 ///
 /// # Panics
 /// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
-pub(super) fn random_token() -> ClaimToken {
+pub(crate) fn random_token() -> ClaimToken {
     // Read from the OS on every call. With buffered randomness, two VMs cloned from one snapshot would generate the
     // same tokens, and each would treat the other's claims as its own.
     let mut token = [0; 16];
@@ -287,6 +281,6 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
 }
 
 /// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
-pub(super) fn random_pseudonym() -> String {
+pub(crate) fn random_pseudonym() -> String {
     format!("oncegate-{}", hex::encode(&random_token().0[..6]))
 }

@@ -6,10 +6,7 @@ use std::{collections::HashMap, time::Duration};
 use http::{HeaderValue, StatusCode, header, request::Parts};
 use parking_lot::Mutex;
 
-use super::{
-    auth_request::{self, AuthError, AuthResponse},
-    context::RequestContext,
-};
+use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     idempotency::{
         Rejection,
@@ -20,6 +17,7 @@ use crate::{
         message::{FieldSource, Message},
         policy::ForwardAuth,
     },
+    proxy::request::RequestContext,
     routes::Route,
     runtime::boot_time::BootTime,
 };
@@ -112,15 +110,15 @@ const MAX_ENTRIES: usize = 10_000;
 /// Maps the hash of a lookup request to the caller's ID and the time at which the request was sent. The ID is a hash
 /// too, so the cache holds no credentials.
 #[derive(Debug, Default)]
-pub(super) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
+pub(crate) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
 
 impl IdentityCache {
-    pub(super) fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
+    pub(crate) fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
         let entries = self.0.lock();
         entries.get(request).filter(|(_, sent_at)| sent_at.elapsed() < ttl).map(|(identity, _)| *identity)
     }
 
-    pub(super) fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
+    pub(crate) fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
         let mut entries = self.0.lock();
         // Entries are valid for seconds, so clearing costs at most one early lookup per active caller.
         if entries.len() >= MAX_ENTRIES {
@@ -131,7 +129,7 @@ impl IdentityCache {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
 
     #[test]
