@@ -60,7 +60,7 @@ impl TrialProbe<'_> {
                 body: StoredBody::Full { bytes, .. },
                 ..
             }) => Ok(format!("executed: a retry would get {} {}", status.as_u16(), String::from_utf8_lossy(&bytes))),
-            ProbeOutcome::Executed(_) => Ok("executed: a retry would get 409 answer-not-kept".to_owned()),
+            ProbeOutcome::Executed(_) => Ok("executed: a retry would get 409 response-not-stored".to_owned()),
             // The lookup returns the last two as errors.
             ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive | ProbeOutcome::Overloaded(_) => {
                 Ok(match plan.settle {

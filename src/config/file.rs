@@ -238,7 +238,7 @@ pub(super) struct Admin {
 pub(super) struct Limits {
     /// Total memory for protected requests, their responses and their buffers. At the limit, stalled uploads get 503
     /// first, then large requests. Responses up to 64 KiB are stored even at the limit; larger ones are only forwarded,
-    /// and their retries get 409 `answer-not-kept`. Unread responses are aborted above three quarters of the limit.
+    /// and their retries get 409 `response-not-stored`. Unread responses are aborted above three quarters of the limit.
     #[schemars(extend("default" = "256MiB"))]
     pub(super) body_memory: Located<BoundedSize<1024, UNLIMITED_SIZE>>,
     /// Maximum number of duplicate requests waiting for an original to finish. Further duplicates get 409 immediately.

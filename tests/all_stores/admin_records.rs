@@ -177,7 +177,7 @@ fn resolved_without_response(backend: &Backend) {
         "unknown",
         "completed",
     );
-    proxy.send(&request).expect(409, "answer-not-kept", "executed");
+    proxy.send(&request).expect(409, "response-not-stored", "executed");
     let response = get(&proxy, &format!("/records/{id}")).json()["response"].clone();
     assert_eq!(response, json!({ "stored": false, "status": null, "reason": "resolved" }));
     // A status without a body is stored as a response.

@@ -111,7 +111,7 @@ fn list_show_resolve(backend: &Backend) {
     upstream.set_script(Script::pay());
     let mut results: Vec<_> = ["k1", "k2", "k3"].map(|key| proxy.send(&Req::pay(key)).summary()).to_vec();
     results.sort();
-    let expected = [(201, "", "executed"), (201, "", "replayed"), (409, "answer-not-kept", "executed")];
+    let expected = [(201, "", "executed"), (201, "", "replayed"), (409, "response-not-stored", "executed")];
     assert_eq!(
         results,
         expected.map(|(status, slug, idempotency_status)| (status, slug.to_owned(), idempotency_status.to_owned()))

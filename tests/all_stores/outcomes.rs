@@ -256,10 +256,10 @@ fn truncated_body(backend: &Backend) {
     upstream.set_script(truncated(201));
     let request = Req::pay("store");
     let first = proxy.send(&request);
-    first.expect(502, "answer-not-kept", "executed");
+    first.expect(502, "response-not-stored", "executed");
     assert_eq!(first.json()["original_status"], 201);
     let retry = proxy.send(&request);
-    retry.expect(409, "answer-not-kept", "executed");
+    retry.expect(409, "response-not-stored", "executed");
     assert_eq!(retry.json()["original_status"], 201);
     assert_eq!(upstream.executions("store"), 1);
 
@@ -268,12 +268,12 @@ fn truncated_body(backend: &Backend) {
         &proxy,
         &upstream,
         "release",
-        (502, "answer-not-kept", "released"),
-        (502, "answer-not-kept", "released"),
+        (502, "response-not-stored", "released"),
+        (502, "response-not-stored", "released"),
         2,
     );
     upstream.set_script(truncated(503));
-    assert_attempt_and_retry(&proxy, &upstream, "unknown", (502, "answer-not-kept", "unknown"), HELD, 1);
+    assert_attempt_and_retry(&proxy, &upstream, "unknown", (502, "response-not-stored", "unknown"), HELD, 1);
 
     // A chunked body truncated by a reset.
     upstream.set_script(Script::on_request(|exchange| {
@@ -282,8 +282,8 @@ fn truncated_body(backend: &Backend) {
         exchange.chunk(b"half");
         exchange.reset();
     }));
-    let not_stored = (409, "answer-not-kept", "executed");
-    assert_attempt_and_retry(&proxy, &upstream, "chunked", (502, "answer-not-kept", "executed"), not_stored, 1);
+    let not_stored = (409, "response-not-stored", "executed");
+    assert_attempt_and_retry(&proxy, &upstream, "chunked", (502, "response-not-stored", "executed"), not_stored, 1);
 
     // A response too large to buffer is streamed, so the client receives the truncated body.
     let latch = Latch::new();
@@ -302,7 +302,7 @@ fn truncated_body(backend: &Backend) {
     latch.open();
     let (rest, closed) = client.read_to_end();
     assert!(closed && rest.len() < 100_000, "the response should be truncated");
-    proxy.send(&request).expect(409, "answer-not-kept", "executed");
+    proxy.send(&request).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("streaming"), 1);
 }
 
@@ -324,7 +324,7 @@ fn not_stored(backend: &Backend) {
         first.expect(201, "", "executed");
         assert_eq!((first.body.len(), first.complete), (size, true));
         let retry = proxy.send(&request);
-        retry.expect(409, "answer-not-kept", "executed");
+        retry.expect(409, "response-not-stored", "executed");
         assert_eq!(retry.json()["original_status"], 201);
         assert_eq!(upstream.executions(key), 1);
     }

@@ -194,7 +194,7 @@ fn oversized_response(backend: &Backend) {
         proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
         for _ in 0..2 {
             let rejected = proxy.send(&Req::pay(key));
-            rejected.expect(409, "answer-not-kept", "executed");
+            rejected.expect(409, "response-not-stored", "executed");
             assert!(rejected.json()["original_status"].is_null(), "a probe cannot recover the original status");
         }
         assert_eq!(upstream.executions(key), 1);

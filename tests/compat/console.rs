@@ -118,7 +118,7 @@ fn second_operator_cannot_overwrite_a_verdict() {
 
     browse("twoOperators", &proxy, "");
 
-    proxy.send(&request).expect(409, "answer-not-kept", "executed");
+    proxy.send(&request).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 

@@ -132,7 +132,7 @@ pub(crate) fn next_expected(expected: ExpectedResponse) -> ExpectedResponse {
 }
 
 const FOUND: ExpectedResponse = (200, "", "replayed");
-const NOT_STORED: ExpectedResponse = (409, "answer-not-kept", "executed");
+const NOT_STORED: ExpectedResponse = (409, "response-not-stored", "executed");
 
 /// The failpoint, whether the first attempt executed, and the expected response to the retry.
 pub(crate) const PROBE_CASES: [(&str, bool, ExpectedResponse); 9] = [

@@ -196,7 +196,7 @@ fn detects_reported_execution_that_did_not_happen() {
     assert_violates(Rule::PhantomExecution, &[attempt(1, response(201, IdempotencyStatus::Executed, 5))], &[]);
     assert_violates(
         Rule::PhantomExecution,
-        &[attempt(1, problem(409, IdempotencyStatus::Executed, "answer-not-kept"))],
+        &[attempt(1, problem(409, IdempotencyStatus::Executed, "response-not-stored"))],
         &[],
     );
     // The upstream rejected the request or sent no response.
@@ -227,7 +227,7 @@ fn detects_lost_response() {
         problem(409, IdempotencyStatus::InProgress, "in-progress"),
         problem(409, IdempotencyStatus::Unknown, "outcome-unknown"),
         problem(502, IdempotencyStatus::NotExecuted, "upstream-unreachable"),
-        problem(409, IdempotencyStatus::Executed, "answer-not-kept"),
+        problem(409, IdempotencyStatus::Executed, "response-not-stored"),
         problem(422, IdempotencyStatus::Mismatch, "key-reused"),
         response(429, IdempotencyStatus::Released, 1),
     ] {
@@ -266,7 +266,7 @@ fn response_too_large_to_store_is_not_a_violation() {
     };
     let attempts = [
         attempt(1, response(201, IdempotencyStatus::Executed, 0)),
-        attempt(2, problem(409, IdempotencyStatus::Executed, "answer-not-kept")),
+        attempt(2, problem(409, IdempotencyStatus::Executed, "response-not-stored")),
     ];
     assert_eq!(violated_rules(&attempts, std::slice::from_ref(&large)), []);
     // Replaying it afterwards is a violation.

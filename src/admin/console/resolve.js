@@ -33,7 +33,7 @@ export function confirmResolution(records, executed) {
 
 function updateForm() {
   const [status, body] = [byId("status").value, byId("body").value];
-  const reply = status ? `status ${status} with ${body ? "the body below" : "an empty body"}` : "409 answer-not-kept";
+  const reply = status ? `status ${status} with ${body ? "the body below" : "an empty body"}` : "409 response-not-stored";
   byId("consequence").textContent = pending.executed
     ? `Retries will not reach your API. They will get ${reply}. If an operation did not run, it will stay undone.`
     : "The next retry will be sent to your API. If an operation did run, or is still running, it will run twice. " +

@@ -276,7 +276,7 @@ fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
     let reused = "key was used for a different request (key-reused)";
     let conflict = format!(
         "The original request is still running{waits} (in-progress, with Retry-After); or its outcome is unknown \
-         (outcome-unknown); or it was executed but its response was not stored (answer-not-kept); or it had a \
+         (outcome-unknown); or it was executed but its response was not stored (response-not-stored); or it had a \
          different credential or tenant header (caller-changed)"
     );
     let unidentified = "the caller cannot be identified (caller-unknown)";

@@ -26,7 +26,7 @@ pub(crate) enum OperatorAction {
 pub(crate) enum Resolution {
     /// The upstream did not and will not execute the request. The key becomes free.
     NotExecuted,
-    /// The upstream executed the request. Retries receive this response, or `answer-not-kept` if there is none.
+    /// The upstream executed the request. Retries receive this response, or `response-not-stored` if there is none.
     Executed(Option<StoredResponse>),
 }
 

@@ -49,7 +49,6 @@ pub enum Rejection {
         since: Option<WallMillis>,
     },
     /// The first request was executed, but its response was not stored.
-    #[strum(serialize = "answer-not-kept")]
     ResponseNotStored {
         /// The status of the first response, if known.
         original_status: Option<StatusCode>,
@@ -137,7 +136,7 @@ pub(crate) fn sdk_error<'a>(status: StatusCode, code: &'a str, message: &'a str)
     let category = match code {
         "key-missing" | "key-invalid" | "key-reused" | "in-progress" | "caller-changed" => "idempotency_error",
         // These can have status 409, but are not caused by the request.
-        "outcome-unknown" | "answer-not-kept" => "api_error",
+        "outcome-unknown" | "response-not-stored" => "api_error",
         _ if status.is_server_error() => "api_error",
         _ => "invalid_request_error",
     };

@@ -428,7 +428,7 @@ impl Lookup<'_> {
     fn replayable(&self, Fetched { status, mut headers, body, .. }: Fetched) -> StoredResponse {
         let rules = &self.route.policy.replay;
         let StoredBody::Full { bytes, mut trailers } = body else {
-            // The operation was executed, but the body is too large to store. Retries get `answer-not-kept`. The status
+            // The operation was executed, but the body is too large to store. Retries get `response-not-stored`. The status
             // is omitted because it is the probe's, and would be reported as that of the original response.
             return StoredResponse { status: None, headers: Vec::new(), body };
         };

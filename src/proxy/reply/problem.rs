@@ -102,7 +102,7 @@ impl Problem {
     pub(crate) fn with_record_id(self, id: Option<RecordId>) -> Self {
         let has_record = matches!(
             self.slug,
-            "in-progress" | "outcome-unknown" | "key-reused" | "answer-not-kept" | "caller-changed"
+            "in-progress" | "outcome-unknown" | "key-reused" | "response-not-stored" | "caller-changed"
         );
         self.with_member("record_id", id.filter(|_| has_record).map(|id| json!(id.to_string())))
     }
@@ -201,7 +201,7 @@ impl Problem {
             ),
             ProxyError::ResponseTruncated(original_status, idempotency_status) => Self::new(
                 StatusCode::BAD_GATEWAY,
-                "answer-not-kept",
+                "response-not-stored",
                 "Upstream response incomplete",
                 "The upstream server responded with the status in original_status, but its response body was \
                  incomplete. Check the result through the API before using a new idempotency key.",
@@ -297,7 +297,7 @@ impl Problem {
             .with_member("since", since.map(|since| json!(rfc3339_seconds(since)))),
             Rejection::ResponseNotStored { original_status } => Self::new(
                 StatusCode::CONFLICT,
-                "answer-not-kept",
+                "response-not-stored",
                 "Response not stored",
                 "An earlier request with this idempotency key was executed, but its response was not stored and \
                  cannot be replayed. Look up the result through the API; using a new key would repeat the operation.",

@@ -86,7 +86,7 @@ fn contradictions_fail_without_stopping_other_rows() {
     }
     rows[2]["status"] = json!(201);
     expect_summary(&apply(&proxy, &rows, &[]), 1, "1 resolved, 0 already applied, 0 skipped, 3 failed");
-    proxy.send(&Req::pay("k0")).expect(409, "answer-not-kept", "executed");
+    proxy.send(&Req::pay("k0")).expect(409, "response-not-stored", "executed");
 }
 
 #[test]
@@ -198,5 +198,5 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     expect_success(attach(stranger, &[]));
     expect_summary(&apply(&proxy, &rows[2..], &["--force"]), 0, "1 resolved, 2 already applied");
     proxy.send(&requests[0]).expect(201, "", "replayed");
-    proxy.send(&requests[1]).expect(409, "answer-not-kept", "executed");
+    proxy.send(&requests[1]).expect(409, "response-not-stored", "executed");
 }

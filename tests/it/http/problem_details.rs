@@ -28,7 +28,7 @@ fn assert_problem(
     assert_eq!(document["status"], response.status);
     let category = match problem_type {
         "key-missing" | "key-invalid" | "key-reused" | "in-progress" => "idempotency_error",
-        "outcome-unknown" | "answer-not-kept" | "upstream-unreachable" => "api_error",
+        "outcome-unknown" | "response-not-stored" | "upstream-unreachable" => "api_error",
         _ => "invalid_request_error",
     };
     let error = serde_json::json!({ "type": category, "code": problem_type, "message": document["detail"] });
@@ -84,7 +84,7 @@ fn every_rejection_is_a_problem_document() {
     proxy.send(&post("/large", "canary-large")).expect(201, "", "executed");
     let not_stored = assert_problem(
         &proxy.send(&post("/large", "canary-large")),
-        "answer-not-kept",
+        "response-not-stored",
         &["record_id", "original_status"],
     );
     assert_eq!(not_stored["original_status"], 201);

@@ -183,7 +183,7 @@ fn number_of_abandoned_streams_is_bounded() {
             // Only the first `max_connections` abandoned streams keep being recorded.
             upstream.wait_closed(number);
             let retry = Req::post("/events").key(&format!("k{number}")).auth("alice").body("{}");
-            proxy.send_until_not(&retry, "in-progress").expect(409, "answer-not-kept", "executed");
+            proxy.send_until_not(&retry, "in-progress").expect(409, "response-not-stored", "executed");
         }
     }
     assert!(!upstream.is_closed(0) && !upstream.is_closed(1));

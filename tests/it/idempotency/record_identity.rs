@@ -57,7 +57,7 @@ fn only_problems_about_a_record_have_its_id() {
     expect_id(Req::pay("k1").body("other"), "key-reused");
     latch.open();
     first.response().expect(201, "", "executed");
-    expect_id(Req::pay("k1"), "answer-not-kept");
+    expect_id(Req::pay("k1"), "response-not-stored");
     upstream.set_script(execute_and_disconnect());
     expect_id(Req::pay("k2"), "outcome-unknown");
     expect_id(Req::pay("k2"), "outcome-unknown");

@@ -137,7 +137,7 @@ fn abandoned_streams_are_counted_per_route() {
         client.reset();
         proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == index + 1);
     }
-    proxy.send_until_not(&requests[2], "in-progress").expect(409, "answer-not-kept", "executed");
+    proxy.send_until_not(&requests[2], "in-progress").expect(409, "response-not-stored", "executed");
     latch.open();
     for request in &requests[..2] {
         assert_eq!(proxy.send_until_not(request, "in-progress").expect(200, "", "replayed").text(), "hello");

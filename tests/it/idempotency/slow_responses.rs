@@ -103,7 +103,10 @@ fn body_that_breaks_off_is_aborted_and_its_key_stays_used() {
         latch.open();
         let (rest, is_closed) = client.read_to_end();
         assert!(is_closed && rest.trim_ascii().is_empty());
-        assert_eq!(proxy.send(&request()).expect(409, "answer-not-kept", "executed").json()["original_status"], 201);
+        assert_eq!(
+            proxy.send(&request()).expect(409, "response-not-stored", "executed").json()["original_status"],
+            201
+        );
         assert_eq!(upstream.executions("k"), 1);
     }
 }
@@ -119,7 +122,7 @@ fn body_that_outgrows_the_limit_is_delivered_but_not_kept() {
     latch.open();
     let rest = client.read_until(b"\r\n0\r\n\r\n");
     assert_eq!(memchr::memchr_iter(b'~', &rest).count(), 100_000);
-    proxy.send(&request()).expect(409, "answer-not-kept", "executed");
+    proxy.send(&request()).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -191,8 +194,8 @@ fn http_1_0_client_is_told_that_a_body_of_unknown_length_broke_off() {
         latch.wait_for_waiters(1);
         assert!(client.is_silent_for(Duration::from_millis(400)), "{transport}");
         latch.open();
-        client.response().expect(502, "answer-not-kept", "executed");
-        connect().expect_usable(&request()).expect(409, "answer-not-kept", "executed");
+        client.response().expect(502, "response-not-stored", "executed");
+        connect().expect_usable(&request()).expect(409, "response-not-stored", "executed");
         assert_eq!(upstream.executions("k"), 1);
     }
 }

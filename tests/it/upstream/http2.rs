@@ -152,9 +152,9 @@ fn reset_affects_only_incomplete_responses() {
         peer.reset(stream, INTERNAL_ERROR);
     });
     let first = proxy.send(&Req::pay("half"));
-    first.expect(502, "answer-not-kept", "executed");
+    first.expect(502, "response-not-stored", "executed");
     assert_eq!(first.json()["original_status"], 201);
-    proxy.send(&Req::pay("half")).expect(409, "answer-not-kept", "executed");
+    proxy.send(&Req::pay("half")).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions(), 3);
     // After an early response, the upstream may stop the upload with `NO_ERROR` (RFC 9113 §8.1).
     let upstream = FrameUpstream::with_zero_window(|peer, stream| {
@@ -190,10 +190,10 @@ fn response_truncated_with_no_error_is_incomplete() {
             let first = proxy.send(&Req::pay("k1"));
             assert_eq!(
                 (first.status, &*first.problem_type(), first.idempotency_status()),
-                (502, "answer-not-kept", "executed"),
+                (502, "response-not-stored", "executed"),
                 "{description}"
             );
-            proxy.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
+            proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
             assert_eq!(upstream.executions(), 1, "{description}");
             // An HTTP/1.1 client can detect the truncation unless it has already received `Content-Length` bytes.
             let unprotected = proxy.send(&Req::get("/"));
@@ -380,8 +380,8 @@ fn truncated_body_is_classified_by_status() {
     let proxy = proxy_builder(&upstream).start();
     // (upstream status, first `Idempotency-Status`, expected response to the retry)
     for (status, first_status, expected_retry) in [
-        ("201", "executed", (409, "answer-not-kept", "executed")),
-        ("500", "executed", (409, "answer-not-kept", "executed")),
+        ("201", "executed", (409, "response-not-stored", "executed")),
+        ("500", "executed", (409, "response-not-stored", "executed")),
         ("502", "unknown", (409, "outcome-unknown", "unknown")),
         ("429", "released", (201, "", "executed")),
     ] {
@@ -402,7 +402,7 @@ fn truncated_body_is_classified_by_status() {
             let first = proxy.send(&Req::pay(&key));
             assert_eq!(
                 (first.status, &*first.problem_type(), first.idempotency_status()),
-                (502, "answer-not-kept", first_status),
+                (502, "response-not-stored", first_status),
                 "{key}"
             );
             assert_eq!(first.json()["original_status"].to_string(), status, "{key}");

@@ -87,8 +87,8 @@ fn stalled_response_body_counts_as_truncated() {
         &proxy,
         &upstream,
         "stalled",
-        (502, "answer-not-kept", "executed"),
-        (409, "answer-not-kept", "executed"),
+        (502, "response-not-stored", "executed"),
+        (409, "response-not-stored", "executed"),
         1,
     );
 }
@@ -103,7 +103,7 @@ fn recorded_stream_outlives_max_execution() {
     let mut client = Req::pay("long").begin(proxy.address());
     client.read_until(b"data: 1\n\n");
     assert!(client.is_silent_for(Duration::from_millis(1500)), "max_execution must not close the stream");
-    proxy.send_until_not(&Req::pay("long"), "in-progress").expect(409, "answer-not-kept", "executed");
+    proxy.send_until_not(&Req::pay("long"), "in-progress").expect(409, "response-not-stored", "executed");
     proxy.wait_until("the recording is freed", || crate::all_stores::limits::body_memory(&proxy) == 0.0);
     latch.open();
     client.read_until(b"data: 2\n\n");
@@ -128,8 +128,8 @@ fn trickling_response_is_aborted_at_max_execution() {
         &proxy,
         &upstream,
         "trickle",
-        (502, "answer-not-kept", "executed"),
-        (409, "answer-not-kept", "executed"),
+        (502, "response-not-stored", "executed"),
+        (409, "response-not-stored", "executed"),
         1,
     );
 }
@@ -158,7 +158,7 @@ fn responses_over_memory_limit_are_streamed_unstored() {
         let retry = proxy.send_until_not(&Req::pay(&key), "overloaded");
         match retry.status {
             201 => drop(retry.expect(201, "", "replayed")),
-            _ => drop(retry.expect(409, "answer-not-kept", "executed")),
+            _ => drop(retry.expect(409, "response-not-stored", "executed")),
         }
         assert_eq!(upstream.executions(&key), 1);
     }

@@ -143,8 +143,8 @@ fn close_delimited_response_requires_close_notify() {
     assert_eq!(proxy.send(&Req::pay("whole")).expect(200, "", "executed").text(), "all of it");
     proxy.send(&Req::pay("whole")).expect(200, "", "replayed");
     upstream.set_script(close_delimited(false));
-    proxy.send(&Req::pay("cut")).expect(502, "answer-not-kept", "executed");
-    proxy.send(&Req::pay("cut")).expect(409, "answer-not-kept", "executed");
+    proxy.send(&Req::pay("cut")).expect(502, "response-not-stored", "executed");
+    proxy.send(&Req::pay("cut")).expect(409, "response-not-stored", "executed");
     // Without a response, the outcome is unknown however the connection closes.
     for (key, close_notify) in [("end", true), ("reset", false)] {
         upstream.set_script(Script::on_request(move |exchange| {

@@ -104,9 +104,9 @@ pub(crate) fn classify(response: &ResponseSummary) -> Option<ResponseKind> {
         ("", _, IdempotencyStatus::Unrecorded) => ResponseKind::Unrecorded,
         ("", _, IdempotencyStatus::Released) => ResponseKind::Released,
         ("", _, IdempotencyStatus::Unknown) => ResponseKind::ForwardedUnknown,
-        ("answer-not-kept", 409 | 502, IdempotencyStatus::Executed) => ResponseKind::NotStored,
+        ("response-not-stored", 409 | 502, IdempotencyStatus::Executed) => ResponseKind::NotStored,
         (
-            "answer-not-kept",
+            "response-not-stored",
             502,
             IdempotencyStatus::Unrecorded | IdempotencyStatus::Unknown | IdempotencyStatus::Released,
         ) => ResponseKind::Truncated,

@@ -136,7 +136,7 @@ fn stalled_reader_is_disconnected() {
     upstream.wait_executions(2);
     proxy.wait_until("both connections are closed", || proxy.descriptors() <= before + 1);
     // The execution is still recorded.
-    proxy.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
+    proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 

@@ -130,7 +130,7 @@ fn large_protected_response_is_streamed() {
     assert_eq!(head.value("idempotency-status"), Some("executed"));
     let (buffered, socket) = client.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), SIZE), SIZE);
-    proxy.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
+    proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(proxy.peak_memory() < MAX_PEAK_MEMORY, "peak memory was {} MiB", proxy.peak_memory() / MIB);
 }

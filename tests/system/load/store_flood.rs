@@ -109,7 +109,7 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
     // The client gets an error that is not kept, and its key stays used.
     assert_eq!(proxy.send(&flood_request("/pay?500", 0)).expect(500, "", "executed").body.len(), PAGE_BYTES);
     let retry = proxy.send(&flood_request("/pay?500", 0));
-    assert_eq!(retry.expect(409, "answer-not-kept", "executed").json()["original_status"], 500);
+    assert_eq!(retry.expect(409, "response-not-stored", "executed").json()["original_status"], 500);
     proxy.send(&flood_request("/pay?502", 0)).expect(409, "outcome-unknown", "unknown");
     proxy.send(&flood_request("/pay?201", 0)).expect(201, "", "executed");
     for (target, status) in [("/pay?201", 201), ("/early?400", 400)] {

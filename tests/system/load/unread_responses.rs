@@ -151,7 +151,7 @@ fn shed_first_response_is_replayed() {
 fn shed_streaming_response_does_not_execute_again() {
     survive(&Backend::redis(), 64, |proxy| {
         let clients = stall_first_responses(proxy, STREAMED, 250);
-        proxy.send(&request(&plain(STREAMED), "unread")).expect(409, "answer-not-kept", "executed");
+        proxy.send(&request(&plain(STREAMED), "unread")).expect(409, "response-not-stored", "executed");
         clients
     });
 }

@@ -82,7 +82,7 @@ fn consistent_resolution(backend: &Backend) {
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
     setup.resume().expect(201, "", "unrecorded");
     setup.expect_logged("INFO", "consistent with the stored record");
-    setup.other.send(&Req::pay("k1")).expect(409, "answer-not-kept", "executed");
+    setup.other.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
     assert_eq!(setup.owner.log_count("run twice"), 0);
     assert_eq!(setup.upstream.executions("k1"), 1);
 }

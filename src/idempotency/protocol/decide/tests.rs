@@ -669,7 +669,7 @@ fn rejection_labels_match_problem_types() {
         (Rejection::KeyReused, "key-reused"),
         (Rejection::InProgress { started_at: STARTED_AT }, "in-progress"),
         (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
-        (Rejection::ResponseNotStored { original_status: None }, "answer-not-kept"),
+        (Rejection::ResponseNotStored { original_status: None }, "response-not-stored"),
         (Rejection::StoreUnavailable, "store-unavailable"),
         (Rejection::Draining, "draining"),
     ] {
