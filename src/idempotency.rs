@@ -19,7 +19,7 @@ pub(crate) mod shadow;
 
 pub(crate) use self::{
     identity::{caller::Caller, keyring::KeyId},
-    protocol::decide::{Admission, BypassReason},
+    protocol::decide::{Admission, PassthroughReason},
     record::response::HeaderList,
 };
 pub use self::{
@@ -32,7 +32,7 @@ pub use self::{
     message::request::RequestHead,
     policy::{Policy, probe_plan::ProbePlan},
     protocol::{
-        claim::{Claim, ClaimRequest, Settlement},
+        claim::{Claim, ClaimRequest, Disposition},
         decide::{Decision, Outcome, StoreFailure},
         rejection::Rejection,
         swap::{Expect, RecordSlot, SwapResult, Write},

@@ -17,10 +17,10 @@ pub mod failpoint {
 
 pub mod idempotency {
     pub use crate::idempotency::{
-        CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Expect, Fingerprint, HashKey, IdempotencyKey, Keyring,
-        NotStored, Outcome, Policy, ProbePlan, Record, RecordId, RecordSlot, RecordSummary, Rejection, RequestHead,
-        RouteName, Settlement, State, StateKind, StoreFailure, StoreKey, StoreTime, StoredBody, StoredRecord,
-        StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
+        CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Disposition, Expect, Fingerprint, HashKey,
+        IdempotencyKey, Keyring, NotStored, Outcome, Policy, ProbePlan, Record, RecordId, RecordSlot, RecordSummary,
+        Rejection, RequestHead, RouteName, State, StateKind, StoreFailure, StoreKey, StoreTime, StoredBody,
+        StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
     };
     pub mod acquire {
         pub use crate::idempotency::protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
@@ -29,7 +29,7 @@ pub mod idempotency {
         pub use crate::idempotency::record::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
     }
     pub mod decide {
-        pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, settle};
+        pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, on_outcome};
     }
     pub mod extract {
         pub use crate::idempotency::message::{FieldSource, Message};

@@ -23,7 +23,7 @@ pub(crate) use path::{PathTemplate, canonical};
 use when::FailedCondition;
 
 use crate::idempotency::{
-    Admission, BypassReason, IdempotencyKey, Policy, Rejection, RequestHead, RouteName,
+    Admission, IdempotencyKey, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
     identity::fingerprint::overriding_methods,
     policy::{Mode, condition::Condition},
     protocol::{decide, rejection::InvalidRequest},
@@ -111,7 +111,7 @@ impl Route {
             return admission;
         }
         match admission {
-            Admission::Bypass(reason) if reason != BypassReason::NoKey => Admission::Bypass(reason),
+            Admission::Passthrough(reason) if reason != PassthroughReason::NoKey => Admission::Passthrough(reason),
             // The upstream may give an ambiguous path to another handler, whose response would then be stored under the
             // key of the canonical path. Such a path is rejected even if the request has no key.
             _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
@@ -120,9 +120,10 @@ impl Route {
             _ if path::is_ambiguous(head.target) => Admission::Reject(AMBIGUOUS),
             Admission::Protect(key) => Admission::Protect(self.key_on_path(key, head.target)),
             Admission::Shadow(Ok(key)) => Admission::Shadow(Ok(self.key_on_path(key, head.target))),
-            admission @ (Admission::Bypass(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody) => {
-                admission
-            }
+            admission @ (Admission::Passthrough(_)
+            | Admission::Reject(_)
+            | Admission::Shadow(_)
+            | Admission::NeedsBody) => admission,
         }
     }
 
@@ -233,7 +234,7 @@ impl RouteTable {
             (conditional, fallback) => when::select(&conditional, fallback, head, body),
         };
         let routed = admit_on(&canonical(head.target));
-        if (routed.route.policy.mode != Mode::Enforce || matches!(routed.admission, Admission::Bypass(_)))
+        if (routed.route.policy.mode != Mode::Enforce || matches!(routed.admission, Admission::Passthrough(_)))
             && let Some(other) = path::canonical_with_encoded_slashes(head.target).map(|path| admit_on(&path))
             && requires_key(other.route, head.method)
         {

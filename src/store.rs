@@ -68,7 +68,7 @@ pub(crate) use self::{
 use crate::{
     idempotency::{
         ClaimToken, Expect, Record, RecordId, StoredRecord, SwapResult, Write,
-        protocol::swap::{Condition, Phase, Transition, WriteKind},
+        protocol::swap::{Condition, RecordPhase, Transition, WriteKind},
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::metrics::{StoreMetrics, StoreOp},
@@ -250,7 +250,8 @@ impl Store {
     ///
     /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
-        let when = Condition { phases: &[Phase::Completed], token: Some(token), min_unknown_for: Default::default() };
+        let when =
+            Condition { phases: &[RecordPhase::Completed], token: Some(token), min_unknown_for: Default::default() };
         let (started, delete) = (Instant::now(), Change { kind: WriteKind::Purge, row: None });
         let written = self.backend()?.write(id, When::Matches(&when), &delete).await;
         Ok(self.record_metrics(StoreOp::Release, started, written)? == Written::Changed)
@@ -410,7 +411,7 @@ pub(crate) mod tests {
         *,
     };
     use crate::{
-        idempotency::{HashKey, Keyring, Settlement, StoreFailure, UnknownReason, samples},
+        idempotency::{Disposition, HashKey, Keyring, StoreFailure, UnknownReason, samples},
         telemetry::metrics::Metrics,
     };
 
@@ -526,7 +527,7 @@ pub(crate) mod tests {
             assert!(is_suspended(&store.ping().await, reason));
 
             let holder = Expect::HeldBy(running.token);
-            let unknown = running.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None });
+            let unknown = running.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None });
             for write in [running.renew(), unknown] {
                 assert_eq!(store.swap(&running.id, holder, &write).await.unwrap(), SwapResult::Applied);
             }

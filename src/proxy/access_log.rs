@@ -235,7 +235,7 @@ fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<V
                 Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
                     keys.extend(key.parts().filter(|_| !key.is_request_hash()).map(|part| part.as_bytes().to_vec()));
                 }
-                Admission::Bypass(_) | Admission::Reject(Rejection::KeyMissing) => {}
+                Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => {}
                 Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => return None,
             },
         }

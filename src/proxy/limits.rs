@@ -15,7 +15,7 @@ use tokio::time::Instant;
 
 use crate::{
     idempotency::{
-        NotStored, RouteName, Settlement, StoredBody, identity::caller::CallerTag, protocol::rejection::Overload,
+        Disposition, NotStored, RouteName, StoredBody, identity::caller::CallerTag, protocol::rejection::Overload,
     },
     routes::{Route, RouteTable},
     store::Store,
@@ -195,8 +195,8 @@ pub(super) fn refuses_new_keys(store: &Store, routes: &RouteTable, route: &Route
 }
 
 /// Reduces a large response to its status if the store is short of space. Returns whether it did.
-pub(super) fn omit_response(store: &Store, routes: &RouteTable, route: &Route, settlement: &mut Settlement) -> bool {
-    let (Settlement::Complete(response) | Settlement::Unknown { response: Some(response), .. }) = settlement else {
+pub(super) fn omit_response(store: &Store, routes: &RouteTable, route: &Route, disposition: &mut Disposition) -> bool {
+    let (Disposition::Complete(response) | Disposition::Unknown { response: Some(response), .. }) = disposition else {
         return false;
     };
     let threshold = if response.status.is_some_and(|status| status.as_u16() >= 400) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::{ConfigSnapshot, Proxy, protect::probe::check::History, request::RequestContext};
 use crate::{
     idempotency::{
-        Admission, BypassReason, ProbePlan, Rejection,
+        Admission, PassthroughReason, ProbePlan, Rejection,
         policy::{Mode, OnUnknown},
     },
     routes::{
@@ -26,14 +26,15 @@ const INCONCLUSIVE_CHECKS: u32 = 3;
 pub(super) fn count_key(context: &RequestContext, route: &Route, admission: &Admission) {
     let tally = &context.config.route_metrics(route).tally;
     let counter = match admission {
-        Admission::Bypass(BypassReason::NoKey | BypassReason::Undecided) if route.policy.mode == Mode::Shadow => {
+        Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::Undecided)
+            if route.policy.mode == Mode::Shadow =>
+        {
             return context.proxy.shadow.report.record_without_key(&route.name);
         }
         Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => &tally.with_key,
-        Admission::Bypass(BypassReason::NoKey | BypassReason::Undecided) | Admission::Reject(Rejection::KeyMissing) => {
-            &tally.without_key
-        }
-        Admission::Bypass(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => return,
+        Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::Undecided)
+        | Admission::Reject(Rejection::KeyMissing) => &tally.without_key,
+        Admission::Passthrough(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => return,
     };
     counter.inc();
 }

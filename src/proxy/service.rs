@@ -27,7 +27,7 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Admission, BypassReason, Rejection, RequestHead, identity::caller::strip_untrusted_headers, policy::Mode,
+        Admission, PassthroughReason, Rejection, RequestHead, identity::caller::strip_untrusted_headers, policy::Mode,
         protocol::decide::is_grpc,
     },
     routes::{Route, Routed},
@@ -124,9 +124,9 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         Admission::NeedsBody => {
             return Box::pin(shadow::forward(&mut context, route, None, upload, upgrade, access)).await;
         }
-        Admission::Bypass(reason) => {
+        Admission::Passthrough(reason) => {
             count_ignored_key(&context, &route, reason);
-            if reason == BypassReason::Undecided {
+            if reason == PassthroughReason::Undecided {
                 config.route_metrics(&route).record(RouteEvent::Undecided);
             }
             let upload = Resumed::new(buffered, upload).boxed_unsync();
@@ -145,17 +145,21 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
 
 /// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
 /// protection, so the configuration probably lacks a method or route.
-fn count_ignored_key(context: &RequestContext, route: &Route, reason: BypassReason) {
+fn count_ignored_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
     let parts = &context.inbound.parts;
     if !context.config.settings.key_headers.iter().any(|name| parts.headers.contains_key(name)) {
         return;
     }
     let cause = match reason {
-        BypassReason::Method => "no route for its path lists its method; add it to `methods`",
-        BypassReason::Off if route.template().is_none() => "it matches no route; set `log.path = true` to see its path",
-        BypassReason::NoKey | BypassReason::Undecided => "its route does not read that header; check `key.sources`",
-        BypassReason::Grpc => "gRPC is not supported",
-        BypassReason::Off | BypassReason::Preflight => return,
+        PassthroughReason::Method => "no route for its path lists its method; add it to `methods`",
+        PassthroughReason::Off if route.template().is_none() => {
+            "it matches no route; set `log.path = true` to see its path"
+        }
+        PassthroughReason::NoKey | PassthroughReason::Undecided => {
+            "its route does not read that header; check `key.sources`"
+        }
+        PassthroughReason::Grpc => "gRPC is not supported",
+        PassthroughReason::Off | PassthroughReason::Preflight => return,
     };
     if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
         tracing::warn!(
@@ -189,7 +193,7 @@ fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
 
 /// Returns whether the idempotency rules protect or reject a request.
 fn is_enforced(route: &Route, admission: &Admission) -> bool {
-    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Bypass(_))
+    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Passthrough(_))
 }
 
 /// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).

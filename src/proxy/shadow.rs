@@ -33,7 +33,7 @@ use super::{
 use crate::{
     BoxError,
     idempotency::{
-        Admission, Caller, Claim, ClaimRequest, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection, Settlement,
+        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
         identity::caller::VerifiedIdentity,
         protocol::{acquire::Event, decide},
         record::UnknownReason,
@@ -98,9 +98,9 @@ pub(super) async fn forward(
         ForwardOutcome::NotSent => (None, Outcome::NotSent),
         ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
     };
-    let settlement = decide::settle(&route.policy, &request::request_head(&inbound), outcome);
+    let disposition = decide::on_outcome(&route.policy, &request::request_head(&inbound), outcome);
     // The receiver is gone if the observation was skipped.
-    let _ = sender.send(Forwarded { status, settlement });
+    let _ = sender.send(Forwarded { status, disposition });
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
 }
@@ -108,13 +108,15 @@ pub(super) async fn forward(
 /// The upstream's status, if it responded, and what enforcement would have recorded.
 struct Forwarded {
     status: Option<StatusCode>,
-    settlement: Settlement,
+    disposition: Disposition,
 }
 
 impl Forwarded {
     /// Stands in for the result of a request that was cancelled.
-    const CANCELLED: Self =
-        Self { status: None, settlement: Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None } };
+    const CANCELLED: Self = Self {
+        status: None,
+        disposition: Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None },
+    };
 }
 
 /// Spawns the observer task and returns the body to forward in place of `upload`.
@@ -227,13 +229,13 @@ impl Observer {
         let Ok(Some((prediction, owns_claim))) = attempt else {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
-        let Forwarded { status, settlement } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
+        let Forwarded { status, disposition } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
         // Any other prediction is already reported as a duplicate or a rejection.
         if let (Some(request), ShadowDecision::Execute) = (request_hash, &prediction) {
-            self.proxy.recent_executions.record(&self.config, &self.route, request, &claim, &settlement);
+            self.proxy.recent_executions.record(&self.config, &self.route, request, &claim, &disposition);
         }
         if owns_claim {
-            self.store_outcome(&claim, settlement).await;
+            self.store_outcome(&claim, disposition).await;
         }
         self.report_prediction(Some(&claim), &prediction, status);
     }
@@ -325,8 +327,8 @@ impl Observer {
     }
 
     /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a concurrent duplicate.
-    async fn store_outcome(&self, claim: &Claim, settlement: Settlement) {
-        let write = claim.settle(settlement);
+    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) {
+        let write = claim.finish(disposition);
         for _ in 0..STORE_ATTEMPTS {
             match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write).await {
                 Ok(_) => return,

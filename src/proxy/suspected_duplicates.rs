@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 
 use super::ConfigSnapshot;
 use crate::{
-    idempotency::{Caller, Claim, Fingerprint, IdempotencyKey, Settlement, WallMillis},
+    idempotency::{Caller, Claim, Disposition, Fingerprint, IdempotencyKey, WallMillis},
     routes::{
         Route,
         report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
@@ -75,12 +75,14 @@ impl RecentExecutions {
         route: &Route,
         request: RequestHash,
         claim: &Claim,
-        settlement: &Settlement,
+        disposition: &Disposition,
     ) {
-        let has_succeeded = match settlement {
-            Settlement::Complete(stored) if stored.status.is_some_and(|code| matches!(code.as_u16(), 200..400)) => true,
-            Settlement::Unknown { .. } => false,
-            Settlement::Complete(_) | Settlement::Release => return,
+        let has_succeeded = match disposition {
+            Disposition::Complete(stored) if stored.status.is_some_and(|code| matches!(code.as_u16(), 200..400)) => {
+                true
+            }
+            Disposition::Unknown { .. } => false,
+            Disposition::Complete(_) | Disposition::Release => return,
         };
         let [a, b, c, d, ..] = claim.id.0;
         let execution = Execution { request, record: [a, b, c, d], ended_at: timestamp::now(), has_succeeded };

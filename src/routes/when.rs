@@ -8,7 +8,7 @@ use std::{cell::LazyCell, collections::HashMap, sync::Arc};
 
 use super::{Route, Routed};
 use crate::idempotency::{
-    Admission, BypassReason, Rejection, RequestHead,
+    Admission, PassthroughReason, Rejection, RequestHead,
     message::{ExtractError, Message},
     policy::condition::Condition,
     protocol::rejection::InvalidRequest,
@@ -72,14 +72,15 @@ pub(super) fn select<'t>(
         }
         return Routed { route, admission, body_limit: None, failed };
     }
-    let protecting = possible.iter().copied().filter(|route| !matches!(route.admit(head, None), Admission::Bypass(_)));
-    let lacks_key = |route: &&Arc<Route>| route.admit(head, None) == Admission::Bypass(BypassReason::NoKey);
+    let protecting =
+        possible.iter().copied().filter(|route| !matches!(route.admit(head, None), Admission::Passthrough(_)));
+    let lacks_key = |route: &&Arc<Route>| route.admit(head, None) == Admission::Passthrough(PassthroughReason::NoKey);
     let (route, admission) = match protecting.min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required)) {
         Some(route) if route.is_enforcing() => (route, Admission::Reject(UNDECIDED)),
         Some(route) => (route, Admission::Shadow(Err(UNDECIDED))),
         // Skip routes that are off, because the report has no counts for them.
         None => match possible.iter().copied().find(lacks_key) {
-            Some(route) => (route, Admission::Bypass(BypassReason::Undecided)),
+            Some(route) => (route, Admission::Passthrough(PassthroughReason::Undecided)),
             None => (possible[0], possible[0].admit(head, None)),
         },
     };

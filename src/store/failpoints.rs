@@ -17,7 +17,7 @@ use crate::{
     failpoint::{self, Defect, Point, Stage},
     idempotency::{
         Record, RecordId, State, UnknownReason,
-        protocol::swap::{Condition, Phase, WriteKind},
+        protocol::swap::{Condition, RecordPhase, WriteKind},
         record::codec,
     },
 };
@@ -102,7 +102,13 @@ impl Failpoints {
                 forward(when, None).await
             }
             (WriteKind::Completion, row) if failpoint::is_injected(Defect::UnfencedCompletion) => {
-                let phases = &[Phase::Absent, Phase::Running, Phase::LeaseExpired, Phase::Unknown, Phase::Completed];
+                let phases = &[
+                    RecordPhase::Absent,
+                    RecordPhase::Running,
+                    RecordPhase::LeaseExpired,
+                    RecordPhase::Unknown,
+                    RecordPhase::Completed,
+                ];
                 forward(Condition { phases, token: None, ..when }, row.clone()).await
             }
             (kind @ WriteKind::Completion, Some(row)) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {

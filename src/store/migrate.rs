@@ -21,7 +21,7 @@ use super::{
 use crate::{
     idempotency::{
         CallerTag, ClaimToken, Fingerprint, Record, RecordId, State, UnknownReason, WallMillis,
-        protocol::swap::{Condition, Phase, WriteKind},
+        protocol::swap::{Condition, RecordPhase, WriteKind},
         record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
     },
     routes::id_settings::IdSettings,
@@ -33,7 +33,7 @@ const MAX_LARGE_BYTES: usize = 8 << 20;
 /// The least `store.timeout`. The default suits a waiting request, but not a whole page of writes.
 const MIN_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_LISTED_CONFLICTS: usize = 100;
-const IF_ABSENT: Condition = Condition { phases: &[Phase::Absent], token: None, min_unknown_for: Duration::ZERO };
+const IF_ABSENT: Condition = Condition { phases: &[RecordPhase::Absent], token: None, min_unknown_for: Duration::ZERO };
 
 /// Why a migration stopped. It can always be run again.
 #[derive(Debug, thiserror::Error)]

@@ -35,7 +35,7 @@ pub(super) use self::inspect::{check_credentials, inspect};
 use self::{
     conn::{errors, with_deadline},
     index::{Index, Member},
-    monitor::{Admission, Monitor},
+    monitor::{Monitor, Preconditions},
     record::{RecordKey, WrittenOn},
     router::{Purpose, Replies, Route, Router},
 };
@@ -87,14 +87,14 @@ impl RedisBackend {
     ) -> Result<Written, StoreError> {
         for _ in 0..MAX_VERIFICATIONS {
             let attempt = async {
-                let admission = self.monitor.admit(key.partition).map_err(StoreError::Suspended)?;
-                let connection = admission.map(|admission| admission.connection);
+                let preconditions = self.monitor.preconditions(key.partition).map_err(StoreError::Suspended)?;
+                let connection = preconditions.map(|preconditions| preconditions.connection);
                 let route = Route { purpose: Purpose::Claim, connection, ..route };
                 let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
                     return Box::pin(self.update(key, route, when, change)).await;
                 };
                 let written =
-                    replicate(key, self.claim(key, route, row, admission).await?, change, route.deadline).await?;
+                    replicate(key, self.claim(key, route, row, preconditions).await?, change, route.deadline).await?;
                 // Track the claim only after replication. From now on, a primary that lacks it has lost data.
                 if let Some(connection) = connection.filter(|_| is_held_by(&key.id, &written, row.record.token)) {
                     self.monitor.recent_claims().add(&key.id, connection, row.record.retention);
@@ -107,7 +107,7 @@ impl RedisBackend {
                 }
                 // The partition may have lost an earlier record of this key while the claim was being written.
                 Ok(written)
-                    if self.monitor.admit(key.partition) == Err(SuspendReason::DataLoss)
+                    if self.monitor.preconditions(key.partition) == Err(SuspendReason::DataLoss)
                         && change.row.as_ref().is_some_and(|row| is_held_by(&key.id, &written, row.record.token)) =>
                 {
                     return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
@@ -125,7 +125,7 @@ impl RedisBackend {
         key: &RecordKey<'_>,
         route: Route<'_>,
         row: &NewRow<'_>,
-        admission: Option<Admission>,
+        preconditions: Option<Preconditions>,
     ) -> Result<WrittenOn, StoreError> {
         let (partition, member) = (key.partition, Member::new(&key.id, row.record.token));
         let mut commands = key.claim_commands(row);
@@ -134,7 +134,7 @@ impl RedisBackend {
         if is_indexed {
             self.index.add_commands(partition, &member, &mut commands);
         }
-        if admission.is_some() {
+        if preconditions.is_some() {
             commands.get(&partition.epoch_key);
         }
         let Replies { mut values, conns, .. } = match route.send(&commands).await {
@@ -150,8 +150,9 @@ impl RedisBackend {
             if let Some(indexed) = rest.first().filter(|_| is_indexed) {
                 self.index.confirm_addition(key, indexed).await;
             }
-            admission.map_or(Ok(()), |admission| self.monitor.confirm_claim(partition, admission, rest.last()))?;
-            if admission.is_some_and(|admission| admission.is_migrating) {
+            preconditions
+                .map_or(Ok(()), |preconditions| self.monitor.confirm_claim(partition, preconditions, rest.last()))?;
+            if preconditions.is_some_and(|preconditions| preconditions.is_migrating) {
                 Box::pin(self.monitor.check_migrations()).await;
             }
         } else {
@@ -289,7 +290,7 @@ impl Backend for RedisBackend {
     }
 
     fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        self.router.partitions.iter().any(|partition| self.monitor.admit(partition) == Err(reason))
+        self.router.partitions.iter().any(|partition| self.monitor.preconditions(partition) == Err(reason))
     }
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {

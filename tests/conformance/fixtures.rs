@@ -7,7 +7,7 @@ pub(crate) use bytes::Bytes;
 pub(crate) use http::{HeaderName, HeaderValue, StatusCode};
 pub(crate) use oncegate::internal::{
     idempotency::{
-        CallerTag, Claim, ClaimToken, Expect, Fingerprint, Keyring, RecordId, RouteName, Settlement, StoreKey,
+        CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId, RouteName, StoreKey,
         StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
     },
     store::{
@@ -264,11 +264,11 @@ pub(crate) fn stored_response(body: impl Into<Bytes>) -> StoredResponse {
 }
 
 pub(crate) fn complete(claim: &Claim, body: impl Into<Bytes>) -> Write {
-    claim.settle(Settlement::Complete(stored_response(body)))
+    claim.finish(Disposition::Complete(stored_response(body)))
 }
 
 pub(crate) fn mark_unknown(claim: &Claim) -> Write {
-    claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None })
+    claim.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None })
 }
 
 /// Asserts that the swap's precondition failed, and returns the record found.

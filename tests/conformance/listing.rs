@@ -99,7 +99,7 @@ async fn listing_returns_summaries_with_effective_state(store: Instances) {
     expect_applied(store.swap(&paid.id, holder(&paid), &complete(&paid, vec![b'x'; 600_000])).await);
     expect_applied(store.swap(&lost.id, holder(&lost), &mark_unknown(&lost)).await);
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let write = bad_gateway.settle(Settlement::Unknown { reason, response: Some(stored_response("no")) });
+    let write = bad_gateway.finish(Disposition::Unknown { reason, response: Some(stored_response("no")) });
     expect_applied(store.swap(&bad_gateway.id, holder(&bad_gateway), &write).await);
 
     let expected = [

@@ -180,7 +180,7 @@ async fn unknown_record_stores_the_upstream_response(store: Instances) {
     let upstream_response =
         StoredResponse { status: Some(StatusCode::BAD_GATEWAY), ..stored_response("upstream trouble") };
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let write = mine.settle(Settlement::Unknown { reason, response: Some(upstream_response.clone()) });
+    let write = mine.finish(Disposition::Unknown { reason, response: Some(upstream_response.clone()) });
     expect_applied(swap(&store, &mine, Expect::HeldBy(mine.token), write).await);
     let stored = expect_conflict(swap(&store, &claim(1, 2), Expect::Absent, claim(1, 2).acquire()).await).unwrap();
     assert_eq!(stored.record, mine.record(State::Unknown { reason, response: Some(upstream_response) }));
@@ -241,7 +241,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
     let upstream_response =
         StoredResponse { status: Some(StatusCode::BAD_GATEWAY), ..stored_response("upstream trouble") };
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let write = old.settle(Settlement::Unknown { reason, response: Some(upstream_response.clone()) });
+    let write = old.finish(Disposition::Unknown { reason, response: Some(upstream_response.clone()) });
     expect_applied(swap(&store, &old, Expect::HeldBy(old.token), write).await);
     let previous = store.read(&old.id).await.unwrap().unwrap().record;
     let new = Claim { previous: Some(Box::new(previous.clone())), ..claim(1, 2) };
@@ -252,7 +252,7 @@ async fn released_takeover_restores_the_unknown_record(store: Instances) {
     {
         expect_conflict(swap(&store, &new, expect, new.release()).await).unwrap();
     }
-    expect_applied(swap(&store, &new, Expect::HeldBy(new.token), new.settle(Settlement::Release)).await);
+    expect_applied(swap(&store, &new, Expect::HeldBy(new.token), new.finish(Disposition::Release)).await);
     let stored = store.read(&old.id).await.unwrap().unwrap();
     assert_eq!(stored.record, previous);
     assert!(stored.is_outcome_unknown() && stored.idle < Duration::from_secs(60));

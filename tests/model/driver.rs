@@ -4,7 +4,7 @@ use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
 use oncegate::internal::idempotency::{
-    Claim, ClaimRequest, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, Settlement, StoreFailure,
+    Claim, ClaimRequest, Disposition, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, StoreFailure,
     StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, ProbeOutcome},
     decide::{self, LocalExecution},
@@ -137,7 +137,7 @@ impl Protocol {
             if matches!(phase, Phase::Claimed { .. } | Phase::Executing { .. }) {
                 Some(LocalExecution::Executing)
             } else {
-                (phase == Phase::Settling).then_some(LocalExecution::Persisting)
+                (phase == Phase::Finishing).then_some(LocalExecution::Persisting)
             }
         })
     }
@@ -273,7 +273,7 @@ impl Protocol {
         world.budget.response_timeouts -= 1;
         if self.mutant == Some(Mutant::ReleaseOnTimeout) {
             world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
-            world.set_phase(attempt, Phase::Settling);
+            world.set_phase(attempt, Phase::Finishing);
         } else {
             world.set_phase(attempt, Phase::Executing { timed_out: true });
         }
@@ -287,14 +287,14 @@ impl Protocol {
     }
 
     /// Sends the write that stores the outcome of an upstream call.
-    pub(super) fn settle(&self, world: &mut World, attempt: u8, outcome: Outcome<'_>) {
+    pub(super) fn finish(&self, world: &mut World, attempt: u8, outcome: Outcome<'_>) {
         let lost = matches!(outcome, Outcome::Lost(_));
         let request = RequestHead { method: &Method::POST, authority: "", target: "/", headers: &NO_HEADERS };
-        let op = match decide::settle(&self.policy, &request, outcome) {
-            Settlement::Unknown { .. } if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) => {
+        let op = match decide::on_outcome(&self.policy, &request, outcome) {
+            Disposition::Unknown { .. } if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) => {
                 StoreOp::Release
             }
-            Settlement::Complete(response) => {
+            Disposition::Complete(response) => {
                 assert_eq!(
                     response,
                     response_for(world.token(attempt)),
@@ -302,10 +302,10 @@ impl Protocol {
                 );
                 StoreOp::Complete
             }
-            Settlement::Release => StoreOp::Release,
-            Settlement::Unknown { .. } => StoreOp::MarkUnknown,
+            Disposition::Release => StoreOp::Release,
+            Disposition::Unknown { .. } => StoreOp::MarkUnknown,
         };
-        world.set_phase(attempt, Phase::Settling);
+        world.set_phase(attempt, Phase::Finishing);
         world.send(Command { token: world.token(attempt), op, awaited: true });
     }
 

@@ -1,7 +1,7 @@
 //! Exhaustive model check of the claim protocol, using stateright.
 //!
 //! The model has several proxy instances, several client attempts and one record. It runs the real `Acquire` state
-//! machine, `RecordSlot::swap`, `settle` and `Claim` writes through every interleaving of lost and delayed store
+//! machine, `RecordSlot::swap`, `finish` and `Claim` writes through every interleaving of lost and delayed store
 //! commands, crashes, lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry.
 //! Process pauses need no step of their own, because any step can be delayed.
 //!
@@ -239,19 +239,19 @@ impl Model for Protocol {
                 if let Some(period) = world.upstream_state(world.token(attempt)).period() {
                     world.set_upstream_state(world.token(attempt), UpstreamState::Executed { period });
                 }
-                self.settle(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::CREATED));
+                self.finish(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::CREATED));
             }
-            Step::LoseResponse(attempt) => self.settle(&mut world, attempt, Outcome::Lost(UnknownReason::ResponseLost)),
+            Step::LoseResponse(attempt) => self.finish(&mut world, attempt, Outcome::Lost(UnknownReason::ResponseLost)),
             Step::BadGateway(attempt) => {
-                self.settle(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::BAD_GATEWAY));
+                self.finish(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::BAD_GATEWAY));
             }
             Step::ProveUnsent(attempt) => {
                 world.set_upstream_state(world.token(attempt), UpstreamState::Unsent);
-                self.settle(&mut world, attempt, Outcome::NotSent);
+                self.finish(&mut world, attempt, Outcome::NotSent);
             }
             Step::RateLimit(attempt) => {
                 world.set_upstream_state(world.token(attempt), UpstreamState::Unsent);
-                self.settle(
+                self.finish(
                     &mut world,
                     attempt,
                     Self::response_outcome(last.token(attempt), StatusCode::TOO_MANY_REQUESTS),
@@ -366,7 +366,7 @@ impl Protocol {
             | Phase::Claiming { .. }
             | Phase::MarkingUnknown
             | Phase::Resolving
-            | Phase::Settling
+            | Phase::Finishing
             | Phase::Done => {}
         }
     }

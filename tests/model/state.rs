@@ -115,7 +115,7 @@ pub(super) enum Phase {
     /// Waiting for the upstream. `timed_out` is set once the client has received a 504.
     Executing { timed_out: bool },
     /// Waiting for the store to save the outcome.
-    Settling,
+    Finishing,
     /// The attempt has finished, or its instance crashed.
     Done,
 }
@@ -274,7 +274,7 @@ impl World {
                 | Phase::Resolving
                 | Phase::Waiting
                 | Phase::Executing { .. }
-                | Phase::Settling
+                | Phase::Finishing
                 | Phase::Done => {}
             }
         }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use oncegate::internal::idempotency::{
-    Claim, Expect, Record, RecordSlot, Settlement, State, StoreTime, StoredBody, StoredRecord, StoredResponse,
+    Claim, Disposition, Expect, Record, RecordSlot, State, StoreTime, StoredBody, StoredRecord, StoredResponse,
     SwapResult, UnknownReason, Write,
 };
 
@@ -77,11 +77,11 @@ impl Protocol {
                 (Expect::UnknownFor(self.claim(holder).token, seconds(min_age)), claim.acquire())
             }
             StoreOp::Renew { .. } => (mine, claim.renew()),
-            StoreOp::Complete => (mine, claim.settle(Settlement::Complete(response_for(command.token)))),
+            StoreOp::Complete => (mine, claim.finish(Disposition::Complete(response_for(command.token)))),
             StoreOp::MarkUnknown => {
-                (mine, claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None }))
+                (mine, claim.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None }))
             }
-            StoreOp::Release => (mine, claim.settle(Settlement::Release)),
+            StoreOp::Release => (mine, claim.finish(Disposition::Release)),
             StoreOp::MarkLeaseExpired { holder } => {
                 let expired = self.claim(holder).record(State::Claimed).with_lease_expired();
                 (Expect::OutcomeUnknown(expired.token), Write::MarkUnknown(expired))

@@ -58,7 +58,7 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let spans = collector.shut_down_and_collect(&mut proxy);
-    assert_eq!(names(&spans), ["POST", "POST _defaults", "claim", "settle"]);
+    assert_eq!(names(&spans), ["POST", "POST _defaults", "claim", "finish"]);
     assert_eq!(spans[0].resource["service.name"], "payments-proxy");
     assert_eq!(spans[0].resource["deployment.environment.name"], "test");
 }

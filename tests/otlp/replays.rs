@@ -102,5 +102,5 @@ fn stored_trace_context_cannot_be_leaked_or_forged() {
     let spans = collector.shut_down_and_collect(&mut proxy);
     let executed = server_span(&spans, "executed");
     assert_eq!(server_span(&spans, "replayed").links, [(executed.trace, executed.id)]);
-    assert_eq!(span_named(&spans, "settle").get("oncegate.settle"), "executed");
+    assert_eq!(span_named(&spans, "finish").get("oncegate.finish"), "executed");
 }

@@ -19,7 +19,7 @@ fn traceparent(flags: &str) -> String {
 }
 
 #[test]
-fn execution_has_claim_upstream_and_settle_child_spans() {
+fn execution_has_claim_upstream_and_finish_child_spans() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     // With this delay, spans are exported only at shutdown.
     let mut proxy = collector.proxy_for(&upstream).env("OTEL_BSP_SCHEDULE_DELAY", "600000").start();
@@ -28,16 +28,16 @@ fn execution_has_claim_upstream_and_settle_child_spans() {
     assert!(collector.spans().is_empty(), "spans were exported before the batch delay");
     let spans = collector.shut_down_and_collect(&mut proxy);
 
-    assert_eq!(names(&spans), ["POST", "POST pay", "claim", "settle"]);
+    assert_eq!(names(&spans), ["POST", "POST pay", "claim", "finish"]);
     let (server, client) = (span_named(&spans, "POST pay"), span_named(&spans, "POST"));
-    let (claim, settle) = (span_named(&spans, "claim"), span_named(&spans, "settle"));
+    let (claim, finish) = (span_named(&spans, "claim"), span_named(&spans, "finish"));
     assert!(spans.iter().all(|span| span.trace == TRACE && span.status == 0));
     assert_eq!((server.parent.as_str(), server.kind), (PARENT, SERVER));
-    for (child, kind) in [(client, CLIENT), (claim, INTERNAL), (settle, INTERNAL)] {
+    for (child, kind) in [(client, CLIENT), (claim, INTERNAL), (finish, INTERNAL)] {
         assert_eq!((child.parent.as_str(), child.kind), (server.id.as_str(), kind), "{child:#?}");
         assert!(server.start <= child.start && child.start <= child.end && child.end <= server.end, "{spans:#?}");
     }
-    assert!(claim.end <= client.end && client.start <= settle.end, "{spans:#?}");
+    assert!(claim.end <= client.end && client.start <= finish.end, "{spans:#?}");
 
     let record_id = server.get("oncegate.record_id").to_owned();
     assert!(record_id.len() == 64 && record_id.bytes().all(|digit| digit.is_ascii_hexdigit()), "{record_id}");
@@ -67,7 +67,7 @@ fn execution_has_claim_upstream_and_settle_child_spans() {
             ("server.port", port.as_str()),
         ]
     );
-    assert_eq!((claim.get("oncegate.claim"), settle.get("oncegate.settle")), ("won", "executed"));
+    assert_eq!((claim.get("oncegate.claim"), finish.get("oncegate.finish")), ("won", "executed"));
     assert_eq!(server.resource["service.name"], "oncegate");
     assert_eq!(server.resource["service.version"], env!("CARGO_PKG_VERSION"));
 
@@ -188,7 +188,7 @@ fn errors_are_recorded_on_the_failing_span() {
     assert_eq!((span_named(&broken, "POST").status, span_named(&broken, "POST pay").status), (2, 2));
     let lost = send_and_collect("lost", 502, "outcome-unknown", "unknown", "{}");
     assert_eq!(span_named(&lost, "POST").get("error.type"), "response_lost");
-    assert_eq!(span_named(&lost, "settle").get("oncegate.settle"), "unknown");
+    assert_eq!(span_named(&lost, "finish").get("oncegate.finish"), "unknown");
     upstream.stop();
     let unreachable = send_and_collect("k9", 502, "upstream-unreachable", "not-executed", "{}");
     assert_eq!(span_named(&unreachable, "POST").get("error.type"), "upstream_unreachable");
@@ -234,9 +234,9 @@ fn late_response_is_recorded_in_the_original_trace() {
     assert_eq!((names(&spans), server.get("oncegate.outcome")), (vec!["POST pay", "claim"], "in-progress"));
     release.send(()).unwrap();
     let spans = collector.wait_spans(4);
-    assert_eq!(names(&spans), ["POST", "POST pay", "claim", "settle"]);
-    let (server, settle) = (span_named(&spans, "POST pay"), span_named(&spans, "settle"));
-    assert!(settle.start > server.end && settle.parent == server.id, "{spans:#?}");
+    assert_eq!(names(&spans), ["POST", "POST pay", "claim", "finish"]);
+    let (server, finish) = (span_named(&spans, "POST pay"), span_named(&spans, "finish"));
+    assert!(finish.start > server.end && finish.parent == server.id, "{spans:#?}");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     let spans = collector.shut_down_and_collect(&mut proxy);
     let links: Vec<_> = spans.iter().flat_map(|span| &span.links).collect();

@@ -7,7 +7,7 @@ use crate::{
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
     idempotency::{
-        Admission, BypassReason, Caller, Fingerprint, IdempotencyKey, Policy, RecordId, RouteName,
+        Admission, Caller, Fingerprint, IdempotencyKey, PassthroughReason, Policy, RecordId, RouteName,
         identity::{
             caller::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
             key::KeyError,
@@ -58,7 +58,9 @@ pub(super) fn explain<'s>(settings: &'s Settings, request: &ExplainRequest) -> (
 
     match settings.routes.check_method_override(&request.head(), admission) {
         Admission::Reject(rejection) => report.rejected(&rejection),
-        Admission::Bypass(reason) => report.line("protected", format!("no: {}", bypass_reason(reason, policy))),
+        Admission::Passthrough(reason) => {
+            report.line("protected", format!("no: {}", passthrough_reason(reason, policy)))
+        }
         // The body was too large to be searched for a key.
         Admission::NeedsBody => {
             if !route.is_enforcing() {
@@ -297,13 +299,13 @@ fn rejection_reason(rejection: &Rejection) -> String {
     reason.to_owned()
 }
 
-fn bypass_reason(reason: BypassReason, policy: &Policy) -> String {
+fn passthrough_reason(reason: PassthroughReason, policy: &Policy) -> String {
     match reason {
-        BypassReason::Off => "mode = \"off\"".to_owned(),
-        BypassReason::Method => format!("the method is not one of {}", list(&policy.methods)),
-        BypassReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
-        BypassReason::Grpc => "gRPC is never protected".to_owned(),
-        BypassReason::NoKey | BypassReason::Undecided => {
+        PassthroughReason::Off => "mode = \"off\"".to_owned(),
+        PassthroughReason::Method => format!("the method is not one of {}", list(&policy.methods)),
+        PassthroughReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
+        PassthroughReason::Grpc => "gRPC is never protected".to_owned(),
+        PassthroughReason::NoKey | PassthroughReason::Undecided => {
             let noun = if policy.key.headers().count() == policy.key.sources.len() { "header" } else { "value" };
             format!("the request has no {} {noun}, and the key is optional", key_sources(policy))
         }

@@ -137,14 +137,14 @@ impl Claim {
     }
 
     /// Returns the write that ends the claim by storing the response, releasing the key or marking the outcome unknown.
-    pub fn settle(&self, settlement: Settlement) -> Write {
-        match settlement {
-            Settlement::Complete(response) => {
+    pub fn finish(&self, disposition: Disposition) -> Write {
+        match disposition {
+            Disposition::Complete(response) => {
                 let retention = self.window.unwrap_or(self.retention);
                 Write::Complete(Record { retention, ..self.record(State::Completed(response)) })
             }
-            Settlement::Release => self.release(),
-            Settlement::Unknown { reason, response } => {
+            Disposition::Release => self.release(),
+            Disposition::Unknown { reason, response } => {
                 Write::MarkUnknown(self.record(State::Unknown { reason, response }))
             }
         }
@@ -162,7 +162,7 @@ impl Claim {
 
 /// The change to make to the record when an execution ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Settlement {
+pub enum Disposition {
     /// The request was executed. Store this response.
     Complete(StoredResponse),
     /// The request was not executed. Release the claim.

@@ -2,7 +2,7 @@
 //!
 //! - [`admit`] decides whether a request is protected. Other modules share its header tests, such as [`is_grpc`].
 //! - [`on_existing`] handles a request whose key already has a record.
-//! - [`settle`] maps the result of the upstream call to a change of the record.
+//! - [`on_outcome`] maps the result of the upstream call to a change of the record.
 //! - [`StoreFailure`] classifies a claim attempt that failed in the store.
 
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 use http::{HeaderMap, Method, StatusCode, header};
 
 use super::{
-    claim::Settlement,
+    claim::Disposition,
     rejection::{InvalidRequest, Overload, Rejection},
     swap::Expect,
 };
@@ -37,7 +37,7 @@ use crate::idempotency::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Admission {
     /// Forward the request without idempotency protection.
-    Bypass(BypassReason),
+    Passthrough(PassthroughReason),
     /// Protect the request with this key.
     Protect(IdempotencyKey),
     /// Reject the request.
@@ -50,7 +50,7 @@ pub enum Admission {
 
 /// The reason a request is forwarded without protection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BypassReason {
+pub enum PassthroughReason {
     /// The route has `mode = "off"`.
     Off,
     /// The method is not in the route's `methods`.
@@ -68,12 +68,12 @@ pub enum BypassReason {
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
 pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
     match policy.mode {
-        Mode::Off => Admission::Bypass(BypassReason::Off),
+        Mode::Off => Admission::Passthrough(PassthroughReason::Off),
         Mode::Enforce => admit_enforcing(policy, head, body),
         Mode::Shadow => match admit_enforcing(policy, head, body) {
             Admission::Protect(key) => Admission::Shadow(Ok(key)),
             Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
-            admission @ (Admission::Bypass(_) | Admission::Shadow(_) | Admission::NeedsBody) => admission,
+            admission @ (Admission::Passthrough(_) | Admission::Shadow(_) | Admission::NeedsBody) => admission,
         },
     }
 }
@@ -81,10 +81,10 @@ pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>
 fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
     let RequestHead { method, headers, .. } = *head;
     if !policy.has_method(method) {
-        return Admission::Bypass(BypassReason::Method);
+        return Admission::Passthrough(PassthroughReason::Method);
     }
     if is_preflight(method, headers) {
-        return Admission::Bypass(BypassReason::Preflight);
+        return Admission::Passthrough(PassthroughReason::Preflight);
     }
     // Headers listed in `Connection` are not forwarded. Check this first, so that the code below never relies on a
     // header that the upstream will not receive.
@@ -105,7 +105,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
             // An upstream that ignores `Content-Type` could find a key in the body.
             Admission::Reject(Rejection::KeyInvalid(KeyError::Unreadable(ExtractError::OtherFormat)))
         } else {
-            Admission::Bypass(BypassReason::Grpc)
+            Admission::Passthrough(PassthroughReason::Grpc)
         };
     }
     match lookup {
@@ -116,7 +116,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         Ok(KeyLookup::Found(key, _)) => Admission::Protect(key),
         Ok(KeyLookup::NeedsBody) => Admission::NeedsBody,
         Ok(KeyLookup::Absent) if policy.key.required => Admission::Reject(Rejection::KeyMissing),
-        Ok(KeyLookup::Absent) => Admission::Bypass(BypassReason::NoKey),
+        Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
         Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
     }
 }
@@ -317,10 +317,10 @@ pub enum Outcome<'a> {
 ///
 /// A response is classified by its status, even if its body is too large, streamed or incomplete. If that status is
 /// stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash redirect can override it.
-pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Settlement {
+pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Disposition {
     let (status, headers, content, response) = match outcome {
-        Outcome::NotSent => return Settlement::Release,
-        Outcome::Lost(reason) => return Settlement::Unknown { reason, response: None },
+        Outcome::NotSent => return Disposition::Release,
+        Outcome::Lost(reason) => return Disposition::Unknown { reason, response: None },
         Outcome::Responded { status, headers, content, response } => (status, headers, content, response),
     };
     let class = match policy.outcome.class(status, headers) {
@@ -330,10 +330,10 @@ pub fn settle(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) 
         class @ (StatusClass::Release | StatusClass::Unknown) => class,
     };
     match class {
-        StatusClass::Store => Settlement::Complete(response),
-        StatusClass::Release => Settlement::Release,
+        StatusClass::Store => Disposition::Complete(response),
+        StatusClass::Release => Disposition::Release,
         StatusClass::Unknown => {
-            Settlement::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
+            Disposition::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
         }
     }
 }

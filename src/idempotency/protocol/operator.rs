@@ -166,7 +166,7 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        Claim, RecordSlot, Settlement, StoreTime, SwapResult, UnknownReason,
+        Claim, Disposition, RecordSlot, StoreTime, SwapResult, UnknownReason,
         samples::{claim, policy},
     };
 
@@ -255,7 +255,7 @@ mod tests {
             for action in actions() {
                 let Ok((expect, write)) = decide(&action, Lookup::Record(&current), operator_token()) else { continue };
                 let mut slot = RecordSlot::new(current.record.clone(), StoreTime::default());
-                let late = claim.settle(Settlement::Complete(response(201, "paid")));
+                let late = claim.finish(Disposition::Complete(response(201, "paid")));
                 assert_eq!(slot.swap(Expect::HeldBy(claim.token), &late, StoreTime::default()), SwapResult::Applied);
                 let before = slot.clone();
                 let result = slot.swap(expect, &write, StoreTime::default());
@@ -298,11 +298,11 @@ mod tests {
             .resolved(ClaimToken::for_resolver(Resolver::Probe, [7; 12]), response(200, "is paid"));
         // An aborted takeover does not contradict a resolution, which concerns the earlier execution.
         let restored =
-            Claim { previous: Some(Box::new(reclaimed.clone())), ..claim.clone() }.settle(Settlement::Release);
+            Claim { previous: Some(Box::new(reclaimed.clone())), ..claim.clone() }.finish(Disposition::Release);
 
-        let completed = claim.settle(Settlement::Complete(response(201, "paid")));
-        let marked_unknown = claim.settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None });
-        let released = claim.settle(Settlement::Release);
+        let completed = claim.finish(Disposition::Complete(response(201, "paid")));
+        let marked_unknown = claim.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None });
+        let released = claim.finish(Disposition::Release);
         for (write, current, expected) in [
             (&completed, &resolved_without_response, LateOutcome::Consistent),
             (&completed, &resolved_with(201, "paid"), LateOutcome::Consistent),

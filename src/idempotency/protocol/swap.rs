@@ -147,7 +147,7 @@ impl SwapResult {
 /// What a record ID holds at one time on the store's clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub enum Phase {
+pub enum RecordPhase {
     /// No record, or an expired one.
     Absent,
     /// Like `Absent`, but the condition's token has a [tombstone](WriteKind::leaves_tombstone).
@@ -166,7 +166,7 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The phases in which the write is allowed.
-    pub phases: &'static [Phase],
+    pub phases: &'static [RecordPhase],
     /// The token that an existing record must have, or `None` for any.
     pub token: Option<ClaimToken>,
     /// How long an existing record must have been in the phase `LeaseExpired` or `Unknown`. Zero for most writes.
@@ -177,11 +177,13 @@ impl Condition {
     /// Returns whether the write is allowed on an unexpired record that was last written `idle` ago.
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
         let (phase, unknown_for) = match header.phase {
-            Phase::Running if idle > header.lease => (Phase::LeaseExpired, idle - header.lease),
-            Phase::Unknown => (Phase::Unknown, idle),
-            phase @ (Phase::Absent | Phase::Released | Phase::Running | Phase::LeaseExpired | Phase::Completed) => {
-                (phase, Duration::ZERO)
-            }
+            RecordPhase::Running if idle > header.lease => (RecordPhase::LeaseExpired, idle - header.lease),
+            RecordPhase::Unknown => (RecordPhase::Unknown, idle),
+            phase @ (RecordPhase::Absent
+            | RecordPhase::Released
+            | RecordPhase::Running
+            | RecordPhase::LeaseExpired
+            | RecordPhase::Completed) => (phase, Duration::ZERO),
         };
         self.phases.contains(&phase)
             && self.token.is_none_or(|token| token == header.token)
@@ -190,7 +192,7 @@ impl Condition {
 
     /// Returns whether the write is allowed if there is no record.
     pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
-        let phase = if self.token.is_some_and(has_tombstone) { Phase::Released } else { Phase::Absent };
+        let phase = if self.token.is_some_and(has_tombstone) { RecordPhase::Released } else { RecordPhase::Absent };
         self.phases.contains(&phase)
     }
 }
@@ -199,7 +201,7 @@ impl Condition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
-    pub phase: Phase,
+    pub phase: RecordPhase,
     /// See [`Record::token`].
     pub token: ClaimToken,
     /// See [`Record::lease`].
@@ -211,9 +213,9 @@ pub struct Header {
 impl From<&Record> for Header {
     fn from(record: &Record) -> Self {
         let phase = match record.state {
-            State::Claimed => Phase::Running,
-            State::Unknown { .. } => Phase::Unknown,
-            State::Completed(_) => Phase::Completed,
+            State::Claimed => RecordPhase::Running,
+            State::Unknown { .. } => RecordPhase::Unknown,
+            State::Completed(_) => RecordPhase::Completed,
         };
         Self { phase, token: record.token, lease: record.lease, retention: record.retention }
     }
@@ -282,9 +284,9 @@ pub(crate) struct Transition {
 impl Transition {
     /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles `Unreadable` itself.
     pub(crate) fn new(expect: Expect, write: &Write) -> Self {
-        use Phase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
+        use RecordPhase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
         use WriteKind as Kind;
-        let (kind, phases): (_, &[Phase]) = match (expect, write) {
+        let (kind, phases): (_, &[RecordPhase]) = match (expect, write) {
             (Expect::Absent, Write::Claim(_)) => (Kind::Claim, &[Absent]),
 
             // `Absent` lets a holder recreate a record that the store has lost. If someone else released the claim

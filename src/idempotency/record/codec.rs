@@ -43,7 +43,7 @@ use crate::idempotency::{
         keyring::KeyId,
         stamp::Stamp,
     },
-    protocol::swap::{Header, Phase},
+    protocol::swap::{Header, RecordPhase},
 };
 
 /// The format version that this build writes, and the highest that it reads. `write.lua` repeats it.
@@ -247,9 +247,9 @@ pub(crate) fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, Decod
     }
     let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
     let phase = match fields.get_u8() {
-        STATE_CLAIMED => Phase::Running,
-        STATE_COMPLETED => Phase::Completed,
-        STATE_UNKNOWN => Phase::Unknown,
+        STATE_CLAIMED => RecordPhase::Running,
+        STATE_COMPLETED => RecordPhase::Completed,
+        STATE_UNKNOWN => RecordPhase::Unknown,
         _ => return Err(DecodeError::Corrupt("invalid state")),
     };
     let token = ClaimToken(fields.get_u128().to_be_bytes());
@@ -275,10 +275,12 @@ fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, R
     let route = RouteName::from(route);
     let details = reader.optional()?.map(decode_details).transpose()?.map(Arc::new);
     let kind = match phase {
-        Phase::Completed => StateKind::Completed,
-        Phase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        RecordPhase::Completed => StateKind::Completed,
+        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
         // Of these, `decode_header` returns only `Running`.
-        Phase::Absent | Phase::Released | Phase::Running | Phase::LeaseExpired => StateKind::Claimed,
+        RecordPhase::Absent | RecordPhase::Released | RecordPhase::Running | RecordPhase::LeaseExpired => {
+            StateKind::Claimed
+        }
     };
     let record =
         Record { token, fingerprint, caller, lease, retention, started_at, route, details, state: State::Claimed };

@@ -25,7 +25,7 @@ use self::{
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
     idempotency::{
-        Claim, ClaimToken, Expect, Settlement, StoreFailure, SwapResult, UnknownReason, Write,
+        Claim, ClaimToken, Disposition, Expect, StoreFailure, SwapResult, UnknownReason, Write,
         protocol::{acquire::Event, rejection::Overload},
         record::Resolver,
     },
@@ -42,8 +42,8 @@ use crate::{
 /// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of in-flight executions.
 ///
 /// The normal sequence is [`write`](Self::write), [`register`](Self::register), [`dispatch`](Self::dispatch) and
-/// [`settle`](Self::settle). Dropping the guard before `dispatch` releases the claim, or restores the record that it
-/// took over. Dropping it between `dispatch` and the end of `settle` stores an unknown outcome.
+/// [`finish`](Self::finish). Dropping the guard before `dispatch` releases the claim, or restores the record that it
+/// took over. Dropping it between `dispatch` and the end of `finish` stores an unknown outcome.
 pub(super) struct ClaimGuard {
     proxy: Arc<Proxy>,
     route_metrics: Arc<RouteMetrics>,
@@ -155,15 +155,15 @@ impl ClaimGuard {
 
     /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried in the background,
     /// where it continues to hold the response's memory `reservation`.
-    pub(super) async fn settle(
+    pub(super) async fn finish(
         mut self: Box<Self>,
-        settlement: Settlement,
+        disposition: Disposition,
         reservation: Option<Arc<Reservation>>,
     ) -> IdempotencyStatus {
-        let (if_stored, otherwise) = match settlement {
-            Settlement::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
-            Settlement::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
-            Settlement::Unknown { reason, .. } => {
+        let (if_stored, otherwise) = match disposition {
+            Disposition::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
+            Disposition::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
+            Disposition::Unknown { reason, .. } => {
                 self.route_metrics.record_unknown(reason);
                 (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
             }
@@ -172,7 +172,7 @@ impl ClaimGuard {
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
-        let write = self.claim.settle(settlement);
+        let write = self.claim.finish(disposition);
         let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
         self.needs_cleanup = false;
         // Repeat a release if it failed, or if a delayed claim or renewal could undo it.
@@ -235,7 +235,7 @@ impl Drop for ClaimGuard {
         if *self.is_dispatched.get_mut() {
             let reason = UnknownReason::InternalError;
             self.route_metrics.record_unknown(reason);
-            self.persist_in_background(self.claim.settle(Settlement::Unknown { reason, response: None }), None);
+            self.persist_in_background(self.claim.finish(Disposition::Unknown { reason, response: None }), None);
         } else {
             release_in_background(&self.proxy, self.claim.clone());
         }

@@ -28,7 +28,7 @@ use super::{claim::ClaimGuard, operation::Operation, probe};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        NotStored, Outcome, RecordId, Rejection, Settlement, StoredBody, StoredResponse, UnknownReason,
+        Disposition, NotStored, Outcome, RecordId, Rejection, StoredBody, StoredResponse, UnknownReason,
         probe::shape::Sample,
         protocol::{decide, rejection::Overload},
         record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
@@ -136,10 +136,10 @@ impl Execution {
             guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
         failpoint::hit(Point::ResponseRead);
 
-        let mut settlement = self.settlement(&result);
+        let mut disposition = self.disposition(&result);
         // After a 202, the operation may not have happened yet.
-        if let (Some(check), Settlement::Complete(StoredResponse { status: Some(status), .. })) =
-            (self.probe_check.take(), &settlement)
+        if let (Some(check), Disposition::Complete(StoredResponse { status: Some(status), .. })) =
+            (self.probe_check.take(), &disposition)
             && status.is_success()
             && *status != StatusCode::ACCEPTED
         {
@@ -151,18 +151,18 @@ impl Execution {
             let _ = check.send((*status, content));
         }
         // If the store is short of space, a large response may be stored as only its status.
-        let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut settlement);
+        let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut disposition);
         if is_omitted {
             self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
         }
         if let Some(request) = self.request_hash {
-            self.proxy.recent_executions.record(&self.config, &self.route, request, guard.claim(), &settlement);
+            self.proxy.recent_executions.record(&self.config, &self.route, request, guard.claim(), &disposition);
         }
         let started = Instant::now();
-        let status = guard.settle(settlement, result.reservation()).await;
+        let status = guard.finish(disposition, result.reservation()).await;
         // Held until now, so that responses cannot pile up in memory when the store is slower than the upstream.
         drop(upstream_permit);
-        self.parent_span.record_step("settle", started, status.as_str());
+        self.parent_span.record_step("finish", started, status.as_str());
         let timings = Timings { upstream: upstream_time, store: started.elapsed(), ..Timings::default() };
 
         let is_complete = matches!(result, UpstreamResult::Complete { .. });
@@ -220,7 +220,7 @@ impl Execution {
         // Record a slow response (`Streamed`) only if it completes the operation. A release or an unknown outcome must
         // be written before the head is sent, since the client may act on the head at once.
         let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
-            && matches!(self.settlement(&result), Settlement::Complete(_));
+            && matches!(self.disposition(&result), Disposition::Complete(_));
         if !is_recorded {
             return (result, elapsed, call.permit);
         }
@@ -232,7 +232,7 @@ impl Execution {
     }
 
     /// Decides how the claim ends: completed, released or unknown.
-    fn settlement(&self, result: &UpstreamResult) -> Settlement {
+    fn disposition(&self, result: &UpstreamResult) -> Disposition {
         let policy = &self.route.policy;
         let content = if let UpstreamResult::Complete { head, bytes, .. } = result
             && policy.outcome_reads_body()
@@ -241,7 +241,7 @@ impl Execution {
         } else {
             None
         };
-        decide::settle(policy, &request_head(&self.inbound), self.outcome(result, content.as_deref()))
+        decide::on_outcome(policy, &request_head(&self.inbound), self.outcome(result, content.as_deref()))
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {

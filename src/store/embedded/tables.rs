@@ -7,7 +7,7 @@ use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::clock::ClockSample;
 use crate::{
-    idempotency::{RecordId, StoreTime, protocol::swap::Phase, record::codec},
+    idempotency::{RecordId, StoreTime, protocol::swap::RecordPhase, record::codec},
     store::backend::{HEAD_LEN, Row, Selection},
 };
 
@@ -134,8 +134,8 @@ pub(super) fn put(connection: &Connection, id: &RecordId, row: Option<&[u8]>, no
     let sql = "INSERT INTO records (id, state, updated_at, expires_at, head, tail) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
                ON CONFLICT (id) DO UPDATE SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
     let (phase, retention) = codec::decode_header(id, row)
-        .map_or((Phase::Unknown, codec::UNREADABLE_RETENTION), |header| (header.phase, header.retention));
-    let state = if phase == Phase::Running { "claimed" } else { phase.into() };
+        .map_or((RecordPhase::Unknown, codec::UNREADABLE_RETENTION), |header| (header.phase, header.retention));
+    let state = if phase == RecordPhase::Running { "claimed" } else { phase.into() };
     // Split only a large record. Its head keeps just the prefix that a listing needs to decode.
     let (head, tail) = row.split_at(if row.len() > HEAD_LEN { codec::SUMMARY_LEN } else { row.len() });
     let expires_at = to_seconds(StoreTime(now.0.saturating_add(retention))).saturating_add(1);

@@ -28,7 +28,7 @@ use super::{
     scripts::{self, Script},
 };
 use crate::{
-    idempotency::{ClaimToken, RecordId, protocol::swap::Phase, record::codec},
+    idempotency::{ClaimToken, RecordId, protocol::swap::RecordPhase, record::codec},
     store::{
         StoreError,
         backend::{Row, RowPage},
@@ -234,7 +234,7 @@ impl Index {
         let mut ids: Vec<RecordId> = members.iter().map(|(id, _)| *id).collect();
         ids.dedup();
         let mut records = scan::read_summaries(&self.router, &ids).await?;
-        records.retain(|record| phase(record) != Some(Phase::Completed));
+        records.retain(|record| phase(record) != Some(RecordPhase::Completed));
         let is_stale = |id| records.binary_search_by_key(&id, |(id, _)| id).is_err();
         let stale: Vec<&str> = members.iter().filter(|(id, _)| is_stale(id)).map(|(_, member)| &**member).collect();
         if let Some(id) = ids.first() {
@@ -318,7 +318,8 @@ impl Index {
         let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_REBUILD_STEP).await? else {
             return Ok(Some(Cursor::Start));
         };
-        let unresolved = page.records.iter().filter(|record| phase(record).is_some_and(|is| is != Phase::Completed));
+        let unresolved =
+            page.records.iter().filter(|record| phase(record).is_some_and(|is| is != RecordPhase::Completed));
         let additions = try_join_all(unresolved.map(|(id, _)| {
             let partition = self.router.partition_of(id);
             add_member(self.route(partition), partition, id)
@@ -360,7 +361,7 @@ fn parse_member(member: &[u8]) -> Option<(RecordId, String)> {
 }
 
 /// Returns the stored phase, or `None` if the record is unreadable.
-fn phase((id, row): &(RecordId, Row)) -> Option<Phase> {
+fn phase((id, row): &(RecordId, Row)) -> Option<RecordPhase> {
     codec::decode_header(id, &row.bytes).ok().map(|header| header.phase)
 }
 

@@ -89,7 +89,7 @@ struct PartitionState {
 
 /// The conditions under which the absence of a record proves that its key is new.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Admission {
+pub(super) struct Preconditions {
     /// The claim is sent on this connection.
     pub(super) connection: u64,
     /// It reads this epoch.
@@ -99,13 +99,15 @@ pub(super) struct Admission {
 }
 
 impl PartitionState {
-    fn admit(&self) -> Result<Admission, SuspendReason> {
+    fn preconditions(&self) -> Result<Preconditions, SuspendReason> {
         match (self.active_quarantine(), self.verified_on.zip(self.epoch)) {
             (Some(_), _) => Err(SuspendReason::DataLoss),
             (None, _) if self.is_split => Err(SuspendReason::DataLoss),
             (None, None) => Err(SuspendReason::DataUnverified),
             (None, Some(_)) if self.is_full => Err(SuspendReason::Full),
-            (None, Some((connection, epoch))) => Ok(Admission { connection, epoch, is_migrating: self.is_migrating }),
+            (None, Some((connection, epoch))) => {
+                Ok(Preconditions { connection, epoch, is_migrating: self.is_migrating })
+            }
         }
     }
 
@@ -139,12 +141,12 @@ impl Monitor {
     }
 
     /// Returns the conditions for a claim, or `None` if the monitor has not started, as in a command-line tool.
-    pub(super) fn admit(&self, partition: &Partition) -> Result<Option<Admission>, SuspendReason> {
-        self.starts_at.get().map(|_| self.state(partition).admit()).transpose()
+    pub(super) fn preconditions(&self, partition: &Partition) -> Result<Option<Preconditions>, SuspendReason> {
+        self.starts_at.get().map(|_| self.state(partition).preconditions()).transpose()
     }
 
     /// Polls the partition's primary, unless that has been done on its current connection. The caller must then ask for
-    /// admission again.
+    /// the preconditions again.
     pub(super) async fn verify(&self, partition: &Partition, deadline: tokio::time::Instant) -> Result<(), StoreError> {
         let primary = self
             .router
@@ -172,11 +174,11 @@ impl Monitor {
     pub(super) fn confirm_claim(
         &self,
         partition: &Partition,
-        admission: Admission,
+        preconditions: Preconditions,
         epoch: Option<&Value>,
     ) -> Result<(), StoreError> {
         let cause = match epoch {
-            Some(epoch) if epoch::is_current(epoch, admission.epoch) => return Ok(()),
+            Some(epoch) if epoch::is_current(epoch, preconditions.epoch) => return Ok(()),
             Some(Value::BulkString(_)) => LossCause::EpochReplaced,
             Some(Value::Nil) => LossCause::EpochMissing,
             Some(_) | None => return Err(StoreError::Indeterminate("failed to read the epoch after the claim".into())),
@@ -300,16 +302,16 @@ mod tests {
     #[test]
     fn only_a_verified_partition_with_room_and_no_quarantine_admits_claims() {
         let mut state = PartitionState { epoch: Some([1; 16]), ..PartitionState::default() };
-        assert_eq!(state.admit(), Err(SuspendReason::DataUnverified));
+        assert_eq!(state.preconditions(), Err(SuspendReason::DataUnverified));
         state.verified_on = Some(7);
         state.extend_quarantine(LossCause::Evicted, Duration::ZERO);
-        assert_eq!(state.admit(), Ok(Admission { connection: 7, epoch: [1; 16], is_migrating: false }));
+        assert_eq!(state.preconditions(), Ok(Preconditions { connection: 7, epoch: [1; 16], is_migrating: false }));
         state.is_full = true;
-        assert_eq!(state.admit(), Err(SuspendReason::Full));
+        assert_eq!(state.preconditions(), Err(SuspendReason::Full));
         // The second call must not shorten the quarantine.
         for length in [Duration::from_secs(600), Duration::ZERO] {
             state.extend_quarantine(LossCause::Evicted, length);
-            assert_eq!(state.admit(), Err(SuspendReason::DataLoss));
+            assert_eq!(state.preconditions(), Err(SuspendReason::DataLoss));
         }
     }
 }

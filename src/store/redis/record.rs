@@ -25,7 +25,7 @@ use super::{
 use crate::{
     idempotency::{
         RecordId,
-        protocol::swap::{Condition, Phase},
+        protocol::swap::{Condition, RecordPhase},
         record::codec::{self, DecodeError},
     },
     store::{
@@ -159,7 +159,7 @@ impl<'a> RecordKey<'a> {
         let leaves_tombstone = change.kind.leaves_tombstone();
         // Most writes replace the writer's own claim. Try the cheaper script for that case first.
         if let (Some(_), Some(token)) = (&change.row, when.token)
-            && [Phase::Running, Phase::LeaseExpired].iter().all(|phase| when.phases.contains(phase))
+            && [RecordPhase::Running, RecordPhase::LeaseExpired].iter().all(|phase| when.phases.contains(phase))
             && when.min_unknown_for.is_zero()
             && !leaves_tombstone
         {

@@ -4,7 +4,7 @@
 //! SERVER "POST create-payment"   from the request headers to the last response byte
 //! ├─ INTERNAL "claim"            claiming the key, including any wait
 //! ├─ CLIENT "POST"               the upstream request; parent of the upstream's own spans
-//! └─ INTERNAL "settle"           storing the outcome; can outlive the server span
+//! └─ INTERNAL "finish"           storing the outcome; can outlive the server span
 //! ```
 //!
 //! Attributes follow the stable HTTP semantic conventions, plus `oncegate.*`. They omit data that could identify a

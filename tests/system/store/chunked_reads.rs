@@ -86,7 +86,7 @@ async fn large_unknown_record_is_read_in_full() {
     let store = open_redis(&server).await;
     let mine = claim(1, 1);
     let upstream_response = Some(stored_response(body(300_000)));
-    let write = mine.settle(Settlement::Unknown {
+    let write = mine.finish(Disposition::Unknown {
         reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
         response: upstream_response,
     });

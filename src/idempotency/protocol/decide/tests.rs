@@ -67,7 +67,7 @@ fn key_is_read_from_configured_header() {
 #[test]
 fn missing_key_bypasses_unless_required() {
     let none = headers(&[("authorization", b"Bearer a")]);
-    assert_eq!(admit(&samples::policy(), &Method::POST, &none), Admission::Bypass(BypassReason::NoKey));
+    assert_eq!(admit(&samples::policy(), &Method::POST, &none), Admission::Passthrough(PassthroughReason::NoKey));
     assert_eq!(admit(&key_required(), &Method::POST, &none), Admission::Reject(Rejection::KeyMissing));
 }
 
@@ -101,7 +101,11 @@ fn mode_off_bypasses_everything() {
         &[("content-type", b"application/grpc")],
     ];
     for lines in cases {
-        assert_eq!(admit(&policy, &Method::POST, &headers(lines)), Admission::Bypass(BypassReason::Off), "{lines:?}");
+        assert_eq!(
+            admit(&policy, &Method::POST, &headers(lines)),
+            Admission::Passthrough(PassthroughReason::Off),
+            "{lines:?}"
+        );
     }
 }
 
@@ -111,13 +115,13 @@ fn unlisted_method_is_bypassed() {
         for lines in [&[][..], &[KEY], &[KEY, KEY]] {
             assert_eq!(
                 admit(&key_required(), &method, &headers(lines)),
-                Admission::Bypass(BypassReason::Method),
+                Admission::Passthrough(PassthroughReason::Method),
                 "{method}"
             );
         }
     }
     let policy = Policy { methods: vec![Method::PUT], ..key_required() };
-    assert_eq!(admit(&policy, &Method::POST, &headers(&[KEY])), Admission::Bypass(BypassReason::Method));
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[KEY])), Admission::Passthrough(PassthroughReason::Method));
     assert_eq!(admit(&policy, &Method::PUT, &headers(&[KEY])), protected(&policy));
     // Some servers treat methods as case-insensitive.
     let lower = Method::from_bytes(b"put").expect("a method");
@@ -131,8 +135,8 @@ fn cors_preflight_is_bypassed() {
     let policy = Policy { methods: vec![Method::OPTIONS, Method::POST], ..key_required() };
     let missing = Admission::Reject(Rejection::KeyMissing);
     for (method, lines, expected) in [
-        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD][..], Admission::Bypass(BypassReason::Preflight)),
-        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD, KEY], Admission::Bypass(BypassReason::Preflight)),
+        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD][..], Admission::Passthrough(PassthroughReason::Preflight)),
+        (Method::OPTIONS, &[ORIGIN, REQUEST_METHOD, KEY], Admission::Passthrough(PassthroughReason::Preflight)),
         (Method::OPTIONS, &[ORIGIN], missing.clone()),
         (Method::OPTIONS, &[REQUEST_METHOD], missing.clone()),
         (Method::OPTIONS, &[], missing.clone()),
@@ -169,7 +173,11 @@ fn grpc_is_bypassed_unless_key_is_required() {
         if grpc {
             let rejected = Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc));
             for lines in [&keyed, &plain] {
-                assert_eq!(admit(&optional, &Method::POST, lines), Admission::Bypass(BypassReason::Grpc), "{name}");
+                assert_eq!(
+                    admit(&optional, &Method::POST, lines),
+                    Admission::Passthrough(PassthroughReason::Grpc),
+                    "{name}"
+                );
                 assert_eq!(admit(&required, &Method::POST, lines), rejected, "{name}");
             }
         } else {
@@ -194,8 +202,8 @@ fn duplicate_content_type_cannot_disable_protection() {
         assert_eq!(admit(&key_required(), &Method::POST, &keyed), rejected, "{types:?}");
         assert_eq!(admit(&key_required(), &Method::POST, &keyless), rejected, "{types:?}");
         // Unprotected requests are not checked.
-        let bypass = Admission::Bypass(BypassReason::NoKey);
-        assert_eq!(admit(&samples::policy(), &Method::POST, &keyless), bypass, "{types:?}");
+        let passthrough = Admission::Passthrough(PassthroughReason::NoKey);
+        assert_eq!(admit(&samples::policy(), &Method::POST, &keyless), passthrough, "{types:?}");
     }
 }
 
@@ -295,7 +303,7 @@ fn connection_listing_fingerprint_header_is_rejected() {
 #[test]
 fn connection_header_is_ignored_for_unlisted_method() {
     let lines = headers(&[("connection", b"idempotency-key")]);
-    assert_eq!(admit(&key_required(), &Method::GET, &lines), Admission::Bypass(BypassReason::Method));
+    assert_eq!(admit(&key_required(), &Method::GET, &lines), Admission::Passthrough(PassthroughReason::Method));
 }
 
 // on_existing
@@ -503,13 +511,13 @@ fn takeover_requires_retry_policy() {
     }
 }
 
-// settle
+// on_outcome
 
-/// Settles `POST /orders`.
-fn settle(policy: &Policy, outcome: Outcome<'_>) -> Settlement {
+/// Decides for `POST /orders`.
+fn on_outcome(policy: &Policy, outcome: Outcome<'_>) -> Disposition {
     let headers = HeaderMap::new();
     let request = RequestHead { method: &Method::POST, authority: "api.test", target: "/orders", headers: &headers };
-    super::settle(policy, &request, outcome)
+    super::on_outcome(policy, &request, outcome)
 }
 
 fn responded(status: u16, headers: &HeaderMap, body: StoredBody) -> Outcome<'_> {
@@ -524,16 +532,16 @@ fn classified(policy: &Policy, status: u16, retry_after: bool) -> StatusClass {
 
 fn classified_with(policy: &Policy, status: u16, (name, value): (&str, &str)) -> StatusClass {
     let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
-    match settle(policy, responded(status, &headers, full_body(b"x"))) {
-        Settlement::Complete(_) => StatusClass::Store,
-        Settlement::Release => StatusClass::Release,
-        Settlement::Unknown { .. } => StatusClass::Unknown,
+    match on_outcome(policy, responded(status, &headers, full_body(b"x"))) {
+        Disposition::Complete(_) => StatusClass::Store,
+        Disposition::Release => StatusClass::Release,
+        Disposition::Unknown { .. } => StatusClass::Unknown,
     }
 }
 
 #[test]
 fn unsent_request_releases_key() {
-    assert_eq!(settle(&samples::policy(), Outcome::NotSent), Settlement::Release);
+    assert_eq!(on_outcome(&samples::policy(), Outcome::NotSent), Disposition::Release);
 }
 
 #[test]
@@ -545,7 +553,7 @@ fn lost_response_is_always_unknown() {
         UnknownReason::InternalError,
     ] {
         for policy in policies().into_iter().map(|(_, policy)| policy) {
-            assert_eq!(settle(&policy, Outcome::Lost(reason)), Settlement::Unknown { reason, response: None });
+            assert_eq!(on_outcome(&policy, Outcome::Lost(reason)), Disposition::Unknown { reason, response: None });
         }
     }
 }
@@ -597,13 +605,13 @@ fn status_class_does_not_depend_on_body() {
         StoredBody::NotStored(NotStored::Broken),
     ] {
         let stored = response(Some(200), body.clone());
-        assert_eq!(settle(&policy, responded(200, &HeaderMap::new(), body.clone())), Settlement::Complete(stored));
-        assert_eq!(settle(&policy, responded(409, &HeaderMap::new(), body.clone())), Settlement::Release);
+        assert_eq!(on_outcome(&policy, responded(200, &HeaderMap::new(), body.clone())), Disposition::Complete(stored));
+        assert_eq!(on_outcome(&policy, responded(409, &HeaderMap::new(), body.clone())), Disposition::Release);
         let unknown_response = Some(response(Some(502), body.clone()));
         let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
         assert_eq!(
-            settle(&policy, responded(502, &HeaderMap::new(), body)),
-            Settlement::Unknown { reason, response: unknown_response }
+            on_outcome(&policy, responded(502, &HeaderMap::new(), body)),
+            Disposition::Unknown { reason, response: unknown_response }
         );
     }
 }

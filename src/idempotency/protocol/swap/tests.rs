@@ -8,7 +8,7 @@ use http::StatusCode;
 use proptest::prelude::*;
 
 use super::*;
-use crate::idempotency::{Claim, Policy, Settlement, StoredBody, StoredResponse, UnknownReason, samples};
+use crate::idempotency::{Claim, Disposition, Policy, StoredBody, StoredResponse, UnknownReason, samples};
 
 const LEASE: Duration = Duration::from_secs(30);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -45,17 +45,17 @@ fn renew(owner: u8) -> Write {
 }
 
 fn complete(owner: u8) -> Write {
-    claim(owner).settle(Settlement::Complete(response(owner)))
+    claim(owner).finish(Disposition::Complete(response(owner)))
 }
 
 fn mark_unknown(owner: u8) -> Write {
-    claim(owner).settle(Settlement::Unknown { reason: UnknownReason::ResponseLost, response: None })
+    claim(owner).finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None })
 }
 
 /// Returns the write that aborts a takeover and restores the record of `owner`.
 fn restore(owner: u8) -> Write {
     let previous = Some(Box::new(claim(owner).record(State::Claimed)));
-    Claim { previous, ..claim(MINE) }.settle(Settlement::Release)
+    Claim { previous, ..claim(MINE) }.finish(Disposition::Release)
 }
 
 /// Time of the first write. Nonzero, so that arithmetic mistakes are not masked.
@@ -109,7 +109,7 @@ fn holder_renews_live_claim() {
 #[test]
 fn holder_releases_claim() {
     let mut slot = claimed(MINE);
-    let write = claim(MINE).settle(Settlement::Release);
+    let write = claim(MINE).finish(Disposition::Release);
     assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, START), SwapResult::Applied);
     assert_eq!(slot, RecordSlot::default());
 }
@@ -477,7 +477,7 @@ fn clock_going_backwards_expires_nothing() {
 fn holder_cannot_overwrite_completion() {
     let mut slot = completed(MINE);
     let before = slot.clone();
-    let other_response = claim(MINE).settle(Settlement::Complete(response(99)));
+    let other_response = claim(MINE).finish(Disposition::Complete(response(99)));
     assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &other_response, after(TICK)), SwapResult::Applied);
     assert_eq!(slot, before);
 }
@@ -487,7 +487,7 @@ fn only_holder_can_overwrite_unknown_reason() {
     let mut slot = slot_with(&Write::MarkUnknown(claim(MINE).record(State::Claimed).with_lease_expired()));
     let stored = Some(response(MINE));
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let own = claim(MINE).settle(Settlement::Unknown { reason, response: stored.clone() });
+    let own = claim(MINE).finish(Disposition::Unknown { reason, response: stored.clone() });
     assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &own, START), SwapResult::Applied);
     let current = slot.get(START);
     let mark_expired = Write::MarkUnknown(claim(MINE).record(State::Claimed).with_lease_expired());
