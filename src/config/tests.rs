@@ -204,7 +204,7 @@ outcome = "stripe"
     assert_eq!(class(404), StatusClass::Store, "inherited from the defaults");
     assert_eq!(class(501), StatusClass::Release, "set by the route");
     assert_eq!(class(500), StatusClass::Store, "a list is replaced as a whole");
-    assert_eq!(b.policy.outcome, policy::StatusClasses::stripe());
+    assert_eq!(b.policy.outcome, policy::StatusClasses::from(policy::Preset::Stripe));
     assert_eq!(b.policy.methods, [http::Method::POST, http::Method::PUT]);
     assert_eq!(b.policy.fingerprint.body, policy::BodyFormat::Raw);
 }
@@ -214,9 +214,12 @@ fn preset_replaces_lists_but_lists_cannot_extend_preset() {
     let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
     let settings =
         settings(&with_upstream(&format!("[defaults]\noutcome = {{ store = [401] }}\n{route}outcome = \"stripe\"")));
-    assert_eq!(settings.routes.routes[0].policy.outcome, policy::StatusClasses::stripe());
+    assert_eq!(settings.routes.routes[0].policy.outcome, policy::StatusClasses::from(policy::Preset::Stripe));
     let text = with_upstream(&format!("[defaults]\noutcome = \"success-only\"\n{route}"));
-    assert_eq!(self::settings(&text).routes.routes[0].policy.outcome, policy::StatusClasses::success_only());
+    assert_eq!(
+        self::settings(&text).routes.routes[0].policy.outcome,
+        policy::StatusClasses::from(policy::Preset::SuccessOnly)
+    );
     assert_eq!(
         messages(&format!("{text}outcome = {{ store = [401] }}")),
         ["test.toml:8:11: status lists cannot extend an inherited `outcome` preset (move the preset from \

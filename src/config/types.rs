@@ -18,7 +18,7 @@ use super::{
     value::{FromText, ParseError},
 };
 use crate::{
-    idempotency::policy::{Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, StatusPattern, Uniqueness},
+    idempotency::policy::{Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness},
     telemetry::log::Format,
     tls::server::ClientAuth,
     upstream::{ForwardedStyle, HostPolicy, HttpVersion},
@@ -224,15 +224,6 @@ pub(super) enum WhenUnknown {
 pub(super) enum WhenInFlight {
     Reject,
     Wait,
-}
-
-/// A predefined status classification for the `outcome` key.
-#[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
-#[strum(serialize_all = "kebab-case")]
-pub(super) enum Preset {
-    Stripe,
-    SuccessOnly,
-    Webhook,
 }
 
 impl FromText for Method {

@@ -14,7 +14,7 @@ pub use self::key_rules::KeyRules;
 use self::{condition::Condition, probe_plan::ProbePlan};
 pub(crate) use self::{
     key_rules::{KeyPattern, KeySource},
-    upstream_status::{StatusClass, StatusClasses, StatusPattern},
+    upstream_status::{Preset, StatusClass, StatusClasses, StatusPattern},
 };
 use super::message::{FieldSource, ParseSourceError};
 

@@ -8,14 +8,13 @@ use serde::{
     de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use super::Preset;
 use crate::{
     config::{
         report::Report,
         suggest::quoted_list,
         value::{FromText, List, Located, Span, ValueError, parse_value},
     },
-    idempotency::policy::{StatusClass, StatusClasses, StatusPattern, condition::Condition},
+    idempotency::policy::{Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition},
 };
 
 /// The table form of `outcome`.
@@ -85,9 +84,7 @@ impl OutcomeSetting {
     /// Builds the status classification, reporting every status that appears in two lists.
     pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
         match self {
-            Self::Preset(Preset::Stripe) => StatusClasses::stripe(),
-            Self::Preset(Preset::SuccessOnly) => StatusClasses::success_only(),
-            Self::Preset(Preset::Webhook) => StatusClasses::webhook(),
+            Self::Preset(preset) => (*preset).into(),
             Self::Lists(lists) => lists.classes(report),
         }
     }

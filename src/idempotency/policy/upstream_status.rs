@@ -18,21 +18,24 @@ pub enum StatusClass {
     Unknown,
 }
 
-/// The range accepted by `http::StatusCode`.
-const MIN_STATUS: u16 = 100;
-const MAX_STATUS: u16 = 999;
-const STATUS_COUNT: usize = (MAX_STATUS - MIN_STATUS + 1) as usize;
+/// A predefined classification, as in `outcome = "stripe"`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Preset {
+    /// 401, 403, 409 and 429 release the key, and all other responses are stored.
+    Stripe,
+    /// 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
+    SuccessOnly,
+    /// 2xx is stored, and every other status releases the key.
+    Webhook,
+}
 
 /// A route's mapping from every status to its [`StatusClass`].
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusClasses {
-    /// Indexed by `status - MIN_STATUS`.
-    table: Box<[StatusClass; STATUS_COUNT]>,
-    /// Whether a 503 with `Retry-After` releases the key. True unless the route uses a preset or classifies 503 itself.
-    default_503: bool,
-    /// Whether a 301 that only corrects a trailing slash releases the key. True unless the route uses a preset or
-    /// classifies 301 itself.
-    default_301: bool,
+    preset: Option<Preset>,
+    /// The route's own lists, which are free of conflicts and take precedence over the defaults.
+    lists: Vec<(StatusPattern, StatusClass)>,
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
@@ -134,68 +137,43 @@ impl StatusClasses {
     /// # Errors
     /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
-        let mut classes = Self::default();
-        for status in MIN_STATUS..=MAX_STATUS {
-            let Some(class) = configured_class(lists, status)? else { continue };
-            classes.table[usize::from(status - MIN_STATUS)] = class;
-            classes.default_301 &= status != 301;
-            classes.default_503 &= status != 503;
-        }
-        Ok(classes)
+        (200..=999).try_for_each(|status| configured_class(lists, status).map(drop))?;
+        Ok(Self { preset: None, lists: lists.to_vec() })
     }
 
-    /// Returns the `stripe` preset: 401, 403, 409 and 429 release the key, and all other responses are stored.
-    pub fn stripe() -> Self {
-        Self::from_fn(|status| match status {
-            401 | 403 | 409 | 429 => StatusClass::Release,
-            _ => StatusClass::Store,
-        })
-    }
-
-    /// Returns the `success-only` preset: 2xx and 3xx are stored, 4xx releases the key, and all others are unknown.
-    pub fn success_only() -> Self {
-        Self::from_fn(|status| match status {
-            200..=399 => StatusClass::Store,
-            400..=499 => StatusClass::Release,
-            _ => StatusClass::Unknown,
-        })
-    }
-
-    /// Returns the `webhook` preset: 2xx is stored, and every other status releases the key.
-    pub fn webhook() -> Self {
-        Self::from_fn(|status| match status {
-            200..=299 => StatusClass::Store,
-            _ => StatusClass::Release,
-        })
-    }
-
-    /// Returns whether statuses are classified as in the `webhook` preset.
+    /// Returns whether the route uses [`Preset::Webhook`].
     pub fn is_webhook(&self) -> bool {
-        // The first test only avoids building the preset's table for most routes.
-        !self.default_503 && *self == Self::webhook()
+        self.preset == Some(Preset::Webhook)
     }
 
     /// Returns the class of a response with this `status` and these `headers`.
     pub fn class(&self, status: StatusCode, headers: &HeaderMap) -> StatusClass {
-        if self.default_503 && status == StatusCode::SERVICE_UNAVAILABLE && headers.contains_key(header::RETRY_AFTER) {
-            return StatusClass::Release;
-        }
-        let index = usize::from(status.as_u16()).checked_sub(usize::from(MIN_STATUS));
-        index.and_then(|index| self.table.get(index)).copied().unwrap_or(StatusClass::Unknown)
+        self.chosen_class(status).unwrap_or_else(|| default_class(status, headers))
     }
 
     /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing slash.
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
-        self.default_301 && status == StatusCode::MOVED_PERMANENTLY
+        status == StatusCode::MOVED_PERMANENTLY && self.chosen_class(status).is_none()
     }
 
-    /// Builds a table without the special cases for 301 and 503.
-    fn from_fn(class: impl Fn(u16) -> StatusClass) -> Self {
-        let mut table = Box::new([StatusClass::Unknown; STATUS_COUNT]);
-        for (status, slot) in (MIN_STATUS..=MAX_STATUS).zip(table.iter_mut()) {
-            *slot = class(status);
-        }
-        Self { table, default_503: false, default_301: false }
+    /// Returns the class that the route's preset or lists give `status`, or `None` if the default applies.
+    fn chosen_class(&self, status: StatusCode) -> Option<StatusClass> {
+        let Some(preset) = self.preset else { return configured_class(&self.lists, status.as_u16()).ok().flatten() };
+        Some(match (preset, status.as_u16()) {
+            (Preset::Stripe, 401 | 403 | 409 | 429) => StatusClass::Release,
+            (Preset::Stripe, _) => StatusClass::Store,
+            (Preset::SuccessOnly, 200..=399) => StatusClass::Store,
+            (Preset::SuccessOnly, 400..=499) => StatusClass::Release,
+            (Preset::SuccessOnly, _) => StatusClass::Unknown,
+            (Preset::Webhook, 200..=299) => StatusClass::Store,
+            (Preset::Webhook, _) => StatusClass::Release,
+        })
+    }
+}
+
+impl From<Preset> for StatusClasses {
+    fn from(preset: Preset) -> Self {
+        Self { preset: Some(preset), lists: Vec::new() }
     }
 }
 
@@ -214,39 +192,21 @@ fn configured_class(
     }
 }
 
-impl Default for StatusClasses {
-    /// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the
-    /// rest.
-    fn default() -> Self {
-        let classes = Self::from_fn(|status| match status {
-            307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
-                StatusClass::Release
-            }
-            // Laravel refused an expired CSRF token.
-            419 => StatusClass::Release,
-            // Cloudflare could not connect to the origin.
-            521 | 523 | 525 | 526 => StatusClass::Release,
-            502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
-            // Not a final response.
-            ..=199 => StatusClass::Unknown,
-            _ => StatusClass::Store,
-        });
-        Self { default_503: true, default_301: true, ..classes }
-    }
-}
-
-impl fmt::Debug for StatusClasses {
-    /// Prints ranges instead of 900 entries.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut map = f.debug_map();
-        let mut start = 0;
-        for index in 1..=self.table.len() {
-            if index == self.table.len() || self.table[index] != self.table[start] {
-                map.entry(&format_args!("{}-{}", 100 + start, 99 + index), &self.table[start]);
-                start = index;
-            }
+/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the rest.
+fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
+    match status.as_u16() {
+        307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
+            StatusClass::Release
         }
-        map.finish()
+        // Laravel refused an expired CSRF token.
+        419 => StatusClass::Release,
+        // Cloudflare could not connect to the origin.
+        521 | 523 | 525 | 526 => StatusClass::Release,
+        503 if headers.contains_key(header::RETRY_AFTER) => StatusClass::Release,
+        502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
+        // Not a final response.
+        ..=199 => StatusClass::Unknown,
+        _ => StatusClass::Store,
     }
 }
 
@@ -256,6 +216,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::{
+        Preset,
         StatusClass::{Release, Store, Unknown},
         StatusClasses, StatusConflict,
         StatusPattern::{Class, Exact, Range},
@@ -406,7 +367,7 @@ mod tests {
 
     #[test]
     fn stripe_preset() {
-        let classes = StatusClasses::stripe();
+        let classes = StatusClasses::from(Preset::Stripe);
         for status in 200..=599 {
             let expected = if [401, 403, 409, 429].contains(&status) { Release } else { Store };
             assert_eq!(class(&classes, status), expected, "{status}");
@@ -416,7 +377,7 @@ mod tests {
 
     #[test]
     fn success_only_preset() {
-        let classes = StatusClasses::success_only();
+        let classes = StatusClasses::from(Preset::SuccessOnly);
         for status in 200..=999 {
             let expected = match status {
                 200..=399 => Store,
@@ -426,12 +387,6 @@ mod tests {
             assert_eq!(class(&classes, status), expected, "{status}");
         }
         assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Unknown);
-    }
-
-    #[test]
-    fn debug_output_shows_ranges() {
-        let shown = format!("{:?}", StatusClasses::success_only());
-        assert_eq!(shown, "{100-199: Unknown, 200-399: Store, 400-499: Release, 500-999: Unknown}");
     }
 
     proptest! {

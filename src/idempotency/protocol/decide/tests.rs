@@ -8,7 +8,7 @@ use http::{HeaderName, HeaderValue};
 use super::*;
 use crate::idempotency::{
     CallerTag, Claim, Fingerprint, NotStored, Record, SwapResult, WallMillis,
-    policy::{HeaderNameOrd, KeyRules, KeySource, ScopeRules, StatusClasses, StatusPattern},
+    policy::{HeaderNameOrd, KeyRules, KeySource, Preset, ScopeRules, StatusClasses, StatusPattern},
     protocol::acquire::Event,
     samples,
 };
@@ -630,12 +630,12 @@ fn presets_and_route_lists_override_defaults() {
     for (name, policy, rows) in [
         (
             "stripe",
-            policy_with(StatusClasses::stripe()),
+            policy_with(StatusClasses::from(Preset::Stripe)),
             &[(200, Store), (401, Release), (409, Release), (429, Release), (408, Store), (500, Store), (503, Store)][..],
         ),
         (
             "success-only",
-            policy_with(StatusClasses::success_only()),
+            policy_with(StatusClasses::from(Preset::SuccessOnly)),
             &[(201, Store), (302, Store), (404, Release), (500, Unknown), (503, Unknown), (600, Unknown)],
         ),
         (
