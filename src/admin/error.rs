@@ -8,7 +8,7 @@ use http::{StatusCode, header};
 use serde_json::json;
 
 use crate::{
-    idempotency::protocol::{operator::ActionError, rejection},
+    idempotency::protocol::{operator::ActionError, rejection::SdkError},
     store::StoreError,
 };
 
@@ -48,7 +48,7 @@ impl IntoResponse for ApiError {
             "title": title,
             "status": status.as_u16(),
             "detail": detail,
-            "error": rejection::sdk_error(status, &code, &detail),
+            "error": SdkError { category: status.into(), code: &code, message: &detail },
         });
         let challenge =
             (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);

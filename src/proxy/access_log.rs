@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{
     ConfigSnapshot, Proxy,
-    reply::{IdempotencyStatus, problem::Problem},
+    reply::{IdempotencyStatus, problem::ProblemType},
     request::{InboundHead, RequestContext, client, is_trusted},
 };
 use crate::{
@@ -149,9 +149,9 @@ impl AccessLog {
         self.span.trace_id().or(self.trace.map(|context| context.trace))
     }
 
-    pub(super) fn set_problem(&mut self, problem: &Problem, outcome: RequestOutcome) {
+    pub(super) fn set_problem(&mut self, problem: ProblemType, outcome: RequestOutcome) {
         self.outcome = outcome;
-        self.problem = Some(problem.slug());
+        self.problem = Some(problem.into());
     }
 
     /// Records an unprotected upstream call. `Execution` records protected calls itself.

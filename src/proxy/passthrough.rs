@@ -24,7 +24,7 @@ use super::{
     Proxy,
     access_log::AccessLog,
     body::{self, Body},
-    reply::problem::Problem,
+    reply::problem::{Problem, ProblemType},
     request::{RequestContext, client::HalfCloseGrace, validate::ProtocolError},
 };
 use crate::{
@@ -83,7 +83,7 @@ pub(super) async fn forward(
         Ok(head) => head,
         Err(error) => {
             let problem = Problem::protocol_error(error);
-            access.set_problem(&problem, RequestOutcome::Invalid);
+            access.set_problem(problem.kind, RequestOutcome::Invalid);
             return (problem.into_response(&context.config.settings.problem_base), ForwardOutcome::NotSent);
         }
     };
@@ -150,7 +150,7 @@ async fn await_response(
             let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };
             let problem = reason.into_problem(&context.proxy, &upload);
             let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
-            access.set_problem(&problem, outcome);
+            access.set_problem(problem.kind, outcome);
             let mut response = problem.into_response(&context.config.settings.problem_base);
             if close {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
@@ -325,10 +325,11 @@ impl NoResponse {
         match self {
             Self::TimedOut => {
                 proxy.metrics.record_upstream_failure(UpstreamPhase::Headers);
-                Problem::upstream_timeout("The upstream server did not respond in time.")
+                Problem::new(ProblemType::UpstreamTimeout, "The upstream server did not respond in time.")
             }
             // A client that closed only its write side can still read this response.
-            Self::ClientDisconnected => Problem::upstream_timeout(
+            Self::ClientDisconnected => Problem::new(
+                ProblemType::UpstreamTimeout,
                 "The client closed its side of the connection, so the proxy stopped waiting for the upstream server.",
             ),
             Self::Failed(error) => {
@@ -340,7 +341,8 @@ impl NoResponse {
                     ));
                 }
                 proxy.metrics.record_upstream_failure(error.phase);
-                Problem::upstream_unreachable(
+                Problem::new(
+                    ProblemType::UpstreamUnreachable,
                     "The upstream server could not be reached, or closed the connection without responding.",
                 )
             }

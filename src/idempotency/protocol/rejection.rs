@@ -120,25 +120,32 @@ pub(crate) fn retry_after(age: Duration) -> u64 {
     age.as_secs().clamp(1, 30)
 }
 
-#[derive(Serialize)]
-pub(crate) struct SdkError<'a> {
-    #[serde(rename = "type")]
-    category: &'static str,
-    code: &'a str,
-    message: &'a str,
-}
-
-/// Returns the `error` member of a problem response. `code` is the problem type without its prefix.
+/// The `error` member of a problem response.
 ///
 /// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors). stripe-node treats any
 /// JSON body without this member as a success, whatever its status.
-pub(crate) fn sdk_error<'a>(status: StatusCode, code: &'a str, message: &'a str) -> SdkError<'a> {
-    let category = match code {
-        "key-missing" | "key-invalid" | "key-reused" | "in-progress" | "caller-changed" => "idempotency_error",
-        // These can have status 409, but are not caused by the request.
-        "outcome-unknown" | "response-not-stored" => "api_error",
-        _ if status.is_server_error() => "api_error",
-        _ => "invalid_request_error",
-    };
-    SdkError { category, code, message }
+#[derive(Serialize)]
+pub(crate) struct SdkError<'a> {
+    #[serde(rename = "type")]
+    pub(crate) category: SdkCategory,
+    /// The problem type without its prefix.
+    pub(crate) code: &'a str,
+    pub(crate) message: &'a str,
+}
+
+/// The `type` of an [`SdkError`], which selects the exception that an SDK raises.
+#[derive(Serialize)]
+pub(crate) enum SdkCategory {
+    #[serde(rename = "idempotency_error")]
+    Idempotency,
+    #[serde(rename = "api_error")]
+    Api,
+    #[serde(rename = "invalid_request_error")]
+    InvalidRequest,
+}
+
+impl From<StatusCode> for SdkCategory {
+    fn from(status: StatusCode) -> Self {
+        if status.is_server_error() { Self::Api } else { Self::InvalidRequest }
+    }
 }

@@ -3,7 +3,8 @@
 //! API clients read these texts. Each `detail` should state the cause, whether the request was executed, and whether to
 //! retry. It must never include stored data or another caller's data.
 
-mod detail;
+pub(crate) mod detail;
+mod problem_type;
 
 use std::borrow::Cow;
 
@@ -11,15 +12,15 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use serde_json::{Map, Value, json};
 
+pub(crate) use self::problem_type::ProblemType;
 use super::IdempotencyStatus;
 use crate::{
     idempotency::{
-        HeaderList, Policy, RecordId, Rejection, UnknownReason,
-        protocol::rejection::{self, Overload, SdkError, TokenRejection, retry_after},
+        HeaderList, Policy, RecordId, Rejection,
+        protocol::rejection::{Overload, SdkError, TokenRejection, retry_after},
     },
     proxy::{
         body::{self, Body},
-        error::ProxyError,
         request::validate::ProtocolError,
     },
     telemetry::timestamp::{self, rfc3339_seconds},
@@ -29,8 +30,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Problem {
     status: StatusCode,
-    /// The end of the `type` URI, such as `key-missing`.
-    slug: &'static str,
+    pub(crate) kind: ProblemType,
     title: &'static str,
     detail: Cow<'static, str>,
     /// The value of the `Idempotency-Status` header, which is sent only if the request is protected.
@@ -64,10 +64,11 @@ pub(super) struct IsProblem;
 const ALLOWED_METHODS: &str = "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS";
 
 impl Problem {
-    fn new(status: StatusCode, slug: &'static str, title: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
+    pub(crate) fn new(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
+        let (status, title) = kind.defaults();
         Self {
             status,
-            slug,
+            kind,
             title,
             detail: detail.into(),
             idempotency_status: IdempotencyStatus::NotExecuted,
@@ -77,9 +78,16 @@ impl Problem {
         }
     }
 
-    fn idempotency_status(mut self, idempotency_status: IdempotencyStatus) -> Self {
-        self.idempotency_status = idempotency_status;
-        self
+    pub(crate) fn with_title(self, title: &'static str) -> Self {
+        Self { title, ..self }
+    }
+
+    pub(crate) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    pub(crate) fn idempotency_status(self, idempotency_status: IdempotencyStatus) -> Self {
+        Self { idempotency_status, ..self }
     }
 
     fn with_header(mut self, name: HeaderName, value: impl TryInto<HeaderValue>) -> Self {
@@ -87,11 +95,11 @@ impl Problem {
         self
     }
 
-    fn with_retry_after(self, seconds: u64) -> Self {
+    pub(crate) fn with_retry_after(self, seconds: u64) -> Self {
         self.with_header(header::RETRY_AFTER, seconds)
     }
 
-    fn with_member(mut self, name: &str, value: Option<Value>) -> Self {
+    pub(crate) fn with_member(mut self, name: &str, value: Option<Value>) -> Self {
         if let Some(value) = value {
             self.members.insert(name.to_owned(), value);
         }
@@ -100,21 +108,8 @@ impl Problem {
 
     /// Adds the `record_id` member if the problem is about an existing record.
     pub(crate) fn with_record_id(self, id: Option<RecordId>) -> Self {
-        let has_record = matches!(
-            self.slug,
-            "in-progress" | "outcome-unknown" | "key-reused" | "response-not-stored" | "caller-changed"
-        );
-        self.with_member("record_id", id.filter(|_| has_record).map(|id| json!(id.to_string())))
-    }
-
-    /// Returns the problem type without its `problem_base` prefix.
-    pub(crate) fn slug(&self) -> &'static str {
-        self.slug
-    }
-
-    /// Returns whether this is a 408 Request Timeout.
-    pub(crate) fn is_timeout(&self) -> bool {
-        self.status == StatusCode::REQUEST_TIMEOUT
+        let id = id.filter(|_| self.kind.has_record());
+        self.with_member("record_id", id.map(|id| json!(id.to_string())))
     }
 
     /// Returns the problem for a request that failed HTTP validation.
@@ -124,27 +119,15 @@ impl Problem {
             ProtocolError::Framing(description) => Self { close: true, ..Self::request_invalid(description) },
             ProtocolError::MethodNotAllowed { close } => Self {
                 close,
-                ..Self::new(
-                    StatusCode::METHOD_NOT_ALLOWED,
-                    "method-not-allowed",
-                    "Method not allowed",
-                    "The CONNECT and TRACE methods are not supported.",
-                )
-                .with_header(header::ALLOW, ALLOWED_METHODS)
+                ..Self::new(ProblemType::MethodNotAllowed, "The CONNECT and TRACE methods are not supported.")
+                    .with_header(header::ALLOW, ALLOWED_METHODS)
             },
             ProtocolError::UnsupportedCoding => Self {
                 close: true,
-                ..Self::new(
-                    StatusCode::NOT_IMPLEMENTED,
-                    "not-implemented",
-                    "Transfer coding not implemented",
-                    "The only supported Transfer-Encoding is chunked.",
-                )
+                ..Self::new(ProblemType::NotImplemented, "The only supported Transfer-Encoding is chunked.")
             },
             ProtocolError::Loop => Self::new(
-                StatusCode::LOOP_DETECTED,
-                "loop-detected",
-                "Loop detected",
+                ProblemType::LoopDetected,
                 "The request has already passed through this proxy. The proxy's upstream is misconfigured and routes \
                  back to it.",
             ),
@@ -152,180 +135,87 @@ impl Problem {
     }
 
     fn request_invalid(description: &'static str) -> Self {
-        Self::new(
-            StatusCode::BAD_REQUEST,
-            "request-invalid",
-            "Request invalid",
-            format!("The request is invalid: {description}."),
-        )
+        Self::new(ProblemType::RequestInvalid, format!("The request is invalid: {description}."))
     }
 
-    /// Returns the problem for a routed request with these `headers`.
-    pub(crate) fn from_error(error: &ProxyError, policy: &Policy, headers: &HeaderMap) -> Self {
-        let unknown = |status, cause: &str| {
-            let on_retry = detail::retry_behavior(policy);
-            let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
-            Self::new(status, "outcome-unknown", "Outcome unknown", detail)
-                .idempotency_status(IdempotencyStatus::Unknown)
-        };
-        match *error {
-            ProxyError::Rejected(ref rejection) => Self::rejection(rejection, policy, headers),
-            // Round up, so that the retry arrives after `probe.settle`.
-            ProxyError::Settling(ref rejection, remaining) => {
-                Self::rejection(rejection, policy, headers).with_retry_after(remaining.as_secs() + 1)
-            }
-            ProxyError::Protocol(error) => Self::protocol_error(error),
-            // The response is still needed, because a client that only half-closed its connection can read it.
-            ProxyError::ClientDisconnected { started_at } => {
-                Self::rejection(&Rejection::InProgress { started_at }, policy, headers)
-            }
-            ProxyError::UpstreamUnreachable => Self::upstream_unreachable(
-                "The upstream server could not be reached. This request was not executed; retry with the same \
-                 idempotency key.",
-            ),
-            ProxyError::StillRunning => Self::new(
-                StatusCode::GATEWAY_TIMEOUT,
-                "outcome-unknown",
-                "Outcome not yet known",
-                "The upstream server has not responded yet and the request is still in progress. Retry later with the \
-                 same idempotency key to get its response.",
-            )
-            .idempotency_status(IdempotencyStatus::InProgress)
-            .with_retry_after(retry_after(policy.response_timeout)),
-            ProxyError::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {
-                unknown(StatusCode::GATEWAY_TIMEOUT, "The upstream server did not respond in time")
-            }
-            ProxyError::NoResponse(_) => unknown(
-                StatusCode::BAD_GATEWAY,
-                "The request was sent to the upstream server, but no response was received",
-            ),
-            ProxyError::ResponseTruncated(original_status, idempotency_status) => Self::new(
-                StatusCode::BAD_GATEWAY,
-                "response-not-stored",
-                "Upstream response incomplete",
-                "The upstream server responded with the status in original_status, but its response body was \
-                 incomplete. Check the result through the API before using a new idempotency key.",
-            )
-            .idempotency_status(idempotency_status)
-            .with_member("original_status", Some(json!(original_status.as_u16()))),
-            ProxyError::AuthorizationFailed => Self::upstream_unreachable(
-                "A response is stored for this idempotency key, but the authorization check required to replay it \
-                 could not be completed. This request was not executed; retry with the same key.",
-            ),
-            ProxyError::AuthorizationTimedOut => Self::upstream_timeout(
-                "A response is stored for this idempotency key, but the authorization check required to replay it \
-                 timed out. This request was not executed; retry with the same key.",
-            ),
-        }
-    }
-
-    fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
+    /// Returns the problem for a rejected request with these `headers`.
+    pub(crate) fn rejection(rejection: &Rejection, policy: &Policy, headers: &HeaderMap) -> Self {
         match rejection {
             Rejection::KeyMissing => Self::new(
-                StatusCode::BAD_REQUEST,
-                "key-missing",
-                "Idempotency key missing",
+                ProblemType::KeyMissing,
                 format!(
                     "This operation requires the {}. Send a new random key, such as a UUID, for each \
                      operation, and reuse that key when retrying.",
                     detail::key_location(policy)
                 ),
             ),
-            Rejection::KeyInvalid(error) => Self::new(
-                StatusCode::BAD_REQUEST,
-                "key-invalid",
-                "Idempotency key invalid",
-                detail::key_invalid(policy, *error),
-            ),
-            Rejection::CallerUnknown => Self::new(
-                StatusCode::BAD_REQUEST,
-                "caller-unknown",
-                "Caller unknown",
-                detail::caller_unknown(policy, headers),
-            ),
+            Rejection::KeyInvalid(error) => Self::new(ProblemType::KeyInvalid, detail::key_invalid(policy, *error)),
+            Rejection::CallerUnknown => Self::new(ProblemType::CallerUnknown, detail::caller_unknown(policy, headers)),
             Rejection::CallerUnverified(reason) => Self::unauthenticated(*reason),
             Rejection::IdentityUnavailable => {
-                Self::unavailable("identity-unavailable", "Identity unavailable", detail::identity_unavailable(policy))
+                Self::unavailable(ProblemType::IdentityUnavailable, detail::identity_unavailable(policy))
             }
-            Rejection::CallerChanged => Self::new(
-                StatusCode::CONFLICT,
-                "caller-changed",
-                "Caller changed",
-                detail::caller_changed(policy, headers),
-            ),
+            Rejection::CallerChanged => Self::new(ProblemType::CallerChanged, detail::caller_changed(policy, headers)),
             Rejection::RequestInvalid(reason) => Self::request_invalid(detail::invalid_request(*reason)),
             Rejection::RequestTimeout => Self::new(
-                StatusCode::REQUEST_TIMEOUT,
-                "request-timeout",
-                "Request timeout",
+                ProblemType::RequestTimeout,
                 "The request body was not received in time. This request was not executed; retry with the same \
                  idempotency key.",
             ),
             Rejection::RequestTooLarge { limit } => Self::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "request-too-large",
-                "Request too large",
+                ProblemType::RequestTooLarge,
                 format!(
                     "The request body exceeds the limit of {limit} bytes for requests with an idempotency key \
                      (max_request_body). This request was not executed."
                 ),
             ),
             Rejection::KeyReused => Self::new(
-                policy.mismatch_status,
-                "key-reused",
-                "Idempotency key reused",
+                ProblemType::KeyReused,
                 "This idempotency key was already used for a different request, which may have been executed. Resend \
                  that request unchanged to get its result. Use a new key only for a separate, additional operation.",
             )
+            .with_status(policy.mismatch_status)
             .idempotency_status(IdempotencyStatus::Mismatch),
             Rejection::InProgress { started_at } => Self::new(
-                StatusCode::CONFLICT,
-                "in-progress",
-                "Request in progress",
+                ProblemType::InProgress,
                 "An earlier request with this idempotency key is still in progress. Retry later with the same key to \
                  get its response.",
             )
             .idempotency_status(IdempotencyStatus::InProgress)
             .with_retry_after(retry_after(timestamp::now().since(*started_at))),
-            Rejection::OutcomeUnknown { since } => Self::new(
-                StatusCode::CONFLICT,
-                "outcome-unknown",
-                "Outcome unknown",
-                detail::outcome_unknown(policy, *since),
-            )
-            .idempotency_status(IdempotencyStatus::Unknown)
-            .with_member("since", since.map(|since| json!(rfc3339_seconds(since)))),
+            Rejection::OutcomeUnknown { since } => {
+                Self::new(ProblemType::OutcomeUnknown, detail::outcome_unknown(policy, *since))
+                    .idempotency_status(IdempotencyStatus::Unknown)
+                    .with_member("since", since.map(|since| json!(rfc3339_seconds(since))))
+            }
             Rejection::ResponseNotStored { original_status } => Self::new(
-                StatusCode::CONFLICT,
-                "response-not-stored",
-                "Response not stored",
+                ProblemType::ResponseNotStored,
                 "An earlier request with this idempotency key was executed, but its response was not stored and \
                  cannot be replayed. Look up the result through the API; using a new key would repeat the operation.",
             )
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member("original_status", original_status.map(|status| json!(status.as_u16()))),
             Rejection::StoreUnavailable => Self::unavailable(
-                "store-unavailable",
-                "Store unavailable",
+                ProblemType::StoreUnavailable,
                 "The idempotency store is unavailable. This request was not executed; retry with the same idempotency \
                  key.",
             ),
             Rejection::Overloaded(overload) => Self {
                 // Draining the rest of the upload would keep its read buffer allocated.
                 close: *overload == Overload::BodyMemory,
-                ..Self::unavailable("overloaded", "Overloaded", detail::overloaded(*overload))
+                ..Self::unavailable(ProblemType::Overloaded, detail::overloaded(*overload))
             },
             Rejection::Draining => {
                 let detail =
                     "The proxy is shutting down. This request was not executed; retry with the same idempotency key.";
-                Self { close: true, ..Self::unavailable("draining", "Shutting down", detail) }
+                Self { close: true, ..Self::unavailable(ProblemType::Draining, detail) }
             }
         }
     }
 
     /// Returns a 503 that asks the client to retry after one second.
-    fn unavailable(slug: &'static str, title: &'static str, detail: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::SERVICE_UNAVAILABLE, slug, title, detail).with_retry_after(1)
+    fn unavailable(kind: ProblemType, detail: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(kind, detail).with_retry_after(1)
     }
 
     /// Returns a 401 for a missing or invalid Bearer token on a route with a `jwt:` scope (RFC 6750 §3).
@@ -345,27 +235,21 @@ impl Problem {
             "Requests with an idempotency key require a valid Bearer token: {description}. This request was not \
              executed."
         );
-        Self::new(StatusCode::UNAUTHORIZED, "caller-unknown", "Caller unknown", detail)
+        Self::new(ProblemType::CallerUnknown, detail)
+            .with_status(StatusCode::UNAUTHORIZED)
             .with_header(header::WWW_AUTHENTICATE, challenge)
-    }
-
-    pub(crate) fn upstream_unreachable(detail: &'static str) -> Self {
-        Self::new(StatusCode::BAD_GATEWAY, "upstream-unreachable", "Upstream unreachable", detail)
-    }
-
-    pub(crate) fn upstream_timeout(detail: &'static str) -> Self {
-        Self::new(StatusCode::GATEWAY_TIMEOUT, "upstream-timeout", "Upstream timeout", detail)
     }
 
     /// Serializes the problem. `base` is the prefix of its `type` URI.
     pub(crate) fn into_response(self, base: &str) -> Response<Body> {
+        let slug = self.kind.into();
         let document = Document {
-            type_uri: [base, self.slug].concat(),
+            type_uri: [base, slug].concat(),
             title: self.title,
             status: self.status.as_u16(),
             detail: &self.detail,
             members: &self.members,
-            error: rejection::sdk_error(self.status, self.slug, &self.detail),
+            error: SdkError { category: self.kind.sdk_category(), code: slug, message: &self.detail },
         };
         // Serialization cannot fail, because all keys are strings.
         let mut response = Response::new(body::full(Bytes::from(serde_json::to_vec(&document).unwrap_or_default())));
@@ -377,59 +261,5 @@ impl Problem {
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
         headers.extend(self.headers);
         response
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use http_body_util::BodyExt;
-
-    use super::*;
-    use crate::idempotency::samples;
-
-    fn problem(error: &ProxyError) -> Problem {
-        let policy = Policy { response_timeout: std::time::Duration::from_secs(7), ..samples::policy() };
-        Problem::from_error(error, &policy, &HeaderMap::new())
-    }
-
-    async fn document(problem: Problem) -> (http::response::Parts, String) {
-        let (parts, body) = problem.into_response("urn:oncegate:problem:").into_parts();
-        let text = String::from_utf8(body.collect().await.unwrap().to_bytes().to_vec()).unwrap();
-        (parts, text)
-    }
-
-    #[tokio::test]
-    async fn problem_is_uncacheable_rfc_9457_document() {
-        let (parts, text) = document(problem(&ProxyError::StillRunning)).await;
-        assert_eq!(parts.status, 504);
-        assert_eq!(parts.headers["content-type"], "application/problem+json");
-        assert_eq!(parts.headers["content-language"], "en");
-        assert_eq!(parts.headers["cache-control"], "no-store");
-        assert_eq!(parts.headers["retry-after"], "7");
-        assert_eq!(
-            text,
-            "{\"type\":\"urn:oncegate:problem:outcome-unknown\",\"title\":\"Outcome not yet \
-             known\",\"status\":504,\"detail\":\"The upstream server has not responded yet and the request is still in \
-         progress. Retry later with the same idempotency key to get its response.\",\"error\":{\"type\":\"api_error\",\
-         \"code\":\"outcome-unknown\",\"message\":\"The upstream server has not responded yet and the request is still \
-             in progress. Retry later with the same idempotency key to get its response.\"}}"
-        );
-    }
-
-    #[tokio::test]
-    async fn truncated_response_includes_original_status() {
-        let (parts, text) =
-            document(problem(&ProxyError::ResponseTruncated(StatusCode::CREATED, IdempotencyStatus::Executed))).await;
-        assert_eq!(parts.status, 502);
-        let value: Value = serde_json::from_str(&text).unwrap();
-        assert_eq!(value["original_status"], 201);
-    }
-
-    #[tokio::test]
-    async fn retry_after_and_allow_depend_on_problem() {
-        let aborted = problem(&ProxyError::NoResponse(UnknownReason::UpstreamTimeout));
-        assert_eq!(document(aborted).await.0.headers.get("retry-after"), None);
-        let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed { close: false })).await;
-        assert_eq!(parts.headers["allow"], ALLOWED_METHODS);
     }
 }

@@ -133,15 +133,11 @@ fn exit_code_table_matches_help() {
 
 #[test]
 fn problem_type_table_matches_source() {
-    let source = read_repo_file("src/proxy/reply/problem.rs");
-    // Each problem is constructed as `Self::new(status, "type", ...)` or `Self::unavailable("type", ...)`.
-    let literals = |call, position| {
-        source.split(call).skip(1).filter_map(move |arguments: &str| {
-            Some(arguments.split(',').nth(position)?.trim().strip_prefix('"')?.strip_suffix('"')?.to_owned())
-        })
-    };
-    let types = literals("Self::new(", 1).chain(literals("Self::unavailable(", 0));
-    assert_eq!(table_column(HTTP_REFERENCE, "Problem types", 1), types.collect());
+    let source = read_repo_file("src/proxy/reply/problem/problem_type.rs");
+    let variants = source.split_once("enum ProblemType {").unwrap().1.split_once('}').unwrap().0;
+    let variants: BTreeSet<_> = variants.split_whitespace().map(|name| name.replace(',', "").to_lowercase()).collect();
+    let documented = table_column(HTTP_REFERENCE, "Problem types", 1);
+    assert_eq!(variants, documented.iter().map(|name| name.replace('-', "")).collect());
 }
 
 /// Returns the text of each section of the troubleshooting page by its anchor, without its subsections.

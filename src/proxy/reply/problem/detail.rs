@@ -35,7 +35,7 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
 }
 
 /// Describes how the route handles a retry after an unknown outcome.
-pub(super) fn retry_behavior(policy: &Policy) -> &'static str {
+pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
     match &policy.unknown {
         OnUnknown::Hold => {
             "A retry with the same idempotency key will not execute it again; check the result through the API \

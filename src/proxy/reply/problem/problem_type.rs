@@ -1,0 +1,100 @@
+//! The problem types, which `docs/reference/http.md` describes. Clients depend on their names.
+
+use http::StatusCode;
+
+use crate::idempotency::protocol::rejection::SdkCategory;
+
+/// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum ProblemType {
+    KeyMissing,
+    KeyInvalid,
+    CallerUnknown,
+    RequestInvalid,
+    MethodNotAllowed,
+    RequestTimeout,
+    InProgress,
+    OutcomeUnknown,
+    ResponseNotStored,
+    CallerChanged,
+    RequestTooLarge,
+    KeyReused,
+    NotImplemented,
+    UpstreamUnreachable,
+    StoreUnavailable,
+    IdentityUnavailable,
+    Overloaded,
+    Draining,
+    UpstreamTimeout,
+    LoopDetected,
+}
+
+impl ProblemType {
+    /// Returns the usual status and title.
+    pub(super) fn defaults(self) -> (StatusCode, &'static str) {
+        match self {
+            Self::KeyMissing => (StatusCode::BAD_REQUEST, "Idempotency key missing"),
+            Self::KeyInvalid => (StatusCode::BAD_REQUEST, "Idempotency key invalid"),
+            Self::CallerUnknown => (StatusCode::BAD_REQUEST, "Caller unknown"),
+            Self::RequestInvalid => (StatusCode::BAD_REQUEST, "Request invalid"),
+            Self::MethodNotAllowed => (StatusCode::METHOD_NOT_ALLOWED, "Method not allowed"),
+            Self::RequestTimeout => (StatusCode::REQUEST_TIMEOUT, "Request timeout"),
+            Self::InProgress => (StatusCode::CONFLICT, "Request in progress"),
+            Self::OutcomeUnknown => (StatusCode::CONFLICT, "Outcome unknown"),
+            Self::ResponseNotStored => (StatusCode::CONFLICT, "Response not stored"),
+            Self::CallerChanged => (StatusCode::CONFLICT, "Caller changed"),
+            Self::RequestTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "Request too large"),
+            Self::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, "Idempotency key reused"),
+            Self::NotImplemented => (StatusCode::NOT_IMPLEMENTED, "Transfer coding not implemented"),
+            Self::UpstreamUnreachable => (StatusCode::BAD_GATEWAY, "Upstream unreachable"),
+            Self::StoreUnavailable => (StatusCode::SERVICE_UNAVAILABLE, "Store unavailable"),
+            Self::IdentityUnavailable => (StatusCode::SERVICE_UNAVAILABLE, "Identity unavailable"),
+            Self::Overloaded => (StatusCode::SERVICE_UNAVAILABLE, "Overloaded"),
+            Self::Draining => (StatusCode::SERVICE_UNAVAILABLE, "Shutting down"),
+            Self::UpstreamTimeout => (StatusCode::GATEWAY_TIMEOUT, "Upstream timeout"),
+            Self::LoopDetected => (StatusCode::LOOP_DETECTED, "Loop detected"),
+        }
+    }
+
+    /// Returns whether the problem is about an existing record.
+    pub(super) fn has_record(self) -> bool {
+        match self {
+            Self::InProgress
+            | Self::OutcomeUnknown
+            | Self::ResponseNotStored
+            | Self::CallerChanged
+            | Self::KeyReused => true,
+            Self::KeyMissing
+            | Self::KeyInvalid
+            | Self::CallerUnknown
+            | Self::RequestInvalid
+            | Self::MethodNotAllowed
+            | Self::RequestTimeout
+            | Self::RequestTooLarge
+            | Self::NotImplemented
+            | Self::UpstreamUnreachable
+            | Self::StoreUnavailable
+            | Self::IdentityUnavailable
+            | Self::Overloaded
+            | Self::Draining
+            | Self::UpstreamTimeout
+            | Self::LoopDetected => false,
+        }
+    }
+
+    /// Returns the kind of error that a Stripe-style SDK raises.
+    pub(super) fn sdk_category(self) -> SdkCategory {
+        if matches!(
+            self,
+            Self::KeyMissing | Self::KeyInvalid | Self::KeyReused | Self::InProgress | Self::CallerChanged
+        ) {
+            SdkCategory::Idempotency
+        } else if matches!(self, Self::OutcomeUnknown | Self::ResponseNotStored) {
+            // These can have status 409, but are not caused by the request.
+            SdkCategory::Api
+        } else {
+            self.defaults().0.into()
+        }
+    }
+}
