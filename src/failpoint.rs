@@ -32,7 +32,7 @@ pub(crate) enum Point {
     /// A stage of a write to any store backend.
     #[cfg(any(test, feature = "failpoints"))]
     #[strum(disabled)]
-    Store(crate::idempotency::protocol::swap::WriteKind, Stage),
+    Store(crate::idempotency::WriteKind, Stage),
 }
 
 #[cfg(any(test, feature = "failpoints"))]

@@ -18,9 +18,14 @@ pub(crate) mod samples;
 pub(crate) mod shadow;
 
 pub(crate) use self::{
-    identity::{caller::Caller, keyring::KeyId},
-    protocol::decide::{Admission, PassthroughReason},
-    record::response::HeaderList,
+    identity::{caller::Caller, keyring::KeyId, stamp::Stamp},
+    message::{FieldSource, Message},
+    protocol::{
+        decide::{Admission, PassthroughReason},
+        rejection::{InvalidRequest, Overload, TokenRejection},
+        swap::{RecordPhase, WriteKind},
+    },
+    record::{details::RequestDetails, response::HeaderList},
 };
 pub use self::{
     identity::{

@@ -23,10 +23,10 @@ pub(crate) use path::{PathTemplate, canonical};
 use when::FailedCondition;
 
 use crate::idempotency::{
-    Admission, IdempotencyKey, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
+    Admission, IdempotencyKey, InvalidRequest, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
     identity::fingerprint::overriding_methods,
     policy::{Mode, condition::Condition},
-    protocol::{decide, rejection::InvalidRequest},
+    protocol::decide,
 };
 
 /// One `[[route]]`, or the `[defaults]`.

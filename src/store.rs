@@ -67,8 +67,8 @@ pub(crate) use self::{
 };
 use crate::{
     idempotency::{
-        ClaimToken, Expect, Record, RecordId, StoredRecord, SwapResult, Write,
-        protocol::swap::{Condition, RecordPhase, Transition, WriteKind},
+        ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
+        protocol::swap::{Condition, Transition},
     },
     runtime::memory_budget::MemoryBudget,
     telemetry::metrics::{StoreMetrics, StoreOp},

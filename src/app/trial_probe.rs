@@ -7,8 +7,7 @@ use http::Request;
 use crate::{
     config::{Settings, is_credential_name},
     idempotency::{
-        IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
-        message::FieldSource,
+        FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
         policy::probe_plan::{Placeholder, escape},
         protocol::acquire::ProbeOutcome,
         record::FirstAttempt,

@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        message::{FieldSource, JsonPointer, ParseSourceError},
+        FieldSource,
+        message::{JsonPointer, ParseSourceError},
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ReferenceSource,
             ScopeSource, StatusPattern, Uniqueness,

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use strum::IntoEnumIterator;
 
 use super::Point;
-use crate::idempotency::protocol::swap::WriteKind;
+use crate::idempotency::WriteKind;
 
 /// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
@@ -185,7 +185,7 @@ mod tests {
     use super::{Plan, Trigger, names, parse_point, point_name};
     use crate::{
         failpoint::{Defect, Point, Stage},
-        idempotency::protocol::swap::WriteKind,
+        idempotency::WriteKind,
     };
 
     fn trigger(text: &str) -> Trigger {

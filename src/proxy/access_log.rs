@@ -15,7 +15,7 @@ use super::{
     request::{InboundHead, RequestContext, client, is_trusted},
 };
 use crate::{
-    idempotency::{Admission, RecordId, Rejection, message::FieldSource, policy::KeyRules},
+    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
     routes::Route,
     telemetry::{
         metrics::{RequestOutcome, RouteMetrics},

@@ -29,10 +29,7 @@ pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
     BoxError,
-    idempotency::{
-        HeaderList, Rejection,
-        protocol::rejection::{InvalidRequest, Overload},
-    },
+    idempotency::{HeaderList, InvalidRequest, Overload, Rejection},
     upstream::{self, headers::list},
 };
 

@@ -17,10 +17,7 @@ use super::{
     request::{RequestContext, validate::ProtocolError},
 };
 use crate::{
-    idempotency::{
-        Policy, Rejection, UnknownReason, WallMillis,
-        protocol::rejection::{Overload, retry_after},
-    },
+    idempotency::{Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after},
     routes::Route,
     telemetry::metrics::RequestOutcome,
 };

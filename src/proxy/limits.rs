@@ -14,9 +14,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    idempotency::{
-        Disposition, NotStored, RouteName, StoredBody, identity::caller::CallerTag, protocol::rejection::Overload,
-    },
+    idempotency::{Disposition, NotStored, Overload, RouteName, StoredBody, identity::caller::CallerTag},
     routes::{Route, RouteTable},
     store::Store,
     telemetry::LogLimiter,

@@ -19,7 +19,7 @@ use self::{
 };
 use super::{ConfigSnapshot, Proxy, body::Body, limits::ExecutionPermit};
 use crate::{
-    idempotency::{RequestHead, protocol::rejection::Overload},
+    idempotency::{Overload, RequestHead},
     routes::Route,
     upstream::headers::{self, ClientHop, RequestKind, RewriteError},
 };

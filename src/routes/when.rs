@@ -8,10 +8,8 @@ use std::{cell::LazyCell, collections::HashMap, sync::Arc};
 
 use super::{Route, Routed};
 use crate::idempotency::{
-    Admission, PassthroughReason, Rejection, RequestHead,
-    message::{ExtractError, Message},
+    Admission, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead, message::ExtractError,
     policy::condition::Condition,
-    protocol::rejection::InvalidRequest,
 };
 
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(

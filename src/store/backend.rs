@@ -18,8 +18,8 @@ use super::{
     suspension::SuspendReason,
 };
 use crate::idempotency::{
-    ClaimToken, Record, RecordId,
-    protocol::swap::{Condition, WriteKind},
+    ClaimToken, Record, RecordId, WriteKind,
+    protocol::swap::Condition,
     record::codec::{self, DecodeError},
 };
 

@@ -20,10 +20,10 @@ use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
 
 use super::compress::{compress, decompress, may_compress};
 use crate::idempotency::{
-    KeyId, Keyring, Record, RecordId, RecordSummary, StoreKey,
+    KeyId, Keyring, Record, RecordId, RecordSummary, RequestDetails, StoreKey,
     record::{
         codec::{self, DecodeError, Encoding, decode_references, encode_references},
-        details::{References, RequestDetails},
+        details::References,
     },
 };
 
@@ -443,7 +443,7 @@ mod tests {
             request_id: Some("i".repeat(128)),
             trace_id: Some([7; 16]),
             references: References::Plain(vec![reference; MAX_REFERENCES]),
-            stamp: Some(crate::idempotency::identity::stamp::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
+            stamp: Some(crate::idempotency::Stamp { uuid: [1; 16], field_hash: [2; 4] }),
             first_started_at: Some(3),
             later_fields: vec![9; codec::MAX_LATER_FIELDS_LEN],
         };

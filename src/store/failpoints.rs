@@ -16,9 +16,7 @@ use super::{
 use crate::{
     failpoint::{self, Defect, Point, Stage},
     idempotency::{
-        Record, RecordId, State, UnknownReason,
-        protocol::swap::{Condition, RecordPhase, WriteKind},
-        record::codec,
+        Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition, record::codec,
     },
 };
 

@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        CallerTag, ClaimToken, Fingerprint, Record, RecordId, State, UnknownReason, WallMillis,
-        protocol::swap::{Condition, RecordPhase, WriteKind},
+        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason, WallMillis, WriteKind,
+        protocol::swap::Condition,
         record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
     },
     routes::id_settings::IdSettings,

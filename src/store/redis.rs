@@ -46,11 +46,7 @@ use super::{
     suspension::SuspendReason,
 };
 use crate::{
-    idempotency::{
-        ClaimToken, Record, RecordId, State,
-        protocol::swap::{Condition, WriteKind},
-        record::codec,
-    },
+    idempotency::{ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec},
     telemetry::timestamp,
 };
 

@@ -12,7 +12,7 @@ use super::{
     humanize, yaml,
 };
 use crate::{
-    idempotency::{Policy, message::FieldSource, policy::InFlight},
+    idempotency::{FieldSource, Policy, policy::InFlight},
     routes::{Route, RouteTable},
 };
 

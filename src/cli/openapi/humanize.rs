@@ -6,7 +6,7 @@ use http::HeaderName;
 
 use crate::{
     cli::output::pluralize,
-    idempotency::{Policy, message::FieldSource},
+    idempotency::{FieldSource, Policy},
 };
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.

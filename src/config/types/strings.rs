@@ -271,7 +271,7 @@ impl FromText for ScopeSource {
             "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
             "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
             // Validate the name with the parser for key sources, which use the same `query:NAME` syntax.
-            "query" => match text.parse::<crate::idempotency::message::FieldSource>() {
+            "query" => match text.parse::<crate::idempotency::FieldSource>() {
                 Ok(_) => Ok(Self::Query(name.to_owned())),
                 Err(error) => Err(ParseError::new(error.to_string())),
             },

@@ -7,7 +7,7 @@ use crate::{
         route_section::{Route, Rules},
         value::Located,
     },
-    idempotency::{message::FieldSource, policy::condition::Condition},
+    idempotency::{FieldSource, policy::condition::Condition},
 };
 
 /// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the fingerprint. Requests

@@ -11,7 +11,7 @@ use crate::{
         value::{List, Located, Span, later_span},
     },
     idempotency::{
-        message::FieldSource,
+        FieldSource,
         policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
     },
 };

@@ -15,8 +15,8 @@ use crate::{
         value::{FromText, List, ParseError, Span, later_span},
     },
     idempotency::{
-        ProbePlan,
-        message::{FieldSource, JsonPointer},
+        FieldSource, ProbePlan,
+        message::JsonPointer,
         policy::{
             BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
             probe_plan::{Placeholder, ProbePath, Search, Template},

@@ -8,8 +8,9 @@ use crate::{
         value::{FromText, ParseError},
     },
     idempotency::{
+        FieldSource,
         identity::caller::is_credential_header,
-        message::{FieldSource, ParseSourceError, request::is_same_name},
+        message::{ParseSourceError, request::is_same_name},
         policy::ReferenceSource,
         record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},
     },

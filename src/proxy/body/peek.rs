@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{MemoryBudget, Upload};
 use crate::{
     BoxError,
-    idempotency::{Rejection, protocol::rejection::InvalidRequest},
+    idempotency::{InvalidRequest, Rejection},
 };
 
 /// Reads `upload` until it ends, exceeds `limit` or the budget, or `timeout` has passed. Discards its trailers. Unlike

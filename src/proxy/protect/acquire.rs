@@ -15,11 +15,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Expect, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
-        protocol::{
-            acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
-            rejection::Overload,
-        },
+        Expect, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
+        protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
         record::{FirstAttempt, Resolver},
     },
     proxy::{

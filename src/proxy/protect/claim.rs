@@ -25,9 +25,8 @@ use self::{
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
     idempotency::{
-        Claim, ClaimToken, Disposition, Expect, StoreFailure, SwapResult, UnknownReason, Write,
-        protocol::{acquire::Event, rejection::Overload},
-        record::Resolver,
+        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason, Write,
+        protocol::acquire::Event, record::Resolver,
     },
     proxy::{Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus, request::RequestContext},
     routes::Route,

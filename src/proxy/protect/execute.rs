@@ -28,9 +28,9 @@ use super::{claim::ClaimGuard, operation::Operation, probe};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        Disposition, NotStored, Outcome, RecordId, Rejection, StoredBody, StoredResponse, UnknownReason,
+        Disposition, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody, StoredResponse, UnknownReason,
         probe::shape::Sample,
-        protocol::{decide, rejection::Overload},
+        protocol::decide,
         record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
     },
     proxy::{

@@ -9,12 +9,11 @@ use parking_lot::Mutex;
 use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{
     idempotency::{
-        Rejection,
+        FieldSource, Message, Rejection,
         identity::{
             caller::{self, UpstreamIdentity},
             digest::Digest,
         },
-        message::{FieldSource, Message},
         policy::ForwardAuth,
     },
     proxy::request::RequestContext,

@@ -13,9 +13,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Caller, Policy, Rejection,
+        Caller, InvalidRequest, Policy, Rejection, TokenRejection,
         identity::caller::{CallerError, VerifiedIdentity, bearer_token, signed::is_ntlm},
-        protocol::rejection::{InvalidRequest, TokenRejection},
     },
     jwt::{Verifier, VerifyError},
     proxy::{access_log::AccessLog, request::RequestContext},

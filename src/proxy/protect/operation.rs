@@ -9,11 +9,11 @@ use tokio::time::Instant;
 use super::claim;
 use crate::{
     idempotency::{
-        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection,
-        identity::stamp::{Insertion, Stamp},
+        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection, RequestDetails, Stamp,
+        identity::stamp::Insertion,
         policy::{BodyFormat, FingerprintRules},
         record::{
-            details::{Reference, References, RequestDetails},
+            details::{Reference, References},
             reference,
         },
     },

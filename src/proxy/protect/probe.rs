@@ -19,9 +19,10 @@ use super::{auth_request, claim, operation::Operation};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        IdempotencyKey, NotStored, ProbePlan, RecordId, StoredBody, StoredResponse, WallMillis,
+        FieldSource, IdempotencyKey, Message, NotStored, Overload, ProbePlan, RecordId, StoredBody, StoredResponse,
+        WallMillis,
         identity::{caller::is_csrf_header, fingerprint::is_method_override},
-        message::{FieldSource, Message, request::filter_headers},
+        message::request::filter_headers,
         policy::{
             AuthorizeRequest, Policy,
             probe_plan::{Placeholder, ProbePath, Values},
@@ -30,10 +31,7 @@ use crate::{
             control::{self, Control},
             verdict::{self, ProbeResponse, Verdict},
         },
-        protocol::{
-            acquire::{Event, ProbeOutcome},
-            rejection::Overload,
-        },
+        protocol::acquire::{Event, ProbeOutcome},
         record::{
             FirstAttempt,
             response::{is_replayable, replayable_headers},

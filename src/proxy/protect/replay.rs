@@ -11,10 +11,7 @@ use super::{
     operation::Operation,
 };
 use crate::{
-    idempotency::{
-        Rejection, StoredResponse, policy::AuthorizeRequest, protocol::rejection::Overload,
-        record::response::BODY_HASH_HEADER,
-    },
+    idempotency::{Overload, Rejection, StoredResponse, policy::AuthorizeRequest, record::response::BODY_HASH_HEADER},
     proxy::{
         access_log::AccessLog,
         error::ProxyError,

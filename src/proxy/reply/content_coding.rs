@@ -17,10 +17,7 @@ use tokio::sync::Semaphore;
 
 use crate::{
     BoxError,
-    idempotency::{
-        HeaderList, StoredBody, StoredResponse, protocol::rejection::Overload,
-        record::response::UNREQUESTED_CODING_HEADER,
-    },
+    idempotency::{HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER},
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,

@@ -16,8 +16,8 @@ pub(crate) use self::problem_type::ProblemType;
 use super::IdempotencyStatus;
 use crate::{
     idempotency::{
-        HeaderList, Policy, RecordId, Rejection,
-        protocol::rejection::{Overload, SdkError, TokenRejection, retry_after},
+        HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection,
+        protocol::rejection::{SdkError, retry_after},
     },
     proxy::{
         body::{self, Body},

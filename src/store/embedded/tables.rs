@@ -7,7 +7,7 @@ use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::clock::ClockSample;
 use crate::{
-    idempotency::{RecordId, StoreTime, protocol::swap::RecordPhase, record::codec},
+    idempotency::{RecordId, RecordPhase, StoreTime, record::codec},
     store::backend::{HEAD_LEN, Row, Selection},
 };
 

@@ -26,7 +26,7 @@ use super::{
     unexpected_reply,
 };
 use crate::{
-    idempotency::{ClaimToken, RecordId, RouteName, State, protocol::swap::WriteKind},
+    idempotency::{ClaimToken, RecordId, RouteName, State, WriteKind},
     store::{
         StoreError,
         backend::{Change, When, Written},

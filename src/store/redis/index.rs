@@ -28,7 +28,7 @@ use super::{
     scripts::{self, Script},
 };
 use crate::{
-    idempotency::{ClaimToken, RecordId, protocol::swap::RecordPhase, record::codec},
+    idempotency::{ClaimToken, RecordId, RecordPhase, record::codec},
     store::{
         StoreError,
         backend::{Row, RowPage},

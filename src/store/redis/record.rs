@@ -24,8 +24,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        RecordId,
-        protocol::swap::{Condition, RecordPhase},
+        RecordId, RecordPhase,
+        protocol::swap::Condition,
         record::codec::{self, DecodeError},
     },
     store::{

@@ -6,7 +6,7 @@
 use http::StatusCode;
 use strum::{IntoStaticStr, VariantArray};
 
-use crate::idempotency::{Rejection, protocol::rejection::Overload};
+use crate::idempotency::{Overload, Rejection};
 
 /// How a request was handled (label `outcome`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]

@@ -11,10 +11,7 @@ use tokio::time::Instant;
 
 use crate::{
     failpoint::{self, Point},
-    idempotency::{
-        HeaderList, NotStored, Policy, RouteName, UnknownReason,
-        identity::stamp::{Insertion, Stamp},
-    },
+    idempotency::{HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion},
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Reservation, ResponseBuffer},

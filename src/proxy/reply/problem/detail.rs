@@ -3,14 +3,12 @@
 use http::HeaderMap;
 
 use crate::idempotency::{
-    Policy, WallMillis,
+    FieldSource, InvalidRequest, Overload, Policy, WallMillis,
     identity::{
         caller::{compared_headers, is_credential_header},
         key::KeyError,
     },
-    message::FieldSource,
     policy::{Anonymous, OnUnknown, Uniqueness},
-    protocol::rejection::{InvalidRequest, Overload},
 };
 
 /// Lists where a client can send the key, such as `idempotency-key header or JSON member /id`.
