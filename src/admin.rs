@@ -30,7 +30,13 @@ use tokio::{
     sync::{Notify, mpsc, oneshot},
 };
 
-use self::{api_types::Reloaded, auth::Auth, error::ApiError, extract::Json, readiness::ReadinessCheck};
+use self::{
+    api_types::Reloaded,
+    auth::Auth,
+    error::ApiError,
+    extract::Json,
+    readiness::{NotReady, ReadinessCheck},
+};
 use crate::{
     jwt::Verifier,
     routes::{RouteTable, report::Report},
@@ -179,7 +185,8 @@ async fn startupz(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     health_response(admin.readiness_check.startup_reason().await.into_iter().collect())
 }
 
-fn health_response(reasons: Vec<&'static str>) -> impl IntoResponse {
+fn health_response(reasons: Vec<NotReady>) -> impl IntoResponse {
+    let reasons: Vec<_> = reasons.into_iter().map(NotReady::description).collect();
     let status = if reasons.is_empty() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (status, Json(json!({ "ready": reasons.is_empty(), "reasons": reasons })))
 }
@@ -226,7 +233,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
         "version": env!("CARGO_PKG_VERSION"),
         "since": timestamp::rfc3339(admin.metrics.started_at()),
         "ready": reasons.is_empty(),
-        "reasons": reasons,
+        "reasons": reasons.into_iter().map(NotReady::description).collect::<Vec<_>>(),
         "routes": admin.metrics.route_totals(),
         "configuration": **admin.configuration.load(),
     }))

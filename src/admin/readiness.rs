@@ -17,7 +17,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 use super::error::ApiError;
 use crate::{
-    jwt::Verifier,
+    jwt::{self, Verifier},
     runtime::shutdown::{Phase, Shutdown},
     store::{Store, StoreError, suspension::SuspendReason},
     telemetry::log::with_sources,
@@ -30,14 +30,37 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 /// time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-const STORE_NO_RESPONSE: &str = "store: no response";
+/// Why an instance is not ready.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NotReady {
+    Draining,
+    StoreUnreachable,
+    StoreRefused,
+    StoreNoResponse,
+    Suspended(SuspendReason),
+    NoSigningKeys,
+}
+
+impl NotReady {
+    /// Returns a fixed text, because `/readyz` is unauthenticated and must not leak addresses or store error messages.
+    pub(super) fn description(self) -> &'static str {
+        match self {
+            Self::Draining => "draining",
+            Self::StoreUnreachable => "store: unreachable",
+            Self::StoreRefused => "store: refused",
+            Self::StoreNoResponse => "store: no response",
+            Self::Suspended(reason) => reason.description(),
+            Self::NoSigningKeys => jwt::NO_KEYS,
+        }
+    }
+}
 
 /// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
 pub(super) struct ReadinessCheck {
     store: Arc<Store>,
     shutdown: Shutdown,
     /// The time and result of the last ping. The lock is held during a ping so that only one runs at a time.
-    last_ping: Mutex<Option<(Instant, Result<(), &'static str>)>>,
+    last_ping: Mutex<Option<(Instant, Result<(), NotReady>)>>,
     /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
     /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow mode), a store
@@ -61,12 +84,11 @@ impl ReadinessCheck {
         self.verifier.store(verifier);
     }
 
-    /// Returns the reasons why the instance is not ready, or none if it is. They are fixed strings because `/readyz` is
-    /// unauthenticated and must not leak addresses or store error messages.
-    pub(super) async fn reasons(&self, exclude_store: bool) -> Vec<&'static str> {
+    /// Returns the reasons why the instance is not ready, or none if it is.
+    pub(super) async fn reasons(&self, exclude_store: bool) -> Vec<NotReady> {
         let mut reasons = Vec::new();
         if self.shutdown.phase() > Phase::Running {
-            reasons.push("draining");
+            reasons.push(NotReady::Draining);
         }
         if !self.has_protected_routes.load(Relaxed) {
             return reasons;
@@ -74,27 +96,25 @@ impl ReadinessCheck {
         if !exclude_store && let Err(reason) = self.ping_store().await {
             reasons.push(reason);
         }
-        if let Some(Err(reason)) = self.verifier.load().as_ref().map(|verifier| verifier.readiness()) {
-            reasons.push(reason);
+        if self.verifier.load().as_ref().is_some_and(|verifier| verifier.readiness().is_err()) {
+            reasons.push(NotReady::NoSigningKeys);
         }
         reasons
     }
 
     /// Returns the reason if this instance has not shown that it can use its store, whatever the routes' modes.
-    pub(super) async fn startup_reason(&self) -> Option<&'static str> {
+    pub(super) async fn startup_reason(&self) -> Option<NotReady> {
         // These come from a store that has accepted the login, and affect the old instances too.
         const SHARED: [SuspendReason; 3] = [SuspendReason::Full, SuspendReason::LowDisk, SuspendReason::DataLoss];
         let reason = self.ping_store().await.err()?;
-        let is_reason = |suspension: &SuspendReason| suspension.description() == reason;
+        let NotReady::Suspended(reported) = reason else { return Some(reason) };
         // A full store may be unable to save the ID settings, and that suspension is the one that a ping reports.
-        let is_shared = |shared: &SuspendReason| {
-            is_reason(shared) || (SuspendReason::ALL.iter().any(is_reason) && self.store.is_suspended_for(*shared))
-        };
+        let is_shared = |shared: &SuspendReason| *shared == reported || self.store.is_suspended_for(*shared);
         (!SHARED.iter().any(is_shared)).then_some(reason)
     }
 
     /// Returns the reason if the store is not ready. Logs only when the result changes.
-    async fn ping_store(&self) -> Result<(), &'static str> {
+    async fn ping_store(&self) -> Result<(), NotReady> {
         let mut last_ping = self.last_ping.lock().await;
         if let Some((at, result)) = *last_ping
             && at.elapsed() < PING_CACHE_TTL
@@ -103,11 +123,14 @@ impl ReadinessCheck {
         }
         let previous = last_ping.map(|(_, result)| result);
         let ping = tokio::time::timeout(PING_TIMEOUT, self.store.ping()).await.ok();
-        let result =
-            ping.as_ref().map_or(Err(STORE_NO_RESPONSE), |ping| ping.as_ref().map_err(not_ready_reason).copied());
+        let result = ping
+            .as_ref()
+            .map_or(Err(NotReady::StoreNoResponse), |ping| ping.as_ref().map_err(not_ready_reason).copied());
         match (ping, previous) {
             _ if previous == Some(result) => {}
-            (Some(Ok(())), Some(Err(reason))) => tracing::info!(previous_reason = reason, "store is healthy again"),
+            (Some(Ok(())), Some(Err(reason))) => {
+                tracing::info!(previous_reason = reason.description(), "store is healthy again");
+            }
             (Some(Ok(())), _) => {}
             (Some(Err(error)), _) => {
                 tracing::warn!(error = with_sources(&error), "not ready: store health check failed")
@@ -131,16 +154,16 @@ pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
     Ok(excludes_store)
 }
 
-fn not_ready_reason(error: &StoreError) -> &'static str {
+fn not_ready_reason(error: &StoreError) -> NotReady {
     match error {
-        StoreError::Unreachable(_) => "store: unreachable",
+        StoreError::Unreachable(_) => NotReady::StoreUnreachable,
         // `Corrupt` and `NotLoaded` never result from a ping. They only make the match exhaustive.
         StoreError::Refused(_)
         | StoreError::Frozen(_)
         | StoreError::Corrupt(_)
         | StoreError::NotLoaded(_)
-        | StoreError::Busy => "store: refused",
-        StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => reason.description(),
-        StoreError::Indeterminate(_) => STORE_NO_RESPONSE,
+        | StoreError::Busy => NotReady::StoreRefused,
+        StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => NotReady::Suspended(*reason),
+        StoreError::Indeterminate(_) => NotReady::StoreNoResponse,
     }
 }
