@@ -17,7 +17,8 @@ use crate::{
 };
 
 /// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and the admin settings.
-pub(crate) async fn run_checks(settings: &Settings) -> Vec<Finding> {
+/// Also returns whether the store is reachable.
+pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
     // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
     for (url, service) in &settings.proxy.lookup_services {
@@ -32,7 +33,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> Vec<Finding> {
     results.extend(certificates::configured(settings).map(|(section, validity)| check_certificate(section, validity)));
     results.push(check_fd_limit(settings));
     results.push(check_admin(settings));
-    results
+    (results, is_reachable)
 }
 
 /// Connects to each URL, and reports the first that is unreachable.

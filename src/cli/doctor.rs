@@ -50,11 +50,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         results.push(Finding::warning("configuration", message, warning.hint.clone().unwrap_or_default()));
     }
     admin_client::block_on(async {
-        results.extend(run_checks(&loaded.settings).await);
-        let is_store_unreachable = results
-            .iter()
-            .any(|result| result.check.starts_with("store") && result.severity == CheckStatus::Unreachable);
-        if !is_store_unreachable {
+        let (findings, is_store_reachable) = run_checks(&loaded.settings).await;
+        results.extend(findings);
+        if is_store_reachable {
             results.extend(check_unknown_records(&loaded.settings).await);
         }
         results.extend(check_running_instance(&loaded.settings).await);

@@ -29,7 +29,7 @@ use super::{
 use crate::{
     admin, format_host_port,
     idempotency::{
-        Policy, RouteName,
+        FieldSource, Policy, RouteName,
         policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
         record::details::MAX_REFERENCES,
     },
@@ -153,6 +153,15 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
 fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else { return None };
     Some(&name.0)
+}
+
+/// Returns whether the `scope` entry `source` reads `field`.
+fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
+    match (source, field) {
+        (ScopeSource::Query(one), FieldSource::Query(other)) => one == other,
+        (_, FieldSource::Header(name)) => header_of(source) == Some(name),
+        _ => false,
+    }
 }
 
 /// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without OTLP support.

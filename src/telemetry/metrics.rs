@@ -42,7 +42,7 @@ pub struct Metrics {
     route_families: RouteFamilies,
     /// Keyed by route name and mode. Entries outlive a reload that removes the route, because its requests may still be
     /// running and the route may be added again.
-    routes: Mutex<HashMap<(RouteName, &'static str), Arc<RouteMetrics>>>,
+    routes: Mutex<HashMap<(RouteName, Option<Mode>), Arc<RouteMetrics>>>,
     upstream_failures: PerLabel<UpstreamPhase, Counter>,
     limits_reached: PerLabel<Limit, Counter>,
     ignored_keys: [Counter; METHODS.len()],
@@ -118,17 +118,17 @@ impl Metrics {
 
     /// Returns the metrics for a route, creating them on first use.
     pub fn route(&self, name: &RouteName, mode: Mode) -> Arc<RouteMetrics> {
-        self.route_series(name, mode.as_str())
+        self.route_series(name, Some(mode))
     }
 
     /// Returns the metrics for requests that were rejected before routing.
     pub fn no_route(&self) -> Arc<RouteMetrics> {
-        self.route_series(&RouteName::from(NO_ROUTE), "none")
+        self.route_series(&RouteName::from(NO_ROUTE), None)
     }
 
-    fn route_series(&self, name: &RouteName, mode: &'static str) -> Arc<RouteMetrics> {
+    fn route_series(&self, name: &RouteName, mode: Option<Mode>) -> Arc<RouteMetrics> {
         let mut routes = self.routes.lock();
-        let make = || Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode));
+        let make = || Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode.map_or("none", Mode::as_str)));
         Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
     }
 
@@ -140,7 +140,7 @@ impl Metrics {
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
         let routes = self.routes.lock();
-        let enforcing = routes.iter().filter(|((_, mode), _)| *mode == Mode::Enforce.as_str());
+        let enforcing = routes.iter().filter(|((_, mode), _)| *mode == Some(Mode::Enforce));
         enforcing.map(|((name, _), metrics)| (name.to_string(), metrics.totals())).collect()
     }
 
@@ -152,7 +152,7 @@ impl Metrics {
     /// Returns the names of all routes that have been in shadow mode since startup.
     pub fn shadow_routes(&self) -> BTreeSet<Arc<str>> {
         let routes = self.routes.lock();
-        routes.keys().filter(|(_, mode)| *mode == Mode::Shadow.as_str()).map(|(name, _)| Arc::clone(&name.0)).collect()
+        routes.keys().filter(|(_, mode)| *mode == Some(Mode::Shadow)).map(|(name, _)| Arc::clone(&name.0)).collect()
     }
 
     /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as `_none`, so that stored

@@ -8,7 +8,7 @@ use crate::{
     config::{Settings, format_duration, format_size},
     idempotency::{
         Admission, Caller, FieldSource, Fingerprint, IdempotencyKey, InvalidRequest, PassthroughReason, Policy,
-        RecordId, RouteName, TokenRejection,
+        RecordId, TokenRejection,
         identity::{
             caller::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
             key::KeyError,
@@ -112,7 +112,7 @@ fn describe_key(policy: &Policy, request: &ExplainRequest) -> String {
 }
 
 fn describe_route(route: &Route) -> String {
-    if &*route.name.0 == RouteName::DEFAULTS {
+    if route.template().is_none() {
         return "no [[route]] matches, using [defaults]".to_owned();
     }
     let host = route.matcher.host.as_ref().map(HostPattern::to_string).unwrap_or_default();
@@ -358,13 +358,13 @@ fn describe_caller(
         let alone = ScopeRules { sources: vec![(*source).clone()], ..ScopeRules::default() };
         Caller::identify(&alone, &request.headers, request.head().query(), credentials).is_ok()
     };
-    let present: Vec<String> = rules.sources.iter().filter(is_present).map(ToString::to_string).collect();
+    let present: Vec<_> = rules.sources.iter().filter(is_present).collect();
     if present.is_empty() {
         return "anonymous: requests without credentials count as one caller (anonymous = \"share\")".to_owned();
     }
     let jwt = if caller.uses_unverified_jwt() { ", using the issuer and user of an unverified JWT" } else { "" };
-    let certificate_note =
-        if present.contains(&ScopeSource::ClientCert.to_string()) { ", certificate not verified" } else { "" };
+    let certificate_note = if present.contains(&&ScopeSource::ClientCert) { ", certificate not verified" } else { "" };
+    let present: Vec<_> = present.into_iter().map(ToString::to_string).collect();
     format!("identified by {}{jwt}{certificate_note}", present.join(" and "))
 }
 

@@ -176,7 +176,8 @@ fn missing_parameter(
         FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => return None,
     };
     let is_required = is_parameter_required(&route.policy);
-    let is_key = |found: &str| found == name || (location == "header" && found.eq_ignore_ascii_case(&name));
+    let ignores_case = matches!(field, FieldSource::Header(_));
+    let is_key = |found: &str| found == name || (ignores_case && found.eq_ignore_ascii_case(&name));
     let declared = document.find_parameter(location, operation, is_key).or_else(|| {
         // For an external `$ref`, only the component name is known, and it may be spelled differently.
         document

@@ -2,6 +2,7 @@
 
 use http::Method;
 
+use super::reads_field;
 use crate::{
     config::{
         file::ConfigFile,
@@ -81,10 +82,7 @@ pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
 
 /// A credential cannot be the key, and the key cannot be in `scope`: it is not secret and does not identify a caller.
 fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
-    let text = field.to_string();
-    // Both are written as `KIND:NAME`, and `trusted-header:NAME` reads the same header as `header:NAME`.
-    let listed = rules.scope.value.iter().find(|entry| entry.value.to_string().trim_start_matches("trusted-") == text);
-    if let Some(entry) = listed {
+    if let Some(entry) = rules.scope.value.iter().find(|entry| reads_field(&entry.value, field)) {
         let place = if matches!(field, FieldSource::Header(_)) { "key header" } else { "key" };
         let message = format!("`{}` cannot be both the {place} and an entry in `scope`", entry.value.name());
         let hint = "in `scope`, list a credential that identifies the caller";

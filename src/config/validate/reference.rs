@@ -1,5 +1,6 @@
 //! Parses and checks the `reference` setting. References are shown to operators, so they must not be credentials.
 
+use super::{header_of, reads_field};
 use crate::{
     config::{
         file::ConfigFile,
@@ -72,18 +73,17 @@ fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static s
     let name = field.name();
     if let FieldSource::Header(header) = field {
         // Clients often send the same headers to every route, so the settings of all routes count.
-        let in_scope = file.scope_sources().filter(|source| source.value.kind().ends_with("header"));
+        let in_scope = file.scope_sources().filter_map(|source| header_of(&source.value));
         let in_forward_auth = file.all_rules().flat_map(|rules| &rules.forward_auth.headers.value);
-        let mut credentials =
-            in_scope.map(|source| source.value.name()).chain(in_forward_auth.map(|entry| entry.value.as_str()));
-        if credentials.any(|credential| is_same_name(credential, name)) {
+        let mut credentials = in_scope.chain(in_forward_auth.map(|entry| &entry.value));
+        if credentials.any(|credential| is_same_name(credential.as_str(), name)) {
             return Some("`scope` or `forward_auth.headers` lists it as a credential");
         }
         if is_credential_header(header) {
             return Some(CREDENTIAL_NAME);
         }
     }
-    if file.scope_sources().any(|source| source.value.to_string() == field.to_string()) {
+    if file.scope_sources().any(|source| reads_field(&source.value, field)) {
         return Some("`scope` lists it as a credential");
     }
     is_credential_name(name).then_some(CREDENTIAL_NAME)
