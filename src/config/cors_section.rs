@@ -15,7 +15,6 @@ use crate::proxy::reply::cors;
 pub(super) struct Cors {
     /// Exact origins, such as `https://shop.example`, whose scripts may send the key header and read oncegate's errors
     /// and replays. The upstream still sets the CORS headers of its own responses.
-    #[schemars(extend("default" = []))]
     allow_origins: List<Origin>,
     /// Also let these origins read the responses to requests with cookies (`credentials: "include"`).
     #[schemars(extend("default" = false))]

@@ -2,7 +2,8 @@
 //!
 //! Each field declares the name, type, description and default of one key. Deserialization, typo suggestions, the JSON
 //! Schema and the tables in `docs/reference/configuration.md` all use these declarations, so write the doc comments of
-//! fields for users. Defaults are written as they would be in the file, and `de` applies them.
+//! fields for users. Defaults are written as they would be in the file, and `de` applies them. An
+//! `Option` defaults to `""` and a `List` to `[]`, unless the field declares another default.
 
 use std::path::PathBuf;
 
@@ -15,6 +16,7 @@ use super::{
     cors_section::Cors,
     jwt_section::Jwt,
     route_section::{Route, Rules},
+    schema::remove_defaults,
     tls_section::{ClientTls, ServerTls, UpstreamTls},
     types::{
         BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE,
@@ -85,7 +87,7 @@ pub(super) struct Server {
     pub(super) tls: ServerTls,
     /// Networks allowed to set `Forwarded`, `X-Forwarded-*` and `trusted-header:NAME` headers. These headers are
     /// removed from all other requests. Example: `"10.0.0.0/8"`. Peers on a Unix socket are always trusted.
-    #[schemars(extend("default" = []), transform = allow_string)]
+    #[schemars(transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
     /// Maximum concurrent client connections. Further connections wait to be accepted.
     #[schemars(extend("default" = 10000))]
@@ -120,7 +122,7 @@ pub(super) struct Server {
 pub(super) struct Upstream {
     /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not rewritten. With a
     /// list, requests are spread over all URLs and their DNS addresses.
-    #[schemars(required, transform = allow_string)]
+    #[schemars(required, transform = allow_string, transform = remove_defaults)]
     pub(super) url: Option<List<Target>>,
     /// HTTP version: `auto` (negotiated over TLS, otherwise 1.1), `1.1`, or `2` (with or without TLS).
     #[schemars(extend("default" = "auto"))]
@@ -166,7 +168,6 @@ pub(super) struct Store {
     pub(super) url: Located<Location>,
     /// Password or token for PostgreSQL or Redis, instead of one in `url`. It is not percent-encoded. From
     /// `${file:PATH}`, it is read again for each new connection.
-    #[schemars(extend("default" = ""))]
     pub(super) password: Located<Option<String>>,
     /// Separates deployments in one store. Instances with the same store and namespace share their records. 1 to 64
     /// letters, digits, `.`, `_` or `-`.
@@ -210,7 +211,6 @@ pub(super) struct Store {
     #[schemars(extend("default" = ""))]
     pub(super) wait_replicas: Located<ReplicaCount>,
     /// Sentinel credentials: `USER:PASS` or `:PASS`. The credentials in `url` are used for Redis itself.
-    #[schemars(extend("default" = ""))]
     pub(super) sentinel_auth: Located<Option<Credentials>>,
     /// TLS settings for PostgreSQL and the `rediss` schemes. For PostgreSQL, Sentinel and Cluster, setting any key here
     /// also enables TLS.
@@ -225,8 +225,7 @@ pub(super) struct Admin {
     pub(super) listen: Located<AdminListen>,
     /// Bearer token for the admin API and the web console. If both this and `token_file` are empty, only health
     /// checks and `/metrics` work.
-    #[schemars(extend("default" = ""))]
-    pub(super) token: Located<AdminToken>,
+    pub(super) token: Located<Option<AdminToken>>,
     /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a random token. Empty
     /// turns that off. For a configuration in `/etc/oncegate`, the default is in `/var/lib/oncegate`.
     #[schemars(extend("default" = "oncegate.token"))]
@@ -272,6 +271,5 @@ pub(super) struct Log {
 pub(super) struct Telemetry {
     /// OTLP/HTTP collector for traces, such as `http://HOST:4318`; `/v1/traces` is appended. Empty disables export. The
     /// `OTEL_*` environment variables take precedence. A build from source needs the `otlp` feature.
-    #[schemars(extend("default" = ""))]
-    pub(super) otlp_endpoint: Located<OtlpEndpoint>,
+    pub(super) otlp_endpoint: Located<Option<OtlpEndpoint>>,
 }

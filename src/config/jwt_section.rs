@@ -23,32 +23,25 @@ use crate::{
 pub(super) struct Jwt {
     /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. Required if a scope uses `jwt:CLAIM`. A URL
     /// is refreshed every 1 to 10 minutes, a file every 2 seconds.
-    #[schemars(extend("default" = ""))]
-    pub(super) jwks: Located<JwksLocation>,
+    pub(super) jwks: Located<Option<JwksLocation>>,
     /// Required value of the `iss` claim. Empty accepts any issuer.
-    #[schemars(extend("default" = ""))]
     pub(super) issuer: Located<Option<String>>,
     /// The `aud` claim must contain one of these values. Empty accepts any audience.
-    #[schemars(extend("default" = []))]
     pub(super) audience: List<String>,
 }
 
 /// The parsed value of `jwt.jwks`.
 #[derive(Clone, PartialEq)]
 pub(super) enum JwksLocation {
-    None,
     File(PathBuf),
     Url(Uri),
 }
 
 impl FromText for JwksLocation {
     const EXPECTED: &'static str = "a JWKS URL or \"file:PATH\"";
-    const PATTERN: &'static str = "^$|^(https?://|file:).+$";
+    const PATTERN: &'static str = "^(https?://|file:).+$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self::None);
-        }
         if let Some(path) = text.strip_prefix("file:") {
             let missing_path =
                 || ParseError::new("`file:` requires a file path").hint("for example `file:/etc/oncegate/jwks.json`");
@@ -75,14 +68,14 @@ pub(super) fn resolve(
     let span = jwt.jwks.span.clone();
     let jwks = match &jwt.jwks.value {
         // The value was set but is invalid, which has already been reported.
-        JwksLocation::None if report.is_invalid(&jwt.jwks) => return None,
-        JwksLocation::None => {
+        None if report.is_invalid(&jwt.jwks) => return None,
+        None => {
             let message = format!("`{}` requires `jwt.jwks` to verify tokens", jwt_source.value);
             let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
             report.error(jwt_source.span.clone(), message).hint(hint);
             return None;
         }
-        JwksLocation::File(path) => {
+        Some(JwksLocation::File(path)) => {
             let path = base_dir.join(path);
             let keys = std::fs::read(&path).map_err(|error| format!("cannot read the file: {error}"));
             if let Err(reason) = keys.and_then(|text| KeySet::parse(&text).map_err(|error| error.to_string())) {
@@ -91,7 +84,7 @@ pub(super) fn resolve(
             }
             jwt::JwksSource::File(path)
         }
-        JwksLocation::Url(uri) => {
+        Some(JwksLocation::Url(uri)) => {
             let tls = (uri.scheme_str() == Some("https")).then(|| tls::Client::new(tls::ClientSettings::default()));
             let message = |error: tls::SettingsError| format!("cannot set up TLS for `jwt.jwks`: {}", error.reason);
             let tls = tls.transpose().map_err(|error| report.error(span, message(error))).ok()?;
@@ -116,7 +109,7 @@ mod tests {
 
     #[test]
     fn parses_file_and_url_locations() {
-        assert!(parse("").is_ok_and(|location| location == JwksLocation::None));
+        assert!(Option::<JwksLocation>::parse("").is_ok_and(|location| location.is_none()));
         assert!(parse("file:a/b.json").is_ok_and(|location| location == JwksLocation::File("a/b.json".into())));
         for (text, https) in
             [("https://idp.example/keys?a=b", true), ("http://[::1]:8080", false), ("https://idp:8443/", true)]

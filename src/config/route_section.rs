@@ -50,14 +50,12 @@ pub(super) struct RouteSelector {
     #[schemars(required)]
     pub(super) path: Option<Located<PathTemplate>>,
     /// Host to match, such as `api.example.com` or `*.example.com`. Empty matches any host.
-    #[schemars(extend("default" = ""))]
     pub(super) host: Located<Option<HostPattern>>,
     /// Match the path case-insensitively. Set this if the upstream does.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Located<bool>,
     /// Conditions on the request, which must all hold: `FIELD` if it is present, or `FIELD=VALUE`. A field is
     /// `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or `header:NAME`.
-    #[schemars(extend("default" = []))]
     pub(super) when: List<Condition>,
 }
 
@@ -96,7 +94,6 @@ pub(super) struct Rules {
     #[schemars(extend("default" = "10s"))]
     pub(super) wait_timeout: Located<BoundedDuration<1>>,
     /// Replaces `upstream.response_timeout` for the requests of this route, with or without a key. Empty keeps it.
-    #[schemars(extend("default" = ""))]
     pub(super) response_timeout: Located<Option<BoundedDuration<1>>>,
     /// Time a running request's idempotency key stays reserved unless its instance renews the reservation. A crashed
     /// instance is detected after this time. At least 1s and four times `store.timeout`.
@@ -114,12 +111,10 @@ pub(super) struct Rules {
     pub(super) probe: Probe,
     /// Field in which a random UUID is added to each forwarded request that has a key, so that a probe or an operator
     /// can find its operation: `json:/POINTER` or `form:NAME`. Empty adds nothing.
-    #[schemars(extend("default" = ""))]
     pub(super) stamp: Located<Option<StampField>>,
     /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `xml:/PATH`,
     /// `header:NAME`, `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are
     /// not allowed.
-    #[schemars(extend("default" = []))]
     pub(super) reference: List<ReferenceSource>,
     /// Store the request path, without the query, until the record is completed. It is encrypted like a reference, and
     /// omitted if `reference` has 8 entries. Set to `false` if paths contain secrets.
@@ -174,7 +169,6 @@ pub(super) struct Key {
     #[schemars(extend("default" = 255))]
     pub(super) max_length: Located<BoundedInt<1, 4096>>,
     /// Regular expression that the whole key must match. Empty disables the check.
-    #[schemars(extend("default" = ""))]
     pub(super) pattern: Located<Option<KeyPattern>>,
     /// `caller` gives each caller separate keys. With `global`, the key alone names the record and any other credential
     /// gets 409 `caller-changed`; keys must then be random.
@@ -193,10 +187,8 @@ pub(super) struct Fingerprint {
     #[schemars(extend("default" = "auto"))]
     pub(super) body: Located<BodyFormat>,
     /// Body parts to exclude from the comparison: JSON Pointers for `json`, paths for `xml`, field names for `form`.
-    #[schemars(extend("default" = []))]
     pub(super) ignore: List<String>,
     /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
-    #[schemars(extend("default" = []))]
     pub(super) headers: List<HeaderName>,
 }
 
@@ -205,15 +197,12 @@ pub(super) struct Fingerprint {
 pub(super) struct Probe {
     /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or `unix:PATH`. It
     /// receives the caller's credentials. Empty asks your API.
-    #[schemars(extend("default" = ""))]
     pub(super) upstream: Located<Option<LookupService>>,
     /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders
     /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{xml:/PATH}`,
     /// `{form:NAME}`, `{query:NAME}` and `{header:NAME}`.
-    #[schemars(extend("default" = ""))]
     pub(super) path: Located<Option<ProbePath>>,
     /// If the response is a list, its array: `json:/POINTER`, or `json:` for the whole body.
-    #[schemars(extend("default" = ""))]
     pub(super) results: Located<Option<JsonPointer>>,
     /// The members that identify the operation's element, or its object if there is no `results`, such as
     /// `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with a placeholder in the query.
@@ -222,14 +211,11 @@ pub(super) struct Probe {
     pub(super) conditions: BTreeMap<String, Located<Template>>,
     /// The member that tells when an element was created or changed, such as `/created_at`, in RFC 3339 format or Unix
     /// seconds. An element from before the first attempt is then not taken for the operation.
-    #[schemars(extend("default" = ""))]
     pub(super) timestamp: Located<Option<MemberPointer>>,
     /// The number of results on all pages: `header:NAME` or `json:/POINTER`. With it, a complete list without the
     /// operation means not executed. Without it, only an empty list does.
-    #[schemars(extend("default" = ""))]
     pub(super) total: Located<Option<ResponseField>>,
     /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
-    #[schemars(extend("default" = ""))]
     pub(super) fetch: Located<Option<ProbePath>>,
     /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response. With 201, the path of
     /// `fetch` is sent in `Location`.
@@ -243,7 +229,6 @@ pub(super) struct Probe {
     pub(super) not_executed: List<StatusPattern>,
     /// Lets a retry execute if the probe reports "not executed" and the outcome has been unknown for this long. It must
     /// outlast the upstream's longest request. If empty, a probe only confirms executions.
-    #[schemars(extend("default" = ""))]
     pub(super) settle: Located<Option<BoundedDuration<0>>>,
     /// Test the probe. "Executed" counts only if a control with random values does not get it too. "Not executed"
     /// counts only if a check, at most every 10 seconds, has found a just executed operation on this instance, and none
@@ -256,14 +241,11 @@ pub(super) struct Probe {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Replay {
     /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are omitted by default.
-    #[schemars(extend("default" = []))]
     pub(super) drop_headers: List<HeaderName>,
     /// Headers to replay even though they are omitted by default, such as `Set-Cookie`.
-    #[schemars(extend("default" = []))]
     pub(super) keep_headers: List<HeaderName>,
     /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A non-2xx response is
     /// returned instead of the replay. Empty disables the check.
-    #[schemars(extend("default" = ""))]
     pub(super) authorize: Located<Option<AuthorizeRequest>>,
 }
 
@@ -271,14 +253,11 @@ pub(super) struct Replay {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct ForwardAuth {
     /// Request sent upstream with the caller's credentials, such as `GET /me`.
-    #[schemars(extend("default" = ""))]
     pub(super) request: Located<Option<AuthorizeRequest>>,
     /// Location of the caller's ID in a 2xx response: `json:/POINTER`, `xml:/PATH` or `header:NAME`.
-    #[schemars(extend("default" = ""))]
     pub(super) identity: Located<Option<ResponseField>>,
     /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They are sent with it and
     /// may change between attempts.
-    #[schemars(extend("default" = []))]
     pub(super) headers: List<HeaderName>,
     /// Time for which an ID is reused for identical credentials. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
@@ -289,10 +268,8 @@ pub(super) struct ForwardAuth {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct CallerHeaders {
     /// Additional headers that must not differ in a retry. A difference gets 409 `caller-changed`.
-    #[schemars(extend("default" = []))]
     pub(super) include: List<HeaderName>,
     /// Headers that may differ in a retry, although they are named like a tenant or credential header.
-    #[schemars(extend("default" = []))]
     pub(super) exclude: List<HeaderName>,
 }
 

@@ -22,10 +22,6 @@ fn derive_schema() -> Schema {
 
 /// Returns the JSON Schema (draft-07) of the configuration file, for editor completion and validation.
 pub fn schema() -> Value {
-    fn remove_defaults(schema: &mut Schema) {
-        schema.remove("default");
-        transform_subschemas(&mut remove_defaults, schema);
-    }
     let mut schema = derive_schema();
     adapt_for_editors(&mut schema);
     // Routes inherit from `[defaults]`, so showing the built-in default would be misleading.
@@ -36,6 +32,11 @@ pub fn schema() -> Value {
         }
     }
     schema.to_value()
+}
+
+pub(super) fn remove_defaults(schema: &mut Schema) {
+    schema.remove("default");
+    transform_subschemas(&mut remove_defaults, schema);
 }
 
 /// Makes `schema` describe the file as it is written, before references are expanded and defaults are applied.

@@ -21,16 +21,12 @@ use crate::tls::{
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ClientTls {
     /// PEM file with the CAs that verify the server. Empty uses the system CAs.
-    #[schemars(extend("default" = ""))]
-    pub(super) ca: Located<PemSource>,
+    pub(super) ca: Pem,
     /// PEM file with the client certificate chain, for mutual TLS.
-    #[schemars(extend("default" = ""))]
-    pub(super) cert: Located<PemSource>,
+    pub(super) cert: Pem,
     /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-    #[schemars(extend("default" = ""))]
-    pub(super) key: Located<PemSource>,
+    pub(super) key: Pem,
     /// Name expected in the server's certificate. Empty uses the host being connected to.
-    #[schemars(extend("default" = ""))]
     pub(super) server_name: Located<Option<String>>,
 }
 
@@ -38,16 +34,12 @@ pub(super) struct ClientTls {
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct UpstreamTls {
     /// PEM file with the CAs that verify the upstream. Empty uses the system CAs.
-    #[schemars(extend("default" = ""))]
-    pub(super) ca: Located<PemSource>,
+    pub(super) ca: Pem,
     /// PEM file with the client certificate chain, for mutual TLS.
-    #[schemars(extend("default" = ""))]
-    pub(super) cert: Located<PemSource>,
+    pub(super) cert: Pem,
     /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-    #[schemars(extend("default" = ""))]
-    pub(super) key: Located<PemSource>,
+    pub(super) key: Pem,
     /// Name expected in the upstream's certificate. Empty uses the host in `url`.
-    #[schemars(extend("default" = ""))]
     pub(super) server_name: Located<Option<String>>,
     /// Verify the upstream's certificate. Disabling this is insecure.
     #[schemars(extend("default" = true))]
@@ -58,23 +50,22 @@ pub(super) struct UpstreamTls {
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ServerTls {
     /// PEM file with the server certificate chain. Empty disables TLS.
-    #[schemars(extend("default" = ""))]
-    pub(super) cert: Located<PemSource>,
+    pub(super) cert: Pem,
     /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
-    #[schemars(extend("default" = ""))]
-    pub(super) key: Located<PemSource>,
+    pub(super) key: Pem,
     /// PEM file with the CAs that verify client certificates.
-    #[schemars(extend("default" = ""))]
-    pub(super) client_ca: Located<PemSource>,
+    pub(super) client_ca: Pem,
     /// Client certificate authentication: `none`, `optional` or `required`.
     #[schemars(extend("default" = "none"))]
     pub(super) client_auth: Located<ClientAuth>,
 }
 
+/// A setting that holds PEM data, or is empty.
+pub(super) type Pem = Located<Option<PemSource>>;
+
 /// PEM data, configured as a file path or as text.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum PemSource {
-    None,
     File(PathBuf),
     /// PEM text, usually expanded from `${file:…}` or `${VAR}`.
     Inline(String),
@@ -85,9 +76,7 @@ impl FromText for PemSource {
     const ERRORS_OMIT_INPUT: bool = true;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            Ok(Self::None)
-        } else if text.contains("-----BEGIN ") {
+        if text.contains("-----BEGIN ") {
             Ok(Self::Inline(text.to_owned()))
         } else if text.contains(['\n', '\0']) {
             Err(ParseError::new("expected a file path or PEM data")
@@ -116,7 +105,7 @@ impl UpstreamTls {
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
     pub(super) fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
-        if !self.verify.value && self.ca.value != PemSource::None {
+        if !self.verify.value && self.ca.value.is_some() {
             let message = format!("`{section}.ca` has no effect with `verify = false`");
             report.error(self.ca.span.clone(), message).hint("remove either `ca` or `verify = false`");
         }
@@ -128,7 +117,7 @@ impl UpstreamTls {
 impl ClientTls {
     /// Returns `Some` if any setting differs from its default. It holds the first such setting's span, if that has one.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        match [&self.ca, &self.cert, &self.key].into_iter().find(|pem| pem.value != PemSource::None) {
+        match [&self.ca, &self.cert, &self.key].into_iter().find(|pem| pem.value.is_some()) {
             Some(pem) => Some(pem.span.clone()),
             None => self.server_name.value.is_some().then(|| self.server_name.span.clone()),
         }
@@ -165,7 +154,7 @@ impl ClientTls {
                         return None;
                     }
                 };
-                let message = unusable(section, name, &pem.value, base_dir, &reason);
+                let message = unusable(section, name, pem, base_dir, &reason);
                 report.error(pem.span.clone().or(fallback_span), message);
                 None
             }
@@ -176,9 +165,9 @@ impl ClientTls {
 impl ServerTls {
     /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
     pub(super) fn build_server(&self, base_dir: &Path, report: &mut Report) -> Option<Server> {
-        let pem = |name: &str, pem: &Located<PemSource>, report: &mut Report| {
+        let pem = |name: &str, pem: &Pem, report: &mut Report| {
             let bytes = load_pem(pem, "server.tls", name, base_dir, report)?;
-            let file = if let PemSource::File(path) = &pem.value { Some(base_dir.join(path)) } else { None };
+            let file = file_of(pem, base_dir);
             Ok::<_, ()>(bytes.map(|bytes| server::Pem { bytes, file }))
         };
         let cert = pem("cert", &self.cert, report);
@@ -225,42 +214,38 @@ impl ServerTls {
                     Setting::Key => ("key", &self.key),
                     Setting::Cert | Setting::ServerName => ("cert", &self.cert),
                 };
-                report.error(pem.span.clone(), unusable("server.tls", name, &pem.value, base_dir, &reason));
+                report.error(pem.span.clone(), unusable("server.tls", name, pem, base_dir, &reason));
                 None
             }
         }
     }
 }
 
+/// Returns the path of the file that `pem` names, if it names one.
+fn file_of(pem: &Pem, base_dir: &Path) -> Option<PathBuf> {
+    if let Some(PemSource::File(path)) = &pem.value { Some(base_dir.join(path)) } else { None }
+}
+
 /// Returns the message for invalid PEM data in `section.name`, including the file path if there is one.
-fn unusable(section: &str, name: &str, pem: &PemSource, base_dir: &Path, reason: &str) -> String {
-    let file = match pem {
-        PemSource::File(path) => format!(" ({})", base_dir.join(path).display()),
-        PemSource::Inline(_) | PemSource::None => String::new(),
-    };
+fn unusable(section: &str, name: &str, pem: &Pem, base_dir: &Path, reason: &str) -> String {
+    let file = file_of(pem, base_dir).map(|path| format!(" ({})", path.display())).unwrap_or_default();
     format!("`{section}.{name}`{file} cannot be used: {reason}")
 }
 
 /// Returns the PEM bytes, or `None` if the setting is empty. `Err` means that an error has been reported.
-fn load_pem(
-    pem: &Located<PemSource>,
-    section: &str,
-    name: &str,
-    base_dir: &Path,
-    report: &mut Report,
-) -> Result<Option<Vec<u8>>, ()> {
+fn load_pem(pem: &Pem, section: &str, name: &str, base_dir: &Path, report: &mut Report) -> Result<Option<Vec<u8>>, ()> {
     match &pem.value {
         // The setting is empty only because it failed to parse.
-        PemSource::None if report.is_invalid(pem) => Err(()),
-        PemSource::None => Ok(None),
-        PemSource::File(path) => {
+        None if report.is_invalid(pem) => Err(()),
+        None => Ok(None),
+        Some(PemSource::File(path)) => {
             let path = base_dir.join(path);
             std::fs::read(&path).map(Some).map_err(|error| {
                 let message = format!("`{section}.{name}`: cannot read the file {}: {error}", path.display());
                 report.error(pem.span.clone(), message);
             })
         }
-        PemSource::Inline(text) => {
+        Some(PemSource::Inline(text)) => {
             // `report.expanded` has the spans of the strings that came from `${…}`.
             let is_literal = pem.span.as_ref().is_some_and(|span| !report.expanded.contains_key(span));
             if is_literal && name == "key" {

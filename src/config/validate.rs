@@ -133,7 +133,7 @@ fn build_settings(file: &ConfigFile, base_dir: &Path, env: Env<'_>, report: &mut
 pub(super) fn resolve_admin(admin: &file::Admin, base_dir: &Path) -> admin::Settings {
     admin::Settings {
         listen: admin.listen.value.0.clone(),
-        token: admin.token.value.0.clone(),
+        token: admin.token.value.clone().map(|token| token.0),
         token_file: admin.token_file.value.as_ref().map(|path| base_dir.join(path)),
     }
 }
@@ -166,7 +166,7 @@ fn reads_field(source: &ScopeSource, field: &FieldSource) -> bool {
 
 /// Builds the trace export settings. Reports an error if `otlp_endpoint` is set in a build without OTLP support.
 fn resolve_telemetry(telemetry: &file::Telemetry, report: &mut Report) -> otlp::Settings {
-    let endpoint = telemetry.otlp_endpoint.value.0.clone();
+    let endpoint = telemetry.otlp_endpoint.value.clone().map(|endpoint| endpoint.0);
     if endpoint.is_some() && !otlp::BUILT_IN {
         let message = "cannot export traces: this binary was built without the `otlp` feature";
         let hint =

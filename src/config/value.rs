@@ -60,7 +60,7 @@ impl<T> Located<T> {
     }
 }
 
-/// A list in which each element has its own span.
+/// A list in which each element has its own span. The default is the empty list.
 pub(super) type List<T> = Located<Vec<Located<T>>>;
 
 /// A type that is parsed from a TOML string, integer or boolean. All three are passed as text, because any of them can
@@ -86,7 +86,7 @@ pub(super) trait FromText: Sized {
     }
 }
 
-/// The empty string is `None`. TOML has no null, and a route must be able to clear an inherited value.
+/// The empty string is `None`, and the default. TOML has no null, and a route must be able to clear an inherited value.
 impl<T: FromText> FromText for Option<T> {
     const EXPECTED: &'static str = T::EXPECTED;
     const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
@@ -97,6 +97,7 @@ impl<T: FromText> FromText for Option<T> {
 
     fn schema() -> Schema {
         let mut schema = T::schema();
+        schema.insert("default".to_owned(), "".into());
         if !T::PATTERN.is_empty() {
             schema.insert("pattern".to_owned(), format!("^$|{}", T::PATTERN).into());
         }
@@ -185,7 +186,8 @@ impl<T: FromText> JsonSchema for List<T> {
     }
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
-        json_schema!({ "type": "array", "title": "a list in brackets", "items": Located::<T>::json_schema(generator) })
+        let items = Located::<T>::json_schema(generator);
+        json_schema!({ "type": "array", "title": "a list in brackets", "items": items, "default": [] })
     }
 }
 

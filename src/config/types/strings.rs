@@ -153,18 +153,15 @@ impl FromText for Target {
     }
 }
 
-/// The OTLP collector URL, or `None` if trace export is disabled.
+/// The OTLP collector URL.
 #[derive(Clone, PartialEq, Eq)]
-pub(in crate::config) struct OtlpEndpoint(pub(in crate::config) Option<String>);
+pub(in crate::config) struct OtlpEndpoint(pub(in crate::config) String);
 
 impl FromText for OtlpEndpoint {
     const EXPECTED: &'static str = "a URL like \"http://127.0.0.1:4318\"";
-    const PATTERN: &'static str = "^(https?://.+)?$";
+    const PATTERN: &'static str = "^https?://.+$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() {
-            return Ok(Self(None));
-        }
         let hint = "for example `http://127.0.0.1:4318`; `/v1/traces` is appended";
         let url = text.parse::<http::Uri>();
         let url = url.ok().filter(|url| matches!(url.scheme_str(), Some("http" | "https")) && url.query().is_none());
@@ -176,7 +173,7 @@ impl FromText for OtlpEndpoint {
             return Err(ParseError::new("the URL must not contain a user or password").hint(hint));
         }
         parse_host_port(authority.as_str(), Some(4318))?;
-        Ok(Self(Some(text.to_owned())))
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -347,9 +344,9 @@ impl FromText for KeyPattern {
     }
 }
 
-/// The admin API token, or `None` if empty. Errors never include the value.
+/// The admin API token. Errors never include the value.
 #[derive(Clone, PartialEq)]
-pub(in crate::config) struct AdminToken(pub(in crate::config) Option<String>);
+pub(in crate::config) struct AdminToken(pub(in crate::config) String);
 
 impl FromText for AdminToken {
     const EXPECTED: &'static str = "a token";
@@ -363,7 +360,7 @@ impl FromText for AdminToken {
                 ParseError::new("the token contains characters that are not allowed in a Bearer token").hint(hint)
             );
         }
-        Ok(Self((!text.is_empty()).then(|| text.to_owned())))
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -602,8 +599,8 @@ mod tests {
             parse::<Option<KeyPattern>>("(")
                 .is_err_and(|message| message == "the regular expression is not valid: unclosed group")
         );
-        assert!(parse::<AdminToken>("").is_ok_and(|token| token.0.is_none()));
-        assert!(parse::<AdminToken>("a.b_~+/=!").is_ok_and(|token| token.0.as_deref() == Some("a.b_~+/=!")));
+        assert!(parse::<Option<AdminToken>>("").is_ok_and(|token| token.is_none()));
+        assert!(parse::<AdminToken>("a.b_~+/=!").is_ok_and(|token| token.0 == "a.b_~+/=!"));
         assert!(parse::<AdminToken>("a b").is_err());
     }
 

@@ -3,9 +3,7 @@
 use std::path::Path;
 
 use crate::{
-    config::{
-        file, interpolate::Env, report::Report, tls_section::PemSource, types::store_url::SSL_MODES, value::Span,
-    },
+    config::{file, interpolate::Env, report::Report, types::store_url::SSL_MODES, value::Span},
     idempotency::{HashKey, StoreKey},
     store::{
         Credentials, Location, PostgresAddress, QUARANTINE, RedisAddress, RedisEndpoint, Rotation, Settings, SslMode,
@@ -168,7 +166,7 @@ fn resolve_postgres_tls(
     env: Env<'_>,
 ) -> Result<Option<ClientSettings>, (String, &'static str)> {
     let variable = |name| env(name).filter(|value| !value.is_empty());
-    let has_tls_ca = store.tls.ca.value != PemSource::None;
+    let has_tls_ca = store.tls.ca.value.is_some();
     // The setting that names the CA, its value, and the directory of a relative path.
     let root_cert = match address.root_cert.clone() {
         Some(_) if has_tls_ca => return Err(("both `sslrootcert` and `store.tls.ca` are set".into(), "remove one")),

@@ -11,10 +11,9 @@ use crate::{
         diagnostic::Severity,
         file::ConfigFile,
         interpolate::Env,
-        jwt_section::JwksLocation,
         report::Report,
         route_section::Rules,
-        tls_section::PemSource,
+        tls_section::Pem,
         types::{
             BoundedDuration, WhenUnknown,
             units::{format_duration, format_size},
@@ -174,7 +173,7 @@ fn check_upstream(file: &ConfigFile, report: &mut Report) {
 /// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not checked, because
 /// the names that peers expect are not known here.
 fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    let mut check = |name: &str, cert: &Located<PemSource>, validity: Option<Validity>, hint: &str| {
+    let mut check = |name: &str, cert: &Pem, validity: Option<Validity>, hint: &str| {
         let Some(validity) = validity else { return };
         let status = match validity.status_at(timestamp::now_seconds()) {
             ExpiryStatus::Valid => return,
@@ -246,7 +245,7 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
         report.warning(jwt.jwks.span.clone(), message).hint(hint);
     };
     let Some(jwt_settings) = &settings.jwt else {
-        if jwt.jwks.value != JwksLocation::None {
+        if jwt.jwks.value.is_some() {
             warn(
                 "`jwt.jwks` has no effect: no scope uses a JWT claim",
                 "set `scope = [\"jwt:sub\"]`, or remove `jwks`",
