@@ -121,7 +121,7 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
 }
 
 /// A configuration file, followed by the variables and flags, with secrets redacted. Created by [`redact::source`].
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(super) struct Source {
     /// The file name shown in diagnostics.
     pub(super) name: String,
@@ -173,12 +173,6 @@ impl Source {
     /// Returns the redacted text of `span`.
     pub(super) fn slice(&self, span: &Range<usize>) -> &str {
         self.redacted.get(span.clone()).unwrap_or_default()
-    }
-}
-
-impl fmt::Debug for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Source({})", self.name)
     }
 }
 

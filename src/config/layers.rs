@@ -23,7 +23,6 @@ use super::{
     report::Report,
     route_section::{Route, RouteSelector},
     suggest::closest_match,
-    types::strings::ValidRouteName,
     value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
 };
 use crate::routes::PathTemplate;
@@ -309,7 +308,7 @@ impl ConfigSource {
                 continue;
             }
             let selector = RouteSelector {
-                name: Some(Located::new(ValidRouteName(name), span.clone())),
+                name: Some(Located::new(name.as_str().into(), span.clone())),
                 path: Some(Located::new(path, span.clone())),
                 host: Located::new(None, NO_SPAN),
                 ignore_case: Located::new(false, NO_SPAN),

@@ -85,10 +85,8 @@ impl Report {
         if self.has_errors() {
             self.diagnostics.retain(|diagnostic| diagnostic.severity != Severity::Note);
         }
-        self.diagnostics.sort_by(|one, other| {
-            let key = |diagnostic: &Diagnostic| (diagnostic.span.as_ref().map(|span| span.start), diagnostic.severity);
-            key(one).cmp(&key(other)).then_with(|| one.message.cmp(&other.message))
-        });
+        let start = |diagnostic: &Diagnostic| diagnostic.span.as_ref().map(|span| span.start);
+        self.diagnostics.sort_by_cached_key(|one| (start(one), one.severity, one.message.clone()));
         self.diagnostics.dedup_by(|one, other| one.span == other.span && one.message == other.message);
         self.diagnostics
     }

@@ -9,13 +9,13 @@ use serde::Deserialize;
 use super::{
     types::{
         Auto, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
-        outcome::OutcomeSetting, strings::ValidRouteName,
+        outcome::OutcomeSetting,
     },
     value::{FromText, List, Located, ParseError},
 };
 use crate::{
     idempotency::{
-        FieldSource,
+        FieldSource, RouteName,
         message::{JsonPointer, ParseSourceError},
         policy::{
             Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ReferenceSource,
@@ -45,7 +45,7 @@ pub(super) struct Route {
 pub(super) struct RouteSelector {
     /// Unique route name, used in logs, metrics and records. Up to 100 printable ASCII characters.
     #[schemars(required)]
-    pub(super) name: Option<Located<ValidRouteName>>,
+    pub(super) name: Option<Located<RouteName>>,
     /// Path template, such as `/payments`, `/accounts/{id}/transfers` or `/files/{*rest}`.
     #[schemars(required)]
     pub(super) path: Option<Located<PathTemplate>>,

@@ -103,14 +103,15 @@ impl UpstreamTls {
         self.common().first_set_span().or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
     }
 
-    /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    pub(super) fn build_client(&self, section: &str, base_dir: &Path, report: &mut Report) -> Option<Client> {
+    /// Builds the TLS client, or reports an error and returns `None`.
+    pub(super) fn build_client(&self, base_dir: &Path, report: &mut Report) -> Option<Client> {
         if !self.verify.value && self.ca.value.is_some() {
-            let message = format!("`{section}.ca` has no effect with `verify = false`");
+            let message = "`upstream.tls.ca` has no effect with `verify = false`";
             report.error(self.ca.span.clone(), message).hint("remove either `ca` or `verify = false`");
         }
         let verification = if self.verify.value { Verification::Standard } else { Verification::None };
-        self.common().build_client(section, ClientSettings { verification, ..Default::default() }, base_dir, report)
+        let base = ClientSettings { verification, ..Default::default() };
+        self.common().build_client("upstream.tls", base, base_dir, report)
     }
 }
 

@@ -262,22 +262,18 @@ const FRAMING_HEADERS: [&str; 11] = [
     "via",
 ];
 
-/// Parses a header name, rejecting [`FRAMING_HEADERS`].
-pub(super) fn parse_header_name(text: &str) -> Result<HeaderName, ParseError> {
-    let name = HeaderName::from_bytes(text.as_bytes())
-        .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
-    if FRAMING_HEADERS.contains(&name.as_str()) {
-        let hint = "framing, routing and hop-by-hop headers can change in transit; use another header";
-        return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));
-    }
-    Ok(name)
-}
-
+/// Rejects [`FRAMING_HEADERS`].
 impl FromText for HeaderName {
     const EXPECTED: &'static str = "a header name";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        parse_header_name(text)
+        let name = Self::from_bytes(text.as_bytes())
+            .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
+        if FRAMING_HEADERS.contains(&name.as_str()) {
+            let hint = "framing, routing and hop-by-hop headers can change in transit; use another header";
+            return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));
+        }
+        Ok(name)
     }
 }
 
@@ -300,7 +296,7 @@ impl FromText for KeySource {
             ParseError::new(format!("`{text}` is not a key source")).hint(format!("{error}{alternative}"))
         })?;
         if let Some(name) = source.as_header() {
-            parse_header_name(name.as_str())?;
+            HeaderName::parse(name.as_str())?;
         }
         Ok(source)
     }
@@ -454,9 +450,9 @@ mod tests {
 
     #[test]
     fn rejects_framing_and_invalid_header_names() {
-        assert_eq!(parse_header_name("X-Custom").unwrap().as_str(), "x-custom");
+        assert_eq!(HeaderName::parse("X-Custom").unwrap().as_str(), "x-custom");
         for name in ["", "a b", "Host", "content-length", "Transfer-Encoding", "CONNECTION", "TE", "Via", "é"] {
-            assert!(parse_header_name(name).is_err(), "{name}");
+            assert!(HeaderName::parse(name).is_err(), "{name}");
         }
     }
 }

@@ -187,7 +187,7 @@ fn resolve_upstream(section: &file::Upstream, base_dir: &Path, report: &mut Repo
     let resolve_path = |url: &Located<Target>| resolve_socket_path(&url.value, base_dir);
     let targets = distinct(urls.value.iter().map(resolve_path).collect::<Vec<_>>().iter());
     let tls = if targets.iter().any(|target| matches!(target, Target::Tls { .. })) {
-        Some(section.tls.build_client("upstream.tls", base_dir, report)?)
+        Some(section.tls.build_client(base_dir, report)?)
     } else {
         if let Some(span) = section.tls.first_set_span() {
             let message = "`upstream.tls` requires an `https://` upstream";
@@ -244,16 +244,16 @@ fn check_addresses(listen: &ListenAddress, targets: &[Target], file: &ConfigFile
 
 /// Checks every route. Returns `None` if one has no valid `name` or `path`, which has already been reported.
 fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
-    let mut names: HashSet<&str> = HashSet::new();
+    let mut names = HashSet::new();
     let mut routes = Vec::with_capacity(file.routes.len());
     for route in &file.routes {
         let (name, path) = (route.selector.name.as_ref(), route.selector.path.as_ref());
         let rules = conditions::apply_when(route, report);
         let policy = resolve_policy(&rules, path.map(|path| &path.value), file, report);
         if let Some(Located { value, span }) = name
-            && !names.insert(&value.0)
+            && !names.insert(value)
         {
-            report.error(span.clone(), format!("duplicate route name `{}`", value.0));
+            report.error(span.clone(), format!("duplicate route name `{value}`"));
         }
         let (Some(name), Some(path)) = (name, path) else { continue };
         let matcher = Matcher {
@@ -268,8 +268,7 @@ fn resolve_routes(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> 
             references: policy.reference.iter().filter(|_| has_own_reference).map(ToString::to_string).collect(),
             stamp: policy.stamp.as_ref().filter(|_| has_own_stamp).map(ToString::to_string),
         };
-        let name = RouteName::from(name.value.0.as_str());
-        routes.push(Route { name, matcher, policy, index: routes.len(), own_fields });
+        routes.push(Route { name: name.value.clone(), matcher, policy, index: routes.len(), own_fields });
     }
     (routes.len() == file.routes.len()).then_some(routes)
 }

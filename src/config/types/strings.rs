@@ -5,7 +5,6 @@ use std::{net::IpAddr, path::PathBuf, str::FromStr};
 use http::{HeaderName, Method, uri::PathAndQuery};
 use ipnet::{IpNet, Ipv4Net};
 
-use super::parse_header_name;
 use crate::{
     config::value::{FromText, ParseError},
     format_host_port,
@@ -263,7 +262,7 @@ impl FromText for ScopeSource {
                 let message = "the whole `Cookie` header cannot identify a caller: it changes whenever any cookie does";
                 invalid(message.to_owned(), "use `cookie:NAME` to select the session cookie")
             }
-            "header" => Ok(Self::Header(HeaderNameOrd(parse_header_name(name)?))),
+            "header" => Ok(Self::Header(HeaderNameOrd(HeaderName::parse(name)?))),
             // Cookie names have the same syntax as header names (RFC 6265 §4.1.1), but are case-sensitive.
             "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
             "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
@@ -273,7 +272,7 @@ impl FromText for ScopeSource {
                 Err(error) => Err(ParseError::new(error.to_string())),
             },
             "trusted-header" => {
-                let name = parse_header_name(name)?;
+                let name = HeaderName::parse(name)?;
                 if is_reserved_header(&name) {
                     let hint = "use a header that only your authenticating proxy sets, such as `X-User`; for a \
                          credential, use `header:NAME`";
@@ -305,7 +304,7 @@ impl FromText for ScopeSource {
 }
 
 /// Returns whether `name` is a standard header that cannot be used in `trusted-header:NAME`. That setting strips the
-/// header from untrusted requests, which would break them. [`parse_header_name`] already rejects the framing headers.
+/// header from untrusted requests, which would break them. `HeaderName::parse` already rejects the framing headers.
 fn is_reserved_header(name: &HeaderName) -> bool {
     matches!(name.as_str(), "authorization" | "cookie" | "content-type" | "content-encoding")
         || matches!(name.as_str(), "forwarded" | "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-proto")
@@ -372,11 +371,8 @@ impl FromText for PathBuf {
     }
 }
 
-/// A route name that is safe to use in logs and records and is not reserved.
-#[derive(Clone, PartialEq)]
-pub(in crate::config) struct ValidRouteName(pub(in crate::config) String);
-
-impl FromText for ValidRouteName {
+/// Accepts a name that is safe to use in logs and records and is not reserved.
+impl FromText for RouteName {
     const EXPECTED: &'static str = "a name like \"create-payment\"";
     const ERRORS_OMIT_INPUT: bool = true;
 
@@ -387,13 +383,13 @@ impl FromText for ValidRouteName {
             let hint = format!("use 1 to {MAX_LEN} printable ASCII characters, without leading or trailing spaces");
             return Err(ParseError::new("invalid route name").hint(hint));
         }
-        if text == RouteName::DEFAULTS {
+        if text == Self::DEFAULTS {
             return Err(ParseError::new(format!("the route name `{text}` is reserved for `[defaults]`")));
         }
-        if text == RouteName::SHADOW {
+        if text == Self::SHADOW {
             return Err(ParseError::new(format!("the route name `{text}` is reserved for shadow mode")));
         }
-        Ok(Self(text.to_owned()))
+        Ok(Self::from(text))
     }
 }
 
@@ -572,10 +568,10 @@ mod tests {
     #[test]
     fn validates_route_names_namespaces_and_problem_bases() {
         for text in ["create-payment", "POST /payments", &"a".repeat(100)] {
-            assert!(parse::<ValidRouteName>(text).is_ok(), "{text}");
+            assert!(parse::<RouteName>(text).is_ok(), "{text}");
         }
         for text in ["", " a", "a\n", "é", "_defaults", &"a".repeat(101)] {
-            assert!(parse::<ValidRouteName>(text).is_err(), "{text}");
+            assert!(parse::<RouteName>(text).is_err(), "{text}");
         }
         for text in ["oncegate", "A.b_c-1", &"a".repeat(64)] {
             assert!(parse::<Namespace>(text).is_ok(), "{text}");

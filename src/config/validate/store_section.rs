@@ -14,7 +14,12 @@ use crate::{
 /// Builds the store's settings, even if there are errors. `config::parse` sets `rotation` afterwards.
 pub(super) fn resolve(store: &file::Store, base_dir: &Path, env: Env<'_>, report: &mut Report) -> Settings {
     check_applicable_keys(store, report);
-    let mut location = resolve_location(store.url.value.clone(), base_dir);
+    let mut location = store.url.value.clone();
+    if let Location::File(path) | Location::Redis(RedisAddress { endpoint: RedisEndpoint::Unix(path), .. }) =
+        &mut location
+    {
+        *path = base_dir.join(&path);
+    }
     resolve_password(store, &mut location, report);
     let tls = resolve_store_tls(store, &mut location, base_dir, env, report);
     Settings {
@@ -79,15 +84,6 @@ fn resolve_wait_replicas(store: &file::Store, report: &mut Report) -> u32 {
         report.error(store.url.span.clone(), "Sentinel and Cluster require `store.wait_replicas`").hint(hint);
     }
     store.wait_replicas.value.0.unwrap_or(0)
-}
-
-fn resolve_location(mut location: Location, base_dir: &Path) -> Location {
-    if let Location::File(path) | Location::Redis(RedisAddress { endpoint: RedisEndpoint::Unix(path), .. }) =
-        &mut location
-    {
-        *path = base_dir.join(&path);
-    }
-    location
 }
 
 /// Reports the keys that are set although they apply only to another store.
