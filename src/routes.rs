@@ -180,15 +180,6 @@ pub struct Routed<'t> {
     pub failed: Vec<FailedCondition<'t>>,
 }
 
-/// A route that can never be selected.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnreachableRoute {
-    /// The route's index in [`RouteTable::routes`].
-    pub route: usize,
-    /// The indices of the preceding routes that match its requests. Empty if the route has no methods.
-    pub hidden_by: Vec<usize>,
-}
-
 impl RouteTable {
     /// Returns the routes in file order, with `[defaults]` last.
     pub fn all(&self) -> impl Iterator<Item = &Route> {
@@ -287,21 +278,18 @@ impl RouteTable {
         routes.iter().any(|route| requires_key(route, overridden) && !(are_same && requires_key(route, method)))
     }
 
-    /// Returns the routes that can never be selected, because preceding routes match all their requests.
-    pub fn unreachable(&self) -> Vec<UnreachableRoute> {
-        let check = |(index, route): (usize, &Arc<Route>)| {
-            let methods = &route.policy.methods;
-            let hides = |other: &Route| {
-                other.precedes(route)
-                    && other.matcher.covers(&route.matcher)
-                    && other.policy.methods.iter().any(|one| methods.contains(one))
-            };
-            let hidden_by: Vec<usize> =
-                self.routes.iter().filter(|other| hides(other)).map(|other| other.index).collect();
-            let is_hidden = |method| hidden_by.iter().any(|&other| self.routes[other].policy.methods.contains(method));
-            methods.iter().all(is_hidden).then_some(UnreachableRoute { route: index, hidden_by })
+    /// If `route` can never be selected, returns the preceding routes that match all its requests. There are none if
+    /// it has no methods.
+    pub fn hiding(&self, route: &Route) -> Option<Vec<&Route>> {
+        let methods = &route.policy.methods;
+        let hides = |other: &&Route| {
+            other.precedes(route)
+                && other.matcher.covers(&route.matcher)
+                && other.policy.methods.iter().any(|one| methods.contains(one))
         };
-        self.routes.iter().enumerate().filter_map(check).collect()
+        let others: Vec<&Route> = self.routes.iter().map(AsRef::as_ref).filter(hides).collect();
+        let is_hidden = |method| others.iter().any(|other| other.policy.methods.contains(method));
+        methods.iter().all(is_hidden).then_some(others)
     }
 }
 
@@ -603,13 +591,12 @@ mod tests {
             route("wild", "/w", POST).host("*.example"),
             route("exact", "/w", POST).host("a.example"),
         ]);
-        let unreachable = table.unreachable();
-        let names: Vec<_> = unreachable.iter().map(|entry| table.routes[entry.route].name.to_string()).collect();
-        assert_eq!(names, ["both", "host", "none", "exact"].map(str::to_owned).to_vec());
-        assert_eq!(unreachable[0].hidden_by, [0, 1]);
-        assert_eq!(unreachable[1].hidden_by, [0, 2, 3]);
-        assert_eq!(unreachable[2].hidden_by, Vec::<usize>::new());
-        assert_eq!(unreachable[3].hidden_by, [8]);
+        let describe = |route: &Arc<Route>| {
+            let others: Vec<_> = table.hiding(route)?.iter().map(|other| other.index).collect();
+            Some(format!("{} {others:?}", route.name))
+        };
+        let unreachable: Vec<_> = table.routes.iter().filter_map(describe).collect();
+        assert_eq!(unreachable, ["both [0, 1]", "host [0, 2, 3]", "none []", "exact [8]"]);
     }
 
     /// Returns a route whose key header differs from the defaults.

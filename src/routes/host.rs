@@ -11,40 +11,23 @@ pub struct HostPattern {
     wildcard: bool,
 }
 
-/// An error from parsing a [`HostPattern`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum HostError {
-    /// The pattern has a port, as in `api.example.com:8080`.
-    #[error("a host pattern must not include a port: ports are ignored when matching")]
-    Port,
-    /// The wildcard is misplaced, as in `api.*.com` or `*`.
-    #[error("`*` is allowed only as the first label, as in `*.example.com`")]
-    Wildcard,
-    /// The pattern has an empty label or an invalid character.
-    #[error("`{0}` is not a valid host name")]
-    Malformed(String),
-    /// The pattern has non-ASCII characters.
-    #[error("`{0}` is not ASCII: use its Punycode (`xn--`) form")]
-    NotAscii(String),
-}
-
 impl HostPattern {
     /// Parses a route's `host` setting.
     ///
     /// # Errors
     /// Fails unless `text` is an ASCII host name, an IP address or `*.domain`, without a port.
-    pub fn parse(text: &str) -> Result<Self, HostError> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         if !text.is_ascii() {
-            return Err(HostError::NotAscii(text.to_owned()));
+            return Err(format!("`{text}` is not ASCII: use its Punycode (`xn--`) form"));
         }
         let (name, wildcard) = text.strip_prefix("*.").map_or((text, false), |name| (name, true));
         if name.contains('*') {
-            return Err(HostError::Wildcard);
+            return Err("`*` is allowed only as the first label, as in `*.example.com`".to_owned());
         }
         let without_port = from_authority(name);
         // `from_authority` also removes a trailing dot, so the removed suffix of `example.com.:80` starts with `.:`.
         if name.strip_prefix(without_port).is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:")) {
-            return Err(HostError::Port);
+            return Err("a host pattern must not include a port: ports are ignored when matching".to_owned());
         }
         let name = without_port.to_ascii_lowercase();
         let is_valid_label = |label: &str| {
@@ -55,7 +38,7 @@ impl HostPattern {
             Some(address) => !wildcard && address.parse::<std::net::Ipv6Addr>().is_ok(),
             None => name.split('.').all(is_valid_label),
         };
-        if valid { Ok(Self { name, wildcard }) } else { Err(HostError::Malformed(text.to_owned())) }
+        if valid { Ok(Self { name, wildcard }) } else { Err(format!("`{text}` is not a valid host name")) }
     }
 
     /// Returns whether `host`, as returned by [`from_authority`], matches the pattern.
@@ -146,15 +129,15 @@ mod tests {
     #[test]
     fn invalid_patterns_are_rejected() {
         let parse = |text: &str| HostPattern::parse(text).unwrap_err();
-        assert_eq!(parse("api.example.com:80"), HostError::Port);
-        assert_eq!(parse("[::1]:80"), HostError::Port);
-        assert_eq!(parse("*"), HostError::Wildcard);
-        assert_eq!(parse("a.*.com"), HostError::Wildcard);
-        assert_eq!(parse("*example.com"), HostError::Wildcard);
+        assert!(parse("api.example.com:80").contains("must not include a port"));
+        assert!(parse("[::1]:80").contains("must not include a port"));
+        assert!(parse("*").contains("only as the first label"));
+        assert!(parse("a.*.com").contains("only as the first label"));
+        assert!(parse("*example.com").contains("only as the first label"));
         for text in ["", "a..b", ".a", "*.", "*.[::1]", "[::x]", "a b", "a/b", "user@a"] {
-            assert_eq!(parse(text), HostError::Malformed(text.to_owned()));
+            assert!(parse(text).contains(&format!("`{text}` is not a valid host name")));
         }
-        assert_eq!(parse("café.example"), HostError::NotAscii("café.example".to_owned()));
+        assert!(parse("café.example").contains("`café.example` is not ASCII"));
     }
 
     #[test]

@@ -206,53 +206,23 @@ impl Segment {
     }
 }
 
-/// An error from parsing a [`PathTemplate`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum TemplateError {
-    /// The template does not start with a slash.
-    #[error("a path template must start with `/`")]
-    NotAbsolute,
-    /// The template has a query or fragment.
-    #[error("a path template must not contain `{0}`: only the path is matched")]
-    Query(char),
-    /// The template has `;parameters`.
-    #[error("a path template must not contain `;parameters`: they are removed before matching")]
-    Parameters,
-    /// A segment has unbalanced braces, several parameters, or text next to `{*name}`.
-    #[error("`{0}` is not a valid segment: use one parameter, as in `{{id}}` or `{{id}}.json`, or only `{{*rest}}`")]
-    Mixed(String),
-    /// A parameter name is empty or has invalid characters.
-    #[error("`{0}` has an invalid parameter name: use letters, digits, `_` and `-`, as in `{{id}}`")]
-    Name(String),
-    /// Two parameters have the same name.
-    #[error("the parameter `{0}` appears more than once")]
-    DuplicateName(String),
-    /// A segment follows `{*name}`.
-    #[error("`{0}` matches the rest of the path, so it must be the last segment")]
-    RestNotLast(String),
-    /// The template has whitespace or control characters.
-    #[error("a path template must not contain whitespace or control characters")]
-    Whitespace,
-}
-
 impl PathTemplate {
     /// Parses a route's `path` setting, canonicalizing it like a request path.
     ///
     /// # Errors
     /// Fails if `source` is not an absolute path or has an invalid parameter.
-    pub fn parse(source: &str) -> Result<Self, TemplateError> {
+    pub fn parse(source: &str) -> Result<Self, String> {
         if !source.starts_with('/') {
-            return Err(TemplateError::NotAbsolute);
+            return Err("a path template must start with `/`".to_owned());
         }
         for character in source.chars() {
-            match character {
-                '?' | '#' => return Err(TemplateError::Query(character)),
-                ';' => return Err(TemplateError::Parameters),
-                character if character.is_whitespace() || character.is_control() => {
-                    return Err(TemplateError::Whitespace);
-                }
-                _ => {}
-            }
+            let forbidden = match character {
+                '?' | '#' => &format!("`{character}`: only the path is matched"),
+                ';' => "`;parameters`: they are removed before matching",
+                _ if character.is_whitespace() || character.is_control() => "whitespace or control characters",
+                _ => continue,
+            };
+            return Err(format!("a path template must not contain {forbidden}"));
         }
         let mut template = Self { source: source.to_owned(), segments: Vec::new(), rest: false };
         let mut names: Vec<&str> = Vec::new();
@@ -265,12 +235,12 @@ impl PathTemplate {
             };
             let bare = name.strip_prefix('*').unwrap_or(name);
             if names.contains(&bare) {
-                return Err(TemplateError::DuplicateName(bare.to_owned()));
+                return Err(format!("the parameter `{bare}` appears more than once"));
             }
             names.push(bare);
             if name.starts_with('*') {
                 if segments.next().is_some() {
-                    return Err(TemplateError::RestNotLast(segment.to_owned()));
+                    return Err(format!("`{segment}` matches the rest of the path, so it must be the last segment"));
                 }
                 template.rest = true;
             } else {
@@ -389,21 +359,25 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Returns the text before, inside and after a segment's braces, or `None` for a literal segment.
-fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, TemplateError> {
+fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, String> {
     let braces = segment.matches(['{', '}']).count();
     let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
     let (prefix, name, suffix) = match parts {
         None if braces == 0 => return Ok(None),
-        Some((prefix, (name, suffix))) if braces == 2 => (prefix, name, suffix),
-        Some(_) | None => return Err(TemplateError::Mixed(segment.to_owned())),
+        Some((prefix, (name, suffix))) if braces == 2 && (!name.starts_with('*') || (prefix, suffix) == ("", "")) => {
+            (prefix, name, suffix)
+        }
+        Some(_) | None => {
+            let remedy = "use one parameter, as in `{id}` or `{id}.json`, or only `{*rest}`";
+            return Err(format!("`{segment}` is not a valid segment: {remedy}"));
+        }
     };
-    if name.starts_with('*') && (prefix, suffix) != ("", "") {
-        return Err(TemplateError::Mixed(segment.to_owned()));
-    }
     let bare = name.strip_prefix('*').unwrap_or(name);
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
     if bare.is_empty() || !bare.bytes().all(is_allowed) {
-        return Err(TemplateError::Name(segment.to_owned()));
+        return Err(format!(
+            "`{segment}` has an invalid parameter name: use letters, digits, `_` and `-`, as in `{{id}}`"
+        ));
     }
     Ok(Some((prefix, name, suffix)))
 }
@@ -623,21 +597,21 @@ mod tests {
     #[test]
     fn invalid_templates_are_rejected() {
         let parse = |text: &str| PathTemplate::parse(text).unwrap_err();
-        assert_eq!(parse(""), TemplateError::NotAbsolute);
-        assert_eq!(parse("payments"), TemplateError::NotAbsolute);
-        assert_eq!(parse("/a?b"), TemplateError::Query('?'));
-        assert_eq!(parse("/a#b"), TemplateError::Query('#'));
-        assert_eq!(parse("/a;b"), TemplateError::Parameters);
-        assert_eq!(parse("/a b"), TemplateError::Whitespace);
+        assert!(parse("").contains("must start with `/`"));
+        assert!(parse("payments").contains("must start with `/`"));
+        assert!(parse("/a?b").contains("must not contain `?`"));
+        assert!(parse("/a#b").contains("must not contain `#`"));
+        assert!(parse("/a;b").contains("`;parameters`"));
+        assert!(parse("/a b").contains("whitespace"));
         for mixed in ["{*id}.json", "a{*id}", "{a}{b}", "{a}.{b}", "}a{", "{", "}", "{a", "a}"] {
-            assert_eq!(parse(&format!("/{mixed}")), TemplateError::Mixed(mixed.to_owned()));
+            assert!(parse(&format!("/{mixed}")).contains(&format!("`{mixed}` is not a valid segment")));
         }
         for nameless in ["{}", "{*}", "{a.b}", "{**}"] {
-            assert_eq!(parse(&format!("/{nameless}")), TemplateError::Name(nameless.to_owned()));
+            assert!(parse(&format!("/{nameless}")).contains(&format!("`{nameless}` has an invalid parameter name")));
         }
-        assert_eq!(parse("/{a}/{a}"), TemplateError::DuplicateName("a".to_owned()));
-        assert_eq!(parse("/{a}/{*a}"), TemplateError::DuplicateName("a".to_owned()));
-        assert_eq!(parse("/{*a}/b"), TemplateError::RestNotLast("{*a}".to_owned()));
+        assert!(parse("/{a}/{a}").contains("`a` appears more than once"));
+        assert!(parse("/{a}/{*a}").contains("`a` appears more than once"));
+        assert!(parse("/{*a}/b").contains("`{*a}` matches the rest of the path"));
     }
 
     /// Generates paths that are dense in characters relevant to canonicalization.

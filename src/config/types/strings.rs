@@ -200,7 +200,7 @@ impl FromText for HostPattern {
     const EXPECTED: &'static str = "a host like \"api.example.com\" or \"*.example.com\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        Self::parse(text).map_err(|error| ParseError::new(error.to_string()))
+        Self::parse(text).map_err(ParseError::new)
     }
 }
 
@@ -210,7 +210,7 @@ impl FromText for PathTemplate {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         let template = Self::parse(text).map_err(|error| {
-            let parse_error = ParseError::new(error.to_string());
+            let parse_error = ParseError::new(error);
             let missing_slash = !text.starts_with('/') && Self::parse(&format!("/{text}")).is_ok();
             if missing_slash { parse_error.hint(format!("did you mean `/{text}`?")) } else { parse_error }
         })?;

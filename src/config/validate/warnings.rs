@@ -312,13 +312,11 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
 }
 
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    for unreachable in settings.routes.unreachable() {
-        // A route has the same index in `file` and `settings`, because `settings` is built only if no route was
-        // skipped.
-        let Some(route) = file.routes.get(unreachable.route) else { continue };
-        let span = route.selector.path.as_ref().and_then(|path| path.span.clone());
-        let names = unreachable.hidden_by.iter().filter_map(|&index| settings.routes.routes.get(index));
-        let names: Vec<_> = names.map(|route| format!("`{}`", route.name)).collect();
+    // The routes correspond, because `settings` is built only if no route was skipped.
+    for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
+        let Some(others) = settings.routes.hiding(route) else { continue };
+        let span = section.selector.path.as_ref().and_then(|path| path.span.clone());
+        let names: Vec<_> = others.iter().map(|other| format!("`{}`", other.name)).collect();
         let hint = if names.is_empty() {
             "its `methods` list is empty".to_owned()
         } else {
