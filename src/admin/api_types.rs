@@ -93,6 +93,30 @@ pub(crate) struct RecordInfo {
     pub(crate) problem: Option<String>,
 }
 
+/// The response to `GET /records/{id}`. That for an unreadable record has only the members of `info`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct RecordDetails {
+    #[serde(flatten)]
+    pub(crate) info: RecordInfo,
+    pub(crate) lease_seconds: f64,
+    pub(crate) retention_seconds: f64,
+    pub(crate) response: Option<ResponseInfo>,
+    pub(crate) resolved_by_operator: bool,
+    pub(crate) resolved_by_probe: bool,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ResponseInfo {
+    pub(crate) stored: bool,
+    pub(crate) status: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) bytes: Option<usize>,
+    /// Why the body was not stored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) reason: Option<String>,
+}
+
 /// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the response to replay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

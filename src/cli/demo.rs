@@ -89,13 +89,9 @@ reference = ["json:/order_id"]
 "#;
 
 async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App, BoxError> {
-    let variable = |name: &str| match name {
-        "API" => Some(api.address.to_string()),
-        "TOKEN" => Some(token.to_owned()),
-        _ => None,
-    };
+    let text = CONFIG.replace("${API}", &api.address.to_string()).replace("${TOKEN}", token);
     let loaded =
-        config::parse(CONFIG, "demo", dir.path(), &variable).map_err(|diagnostics| diagnostics.render(false))?;
+        config::parse(&text, "demo", dir.path(), &|_| None).map_err(|diagnostics| diagnostics.render(false))?;
     Ok(App::start(loaded.settings).await?)
 }
 

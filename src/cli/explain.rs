@@ -11,7 +11,7 @@ use super::{
     Exit, admin_client, config_lookup,
     derive_id::{self, parse_headers},
     error::CliError,
-    output::{self, text_or_file},
+    output,
 };
 use crate::{
     app::trial_probe::TrialProbe,
@@ -138,9 +138,7 @@ impl ExplainRequest {
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
             (None, None) => String::new(),
         };
-        let body = data
-            .map_or(Ok(Vec::new()), text_or_file)
-            .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
+        let body = data.map_or(Ok(Vec::new()), output::read_body)?;
         let target = path.as_str().to_owned();
         Ok(Self { method, authority, target, headers, credentials: VerifiedIdentity::default(), body })
     }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-use super::Exit;
+use super::{Exit, error::CliError};
 use crate::{
     app::log::has_color,
     config::{self, Diagnostic},
@@ -43,8 +43,9 @@ pub(super) fn print_stderr(text: &str) {
 }
 
 /// Returns the contents of the file for `@FILE`, standard input for `@-`, and otherwise the argument itself.
-pub(super) fn text_or_file(argument: &str) -> io::Result<Vec<u8>> {
-    argument.strip_prefix('@').map_or_else(|| Ok(argument.into()), |file| read(Path::new(file)))
+pub(super) fn read_body(argument: &str) -> Result<Vec<u8>, CliError> {
+    let Some(file) = argument.strip_prefix('@') else { return Ok(argument.into()) };
+    read(Path::new(file)).map_err(|error| CliError::failed(format!("cannot read the body: {error}")))
 }
 
 /// Reads a file, or standard input if the path is `-`.

@@ -73,20 +73,14 @@ async fn scan(
         for entries in page.records.chunks(CONCURRENT_RECORDS) {
             let results = join_all(entries.iter().map(|entry| purge_if_selected(store, request, entry))).await;
             // Count every deletion in this chunk before returning an error.
-            let mut failure = None;
-            for result in results {
-                match result {
-                    Ok(Some(record)) => {
-                        *progress.purged.entry(record.route.clone().unwrap_or_default()).or_default() += 1;
-                        if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
-                            progress.records.push(record);
-                        }
-                    }
-                    Ok(None) => {}
-                    Err(error) => failure = failure.or(Some(error)),
+            let (successes, failures): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
+            for record in successes.into_iter().filter_map(|result| result.ok()?) {
+                *progress.purged.entry(record.route.clone().unwrap_or_default()).or_default() += 1;
+                if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
+                    progress.records.push(record);
                 }
             }
-            if let Some(error) = failure {
+            if let Some(error) = failures.into_iter().find_map(Result::err) {
                 return Err(error.into());
             }
         }

@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use serde::Serialize;
-
 use crate::{
-    admin::api_types::{RecordInfo, RecordState},
+    admin::api_types::{RecordDetails, RecordInfo, RecordState, ResponseInfo},
     idempotency::{
         RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse, UnknownReason, WallMillis,
         protocol::claim::Attempt,
@@ -17,29 +15,6 @@ use crate::{
     },
     telemetry::timestamp::rfc3339,
 };
-
-/// The response to `GET /records/{id}` for a readable record.
-#[derive(Serialize)]
-pub(super) struct RecordDetails {
-    #[serde(flatten)]
-    info: RecordInfo,
-    lease_seconds: f64,
-    retention_seconds: f64,
-    response: Option<ResponseInfo>,
-    resolved_by_operator: bool,
-    resolved_by_probe: bool,
-}
-
-#[derive(Serialize)]
-struct ResponseInfo {
-    stored: bool,
-    status: Option<u16>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    bytes: Option<usize>,
-    /// Why the body was not stored.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<&'static str>,
-}
 
 pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> RecordDetails {
     let record = &stored.record;
@@ -119,7 +94,7 @@ pub(super) fn state(summary: &RecordSummary) -> RecordState {
 fn response_info(response: &StoredResponse) -> ResponseInfo {
     let (bytes, reason) = match &response.body {
         StoredBody::Full { bytes, .. } => (Some(bytes.len()), None),
-        StoredBody::NotStored(reason) => (None, Some(reason.label())),
+        StoredBody::NotStored(reason) => (None, Some(reason.label().to_owned())),
         StoredBody::NotLoaded => (None, None),
     };
     ResponseInfo { stored: reason.is_none(), status: response.status.map(u16::from), bytes, reason }

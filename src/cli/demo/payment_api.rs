@@ -2,9 +2,9 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use bytes::Bytes;
-use http::{HeaderValue, Method, Request, Response, StatusCode, header};
-use http_body_util::{BodyExt, Full, Limited};
+use axum::response::{IntoResponse, Response};
+use http::{Method, Request, StatusCode, header};
+use http_body_util::{BodyExt, Limited};
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
@@ -70,12 +70,8 @@ async fn listen(listener: TcpListener, api: Arc<PaymentApi>) {
     }
 }
 
-/// Returned by the handler to make hyper close the connection without a response.
-#[derive(Debug, thiserror::Error)]
-#[error("simulated crash")]
-struct SimulatedCrash;
-
-async fn handle(request: Request<Incoming>, api: Arc<PaymentApi>) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
+/// An error makes hyper close the connection without a response.
+async fn handle(request: Request<Incoming>, api: Arc<PaymentApi>) -> Result<Response, &'static str> {
     match (request.method(), request.uri().path()) {
         (&Method::POST, "/payments") => pay(request, &api).await,
         (&Method::GET, "/payments") => Ok(json_response(StatusCode::OK, &json!({ "payments": *api.ledger.borrow() }))),
@@ -83,7 +79,7 @@ async fn handle(request: Request<Incoming>, api: Arc<PaymentApi>) -> Result<Resp
     }
 }
 
-async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response<Full<Bytes>>, SimulatedCrash> {
+async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response, &'static str> {
     let body = Limited::new(request.into_body(), 4096).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     let payment: Value = serde_json::from_slice(&body).unwrap_or_default();
     let Some(amount) = payment["amount"].as_u64() else {
@@ -101,14 +97,11 @@ async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response<Fu
         Behavior::Respond => {}
         // Cannot fail, because the API owns the sender.
         Behavior::Stall => drop(api.behavior.subscribe().wait_for(|behavior| *behavior != Behavior::Stall).await),
-        Behavior::Crash | Behavior::CrashBeforeCharge => return Err(SimulatedCrash),
+        Behavior::Crash | Behavior::CrashBeforeCharge => return Err("simulated crash"),
     }
     Ok(json_response(StatusCode::CREATED, &json!({ "payment": number, "amount": amount, "status": "paid" })))
 }
 
-fn json_response(status: StatusCode, body: &Value) -> Response<Full<Bytes>> {
-    let mut response = Response::new(Full::new(Bytes::from(format!("{body}\n"))));
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
-    response
+fn json_response(status: StatusCode, body: &Value) -> Response {
+    (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
 }

@@ -379,9 +379,9 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     parts.push(match rules.body {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
-        BodyFormat::Json => format!("body ({bytes}, as json{ignored}; raw if parsing fails)"),
-        BodyFormat::Xml => format!("body ({bytes}, as xml{ignored}; raw if parsing fails)"),
-        BodyFormat::Form => format!("body ({bytes}, as form{ignored}; raw if parsing fails)"),
+        kind @ (BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form) => {
+            format!("body ({bytes}, as {kind}{ignored}; raw if parsing fails)")
+        }
         BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
         BodyFormat::None => "not the body".to_owned(),
     });

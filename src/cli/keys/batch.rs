@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json, value::RawValue};
 
 use super::shared_reference;
 use crate::{
-    admin::api_types::{RecordState, ResolveRequest, StateChange},
+    admin::api_types::{RecordDetails, RecordState, ResolveRequest, StateChange},
     cli::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
@@ -22,23 +22,6 @@ use crate::{
     },
     idempotency::{RecordId, protocol::claim::Attempt},
 };
-
-/// The members of `GET /records/{id}` that show whether a verdict still applies.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct CurrentRecord {
-    state: RecordState,
-    attempt: String,
-    response: Option<CurrentResponse>,
-    resolved_by_operator: bool,
-    resolved_by_probe: bool,
-}
-
-#[derive(Deserialize)]
-struct CurrentResponse {
-    status: Option<u16>,
-    bytes: Option<usize>,
-}
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum RowResult {
@@ -113,7 +96,7 @@ fn apply(
     dry_run: bool,
     has_shared_reference: bool,
 ) -> Result<(RowResult, &'static str), CliError> {
-    let check = || client.find_record::<CurrentRecord>(id).map(|current| compare(verdict, current.as_ref()));
+    let check = || client.find_record::<RecordDetails>(id).map(|current| compare(verdict, current.as_ref()));
     let (result, note) = check()?;
     if has_shared_reference && result == RowResult::Resolved {
         return Ok((RowResult::Failed, shared_reference::REFUSAL));
@@ -132,7 +115,7 @@ fn apply(
 }
 
 /// Compares a verdict with the record. [`RowResult::Resolved`] means that the verdict can be applied.
-fn compare(Verdict { attempt, request }: &Verdict, current: Option<&CurrentRecord>) -> (RowResult, &'static str) {
+fn compare(Verdict { attempt, request }: &Verdict, current: Option<&RecordDetails>) -> (RowResult, &'static str) {
     use RecordState::{Claimed, Completed, Unknown, Unreadable};
     use RowResult::{AlreadyApplied, Failed, Resolved};
 
@@ -143,16 +126,15 @@ fn compare(Verdict { attempt, request }: &Verdict, current: Option<&CurrentRecor
     };
     let is_resolved = current.resolved_by_operator || current.resolved_by_probe;
     // An `attempt` includes the start time. Resolving a record changes the rest, so then only that is compared.
-    let is_same_attempt = current
-        .attempt
-        .parse::<Attempt>()
-        .is_ok_and(|found| found == *attempt || (is_resolved && found.is_same_request(*attempt)));
+    let found = current.info.attempt.as_deref().and_then(|text| text.parse::<Attempt>().ok());
+    let is_same_attempt =
+        found.is_some_and(|found| found == *attempt || (is_resolved && found.is_same_request(*attempt)));
     // The admin API never returns a stored body, so only its length can be compared.
     let supplied = (request.status, Some(request.body.as_ref().map_or(0, String::len)));
     let has_other_response = request.status.is_some()
         && current.resolved_by_operator
         && current.response.as_ref().is_some_and(|stored| (stored.status, stored.bytes) != supplied);
-    match (current.state, is_same_attempt, request.executed) {
+    match (current.info.state, is_same_attempt, request.executed) {
         (Unreadable, ..) => (Failed, "the record is unreadable; see `oncegate keys show`"),
         (Unknown, true, true) => (Resolved, "executed"),
         (Unknown, true, false) => (Resolved, "not executed"),

@@ -7,10 +7,7 @@ use serde_json::{Value, json};
 use super::{AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference};
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
-    cli::{
-        admin_client::AdminClient,
-        output::{self, text_or_file},
-    },
+    cli::{admin_client::AdminClient, output},
     idempotency::RecordId,
 };
 
@@ -112,7 +109,7 @@ impl Resolve {
             executed: self.executed,
             attempt: self.attempt.clone(),
             status: self.status,
-            body: self.body.as_deref().map(read_body).transpose()?,
+            body: self.body.as_deref().map(read_text_body).transpose()?,
             content_type: self.content_type.clone(),
             reason: self.reason.clone(),
         };
@@ -125,9 +122,8 @@ impl Resolve {
     }
 }
 
-fn read_body(argument: &str) -> Result<String, CliError> {
-    let bytes = text_or_file(argument).map_err(|error| CliError::failed(format!("cannot read the body: {error}")))?;
-    String::from_utf8(bytes)
+fn read_text_body(argument: &str) -> Result<String, CliError> {
+    String::from_utf8(output::read_body(argument)?)
         .map_err(|_| CliError::usage("the response given with --body is not UTF-8; only text can be stored"))
 }
 
