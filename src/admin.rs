@@ -231,7 +231,7 @@ async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
     let reasons = admin.readiness_check.reasons(exclude_store).await;
     Json(json!({
         "version": env!("CARGO_PKG_VERSION"),
-        "since": timestamp::rfc3339(admin.metrics.started_at()),
+        "since": timestamp::rfc3339(admin.metrics.started_at),
         "ready": reasons.is_empty(),
         "reasons": reasons.into_iter().map(NotReady::description).collect::<Vec<_>>(),
         "routes": admin.metrics.route_totals(),

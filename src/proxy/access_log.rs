@@ -157,7 +157,7 @@ impl AccessLog {
     /// Records an unprotected upstream call. `Execution` records protected calls itself.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;
-        self.route_metrics.record_upstream_duration(status.into(), elapsed);
+        self.route_metrics.upstream.get(status.into()).observe(elapsed);
     }
 
     pub(super) fn set_idempotency_status(&mut self, idempotency_status: IdempotencyStatus) {
@@ -283,7 +283,7 @@ impl Drop for AccessLog {
             self.outcome = RequestOutcome::Abandoned;
             self.route_metrics.record_outcome(RequestOutcome::Abandoned, self.timings.overhead(total));
         }
-        self.route_metrics.record_duration(self.outcome, total);
+        self.route_metrics.durations.get(self.outcome).observe(total);
         let outcome = self.outcome_label();
         self.write(total, outcome);
         let is_abandoned = self.outcome == RequestOutcome::Abandoned;

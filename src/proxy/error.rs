@@ -70,7 +70,7 @@ impl ProxyError {
     /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that was reached.
     pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, RequestOutcome) {
         if let Self::Rejected(Rejection::Overloaded(limit)) = self {
-            context.proxy.metrics.record_limit_reached(limit.into());
+            context.proxy.metrics.limits_reached.inc(limit);
             limits::log_overload(limit, &route.name);
         }
         let outcome = match &self {

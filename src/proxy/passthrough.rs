@@ -163,7 +163,7 @@ async fn await_response(
             let body = body.map_err(move |error| {
                 // A failed upload also aborts the response, which is not an upstream error.
                 if !upload.failed.load(Relaxed) {
-                    proxy.metrics.record_upstream_failure(UpstreamPhase::Body);
+                    proxy.metrics.upstream_failures.inc(UpstreamPhase::Body);
                     tracing::warn!(%error, "upstream response body was truncated on an unprotected request");
                 }
                 error
@@ -324,7 +324,7 @@ impl NoResponse {
     fn into_problem(self, proxy: &Proxy, upload: &UploadProgress) -> Problem {
         match self {
             Self::TimedOut => {
-                proxy.metrics.record_upstream_failure(UpstreamPhase::Headers);
+                proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
                 Problem::new(ProblemType::UpstreamTimeout, "The upstream server did not respond in time.")
             }
             // A client that closed only its write side can still read this response.
@@ -340,7 +340,7 @@ impl NoResponse {
                         "the body is truncated or its framing is malformed",
                     ));
                 }
-                proxy.metrics.record_upstream_failure(error.phase);
+                proxy.metrics.upstream_failures.inc(error.phase);
                 Problem::new(
                     ProblemType::UpstreamUnreachable,
                     "The upstream server could not be reached, or closed the connection without responding.",

@@ -55,7 +55,7 @@ impl Proxy {
                       under another credential only if it handled both attempts";
         notes.push(Finding::new("coverage", limits));
         let unmatched = self.shadow.report.unmatched().busiest();
-        Report { since: Some(timestamp::rfc3339(self.metrics.started_at())), until: None, routes, notes, unmatched }
+        Report { since: Some(timestamp::rfc3339(self.metrics.started_at)), until: None, routes, notes, unmatched }
     }
 
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {

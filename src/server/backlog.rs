@@ -148,7 +148,7 @@ impl UnreadResponse for BacklogHandle {
     }
 
     fn shed(&self) {
-        self.proxy.metrics.record_limit_reached(Limit::UnreadResponse);
+        self.proxy.metrics.limits_reached.inc(Limit::UnreadResponse);
         if let Some(stream) = &self.stream {
             stream.reset();
         }

@@ -38,18 +38,22 @@ use crate::idempotency::{RouteName, WallMillis, policy::Mode};
 #[derive(Debug)]
 pub struct Metrics {
     registry: Mutex<Registry>,
-    started_at: WallMillis,
+    /// The time at which all counters were zero.
+    pub(crate) started_at: WallMillis,
     route_families: RouteFamilies,
     /// Keyed by route name and mode. Entries outlive a reload that removes the route, because its requests may still be
     /// running and the route may be added again.
     routes: Mutex<HashMap<(RouteName, Option<Mode>), Arc<RouteMetrics>>>,
-    upstream_failures: PerLabel<UpstreamPhase, Counter>,
-    limits_reached: PerLabel<Limit, Counter>,
+    /// Failed upstream requests.
+    pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
+    /// Requests that were rejected because of a limit.
+    pub(crate) limits_reached: PerLabel<Limit, Counter>,
     ignored_keys: [Counter; METHODS.len()],
     /// Requests that hyper rejected before they reached the proxy.
     pub(crate) unparsable_requests: Counter,
     certificate_expiry: Family<Labels, Gauge>,
-    pending_writes: Gauge,
+    /// Outcomes that are still waiting to be written to the store.
+    pub(crate) pending_writes: Gauge,
     reload_successful: Gauge,
     reloaded_at: Gauge<f64, AtomicU64>,
 }
@@ -132,11 +136,6 @@ impl Metrics {
         Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
     }
 
-    /// Returns the time at which all counters were zero.
-    pub fn started_at(&self) -> WallMillis {
-        self.started_at
-    }
-
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
         let routes = self.routes.lock();
@@ -162,17 +161,12 @@ impl Metrics {
             let routes = self.routes.lock();
             routes.iter().find(|((name, _), _)| &*name.0 == route).map(|(_, series)| Arc::clone(series))
         });
-        known.unwrap_or_else(|| self.no_route()).record_resolved(ResolvedBy::Operator);
+        known.unwrap_or_else(|| self.no_route()).resolved.inc(ResolvedBy::Operator);
     }
 
     /// Registers the store metrics with the given `backend` label. Call this only once.
     pub fn register_store(&self, backend: &str) -> StoreMetrics {
         StoreMetrics::register(&mut self.registry.lock(), backend)
-    }
-
-    /// Counts an upstream request that failed in `phase`.
-    pub fn record_upstream_failure(&self, phase: UpstreamPhase) {
-        self.upstream_failures.get(phase).inc();
     }
 
     /// Counts a request whose key was ignored. Returns its `method` label if it is the first with that label, so that
@@ -181,17 +175,6 @@ impl Metrics {
         let index = METHODS.iter().position(|name| method == name).unwrap_or(METHODS.len() - 1);
         let previous_count = self.ignored_keys[index].inc();
         (previous_count == 0).then_some(METHODS[index])
-    }
-
-    /// Counts a request that was rejected because of `limit`.
-    pub fn record_limit_reached(&self, limit: Limit) {
-        self.limits_reached.get(limit).inc();
-    }
-
-    /// Increments the gauge of outcomes still waiting to be written to the store, until the guard is dropped.
-    #[must_use]
-    pub fn track_pending_write(&self) -> GaugeGuard {
-        GaugeGuard::increment(&self.pending_writes)
     }
 
     /// Records the result of a configuration reload.
@@ -342,7 +325,7 @@ mod tests {
     fn in_flight_gauge_decrements_on_drop() {
         let metrics = Metrics::new();
         let series = metrics.route(&"pay".into(), Mode::Enforce);
-        let running = [series.track_execution(), series.track_execution()];
+        let running = [GaugeGuard::increment(&series.executing), GaugeGuard::increment(&series.executing)];
         assert_has(&scrape(&metrics), "oncegate_executions_in_flight{route=\"pay\"} 2");
         drop(running);
         assert_has(&scrape(&metrics), "oncegate_executions_in_flight{route=\"pay\"} 0");

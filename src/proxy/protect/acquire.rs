@@ -27,7 +27,7 @@ use crate::{
     },
     runtime::boot_time::BootTime,
     store::retry::swap_with_retry,
-    telemetry::metrics::{Limit, ResolvedBy},
+    telemetry::metrics::{GaugeGuard, Limit, ResolvedBy},
 };
 
 /// The result of [`Acquirer::acquire`].
@@ -236,13 +236,13 @@ impl RecordIo<'_> {
         let RequestContext { proxy, config, client, .. } = self.operation.context;
         let route = self.operation.route;
         let Some((waiter, _)) = &mut self.waiter else { return Ok(self.register_waiter()) };
-        let _gauge = config.route_metrics(route).track_waiter();
+        let _gauge = GaugeGuard::increment(&config.route_metrics(route).waiting);
         let wait_started = Instant::now();
         tokio::select! {
             () = waiter.changed(timeout) => {}
             // Stop waiting when memory is low, to free the buffered request body.
             () = proxy.memory.pressure() => {
-                proxy.metrics.record_limit_reached(Limit::Waiters);
+                proxy.metrics.limits_reached.inc(Limit::Waiters);
                 return Ok(Event::WaitRefused);
             }
             () = client.disconnected() => {
@@ -265,7 +265,7 @@ impl RecordIo<'_> {
             self.waiter = Some((waiter, permit));
             return Event::Done;
         }
-        proxy.metrics.record_limit_reached(Limit::Waiters);
+        proxy.metrics.limits_reached.inc(Limit::Waiters);
         Event::WaitRefused
     }
 
@@ -273,7 +273,7 @@ impl RecordIo<'_> {
         let Operation { context, route, .. } = *self.operation;
         let event = self.replace_unknown(record, Write::MarkUnknown(record.with_lease_expired())).await;
         if event == Event::Done {
-            context.config.route_metrics(route).record_unknown(UnknownReason::LeaseExpired);
+            context.config.route_metrics(route).unknown.inc(UnknownReason::LeaseExpired);
             tracing::warn!(
                 record_id = %self.id(), route = %record.route,
                 "outcome unknown: the lease expired before an outcome was stored"
@@ -301,7 +301,7 @@ impl RecordIo<'_> {
         let resolved = Record { retention, ..record.resolved(claim::resolution_token(Resolver::Probe), response) };
         let event = self.replace_unknown(record, Write::Complete(resolved)).await;
         if event == Event::Done {
-            context.config.route_metrics(route).record_resolved(ResolvedBy::Probe);
+            context.config.route_metrics(route).resolved.inc(ResolvedBy::Probe);
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
                 "probe found that the operation was executed; stored the probe's response"
@@ -359,7 +359,7 @@ impl RecordIo<'_> {
         } else {
             let is_after_probe = matches!(expect, Expect::UnknownFor(..));
             let resolver = if is_after_probe { ResolvedBy::Probe } else { ResolvedBy::Retry };
-            config.route_metrics(route).record_resolved(resolver);
+            config.route_metrics(route).resolved.inc(resolver);
             ClaimKind::Takeover
         };
         // This fails if this process is already executing the key, which means that the store has lost its record.

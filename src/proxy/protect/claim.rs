@@ -163,7 +163,7 @@ impl ClaimGuard {
             Disposition::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
             Disposition::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
             Disposition::Unknown { reason, .. } => {
-                self.route_metrics.record_unknown(reason);
+                self.route_metrics.unknown.inc(reason);
                 (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
             }
         };
@@ -233,7 +233,7 @@ impl Drop for ClaimGuard {
         }
         if *self.is_dispatched.get_mut() {
             let reason = UnknownReason::InternalError;
-            self.route_metrics.record_unknown(reason);
+            self.route_metrics.unknown.inc(reason);
             self.persist_in_background(self.claim.finish(Disposition::Unknown { reason, response: None }), None);
         } else {
             release_in_background(&self.proxy, self.claim.clone());

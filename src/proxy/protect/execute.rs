@@ -130,7 +130,8 @@ struct Execution {
 impl Execution {
     async fn run(mut self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
         // Counts towards `max_executions` and the gauge of running executions until dropped.
-        let running = (guard.take_permit(), self.config.route_metrics(&self.route).track_execution());
+        let gauge = metrics::GaugeGuard::increment(&self.config.route_metrics(&self.route).executing);
+        let running = (guard.take_permit(), gauge);
         let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
         let (result, upstream_time, upstream_permit) =
             guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
@@ -153,7 +154,7 @@ impl Execution {
         // If the store is short of space, a large response may be stored as only its status.
         let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut disposition);
         if is_omitted {
-            self.proxy.metrics.record_limit_reached(metrics::Limit::StoredResponse);
+            self.proxy.metrics.limits_reached.inc(metrics::Limit::StoredResponse);
         }
         if let Some(request) = self.request_hash {
             self.proxy.recent_executions.record(&self.config, &self.route, request, guard.claim(), &disposition);
@@ -252,7 +253,7 @@ impl Execution {
             | UpstreamResult::Streaming { head, .. }
             | UpstreamResult::Truncated { head } => Some(head.status),
         };
-        self.config.route_metrics(&self.route).record_upstream_duration(status.into(), elapsed);
+        self.config.route_metrics(&self.route).upstream.get(status.into()).observe(elapsed);
     }
 
     /// Converts the result into an [`Outcome`], keeping only the headers that may be replayed.
@@ -328,7 +329,7 @@ impl Execution {
                 return Err(ProxyError::NoResponse(reason));
             }
             UpstreamResult::Truncated { head } => {
-                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
+                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Body);
                 tracing::warn!(
                     %record_id, %route, status = head.status.as_u16(),
                     "upstream response body was truncated"

@@ -10,13 +10,10 @@ use strum::{EnumMessage, IntoStaticStr, VariantArray};
 
 use super::{
     label_values::{CodeClass, ProbeVerdict, RequestOutcome, ResolvedBy},
-    series::{
-        GaugeGuard, Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram,
-        series,
-    },
+    series::{Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram, series},
     tally::RouteTally,
 };
-use crate::idempotency::{UnknownReason, record::UnknownReasonKind};
+use crate::idempotency::record::UnknownReasonKind;
 
 /// The events whose counters have only a `route` label. The doc comment of a variant is its counter's help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
@@ -128,14 +125,21 @@ pub struct RouteTotals {
 pub struct RouteMetrics {
     requests: PerLabel<RequestOutcome, Counter>,
     events: PerLabel<RouteEvent, Counter>,
-    durations: PerLabel<RequestOutcome, LazyHistogram>,
+    /// The time until the last response byte was sent.
+    pub(crate) durations: PerLabel<RequestOutcome, LazyHistogram>,
     overheads: PerLabel<RequestOutcome, LazyHistogram>,
-    upstream: PerLabel<CodeClass, LazyHistogram>,
-    executing: Gauge,
-    waiting: Gauge,
-    unknown: PerLabel<UnknownReasonKind, Counter>,
-    resolved: PerLabel<ResolvedBy, Counter>,
-    probe_checks: PerLabel<ProbeVerdict, Counter>,
+    /// The durations of upstream requests.
+    pub(crate) upstream: PerLabel<CodeClass, LazyHistogram>,
+    /// Executions in flight.
+    pub(crate) executing: Gauge,
+    /// Duplicate requests that wait for the original.
+    pub(crate) waiting: Gauge,
+    /// Unknown outcomes.
+    pub(crate) unknown: PerLabel<UnknownReasonKind, Counter>,
+    /// Resolutions of unknown outcomes.
+    pub(crate) resolved: PerLabel<ResolvedBy, Counter>,
+    /// Checks of the route's probe.
+    pub(crate) probe_checks: PerLabel<ProbeVerdict, Counter>,
     pub(crate) tally: RouteTally,
 }
 
@@ -191,48 +195,11 @@ impl RouteMetrics {
     pub fn count(&self, event: RouteEvent) -> u64 {
         self.events.get(event).get()
     }
-
-    /// Records the time until the last response byte was sent.
-    pub fn record_duration(&self, outcome: RequestOutcome, total: Duration) {
-        self.durations.get(outcome).observe(total);
-    }
-
-    /// Records the duration of an upstream request.
-    pub fn record_upstream_duration(&self, class: CodeClass, elapsed: Duration) {
-        self.upstream.get(class).observe(elapsed);
-    }
-
-    /// Counts an execution as in flight until the guard is dropped.
-    #[must_use]
-    pub fn track_execution(&self) -> GaugeGuard {
-        GaugeGuard::increment(&self.executing)
-    }
-
-    /// Counts a duplicate request as waiting until the guard is dropped.
-    #[must_use]
-    pub fn track_waiter(&self) -> GaugeGuard {
-        GaugeGuard::increment(&self.waiting)
-    }
-
-    /// Counts an unknown outcome.
-    pub fn record_unknown(&self, reason: UnknownReason) {
-        self.unknown.get(reason.into()).inc();
-    }
-
-    /// Counts the resolution of an unknown outcome.
-    pub fn record_resolved(&self, by: ResolvedBy) {
-        self.resolved.get(by).inc();
-    }
-
-    /// Counts a check of the route's probe.
-    pub fn record_probe_check(&self, verdict: ProbeVerdict) {
-        self.probe_checks.get(verdict).inc();
-    }
 }
 
 /// A histogram that is registered on first use. Each route has dozens, and most stay empty.
 #[derive(Debug)]
-struct LazyHistogram {
+pub(crate) struct LazyHistogram {
     family: Family<Labels, Histogram>,
     labels: Labels,
     histogram: OnceLock<Histogram>,
@@ -243,7 +210,7 @@ impl LazyHistogram {
         Self { family: family.clone(), labels: labels(pairs), histogram: OnceLock::new() }
     }
 
-    fn observe(&self, elapsed: Duration) {
+    pub(crate) fn observe(&self, elapsed: Duration) {
         self.histogram.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(elapsed.as_secs_f64());
     }
 }

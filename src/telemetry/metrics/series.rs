@@ -9,7 +9,7 @@ use prometheus_client::{
     encoding::{DescriptorEncoder, EncodeMetric},
     metrics::{
         MetricType,
-        counter::ConstCounter,
+        counter::{ConstCounter, Counter},
         family::Family,
         gauge::{ConstGauge, Gauge},
         histogram::Histogram,
@@ -61,7 +61,7 @@ pub(super) fn overhead_histogram() -> Histogram {
 
 /// One series `M` for each variant of the label enum `L`.
 #[derive(Debug)]
-pub(super) struct PerLabel<L, M>(Vec<M>, PhantomData<L>);
+pub(crate) struct PerLabel<L, M>(Vec<M>, PhantomData<L>);
 
 impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> {
     /// Calls `make` with each label value.
@@ -73,9 +73,16 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
         Self(L::VARIANTS.iter().copied().map(make).collect(), PhantomData)
     }
 
-    pub(super) fn get(&self, label: L) -> &M {
+    pub(crate) fn get(&self, label: L) -> &M {
         let index = L::VARIANTS.iter().take_while(|&&variant| variant != label).count();
         &self.0[index]
+    }
+}
+
+impl<L: VariantArray + Copy + PartialEq + Into<&'static str>> PerLabel<L, Counter> {
+    /// Increments the counter for `label`.
+    pub(crate) fn inc(&self, label: impl Into<L>) {
+        self.get(label.into()).inc();
     }
 }
 
@@ -84,7 +91,8 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
 pub struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
-    pub(super) fn increment(gauge: &Gauge) -> Self {
+    #[must_use]
+    pub(crate) fn increment(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }

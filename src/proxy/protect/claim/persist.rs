@@ -13,7 +13,7 @@ use crate::{
     proxy::Proxy,
     runtime::shutdown::Phase,
     store::{Store, StoreError},
-    telemetry::log::AUDIT_TARGET,
+    telemetry::{log::AUDIT_TARGET, metrics::GaugeGuard},
 };
 
 const MIN_DELAY: Duration = Duration::from_millis(50);
@@ -30,7 +30,7 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: W
     }
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
-    let pending_gauge = proxy.metrics.track_pending_write();
+    let pending_gauge = GaugeGuard::increment(&proxy.metrics.pending_writes);
     runtime.spawn(tracker.track_future(async move {
         tokio::select! {
             () = retry_write(&proxy.store, &claim, write) => {}

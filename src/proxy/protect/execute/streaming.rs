@@ -98,7 +98,7 @@ impl StreamingBody {
                 self.grace_expired.as_mut().poll(cx).map(|()| Some(Err("the proxy is shutting down".into())))
             }
             Poll::Ready(Some(Err(error))) => {
-                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Body);
+                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Body);
                 tracing::warn!(
                     record_id = %self.record_id, route = %self.route, %error,
                     "upstream response body was truncated while streaming"

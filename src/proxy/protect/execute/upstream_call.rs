@@ -193,7 +193,7 @@ impl UpstreamCall<'_> {
         let connection = match checkout {
             Ok(connection) => connection.with_permit(permit),
             Err(error) => {
-                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Connect);
+                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Connect);
                 tracing::warn!(%error, "failed to connect to the upstream");
                 return SendResult::NotSent(NotSent::Unreachable);
             }
@@ -212,7 +212,7 @@ impl UpstreamCall<'_> {
         match self.send_and_wait(connection, request, on_response_timeout).await {
             WaitResult::Response(Ok(response)) => SendResult::Response(response),
             WaitResult::Response(Err(error)) => {
-                self.proxy.metrics.record_upstream_failure(failure_phase(error.state));
+                self.proxy.metrics.upstream_failures.inc(failure_phase(error.state));
                 tracing::warn!(
                     %error, send_state = error.state.description(),
                     "upstream request failed without a response"
@@ -226,7 +226,7 @@ impl UpstreamCall<'_> {
             }
             WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
             WaitResult::Aborted(reason) => {
-                self.proxy.metrics.record_upstream_failure(metrics::UpstreamPhase::Headers);
+                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Headers);
                 SendResult::Lost(reason)
             }
         }

@@ -147,7 +147,7 @@ pub(in crate::proxy::protect) fn prepare(
                 if verdict.is_ok() { 0 } else { history.inconclusive_in_a_row.saturating_add(1) };
             history.inconclusive_in_a_row
         });
-        config.route_metrics(&route).record_probe_check(match verdict {
+        config.route_metrics(&route).probe_checks.inc(match verdict {
             Ok(ProbeOutcome::Executed(replay)) => {
                 let difference = sample(replay).and_then(|replay| shape::difference(replay, real));
                 proxy.probe_checks.with_history(&route, |history| {
