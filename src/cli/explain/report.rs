@@ -10,7 +10,7 @@ use crate::{
         Admission, Caller, FieldSource, Fingerprint, IdempotencyKey, InvalidRequest, PassthroughReason, Policy,
         RecordId, TokenRejection,
         identity::{
-            caller::{CallerError, VerifiedIdentity, bearer_token, compared_headers},
+            caller::{VerifiedIdentity, bearer_token, compared_headers},
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
@@ -222,7 +222,7 @@ impl Report {
         let (caller, record_id) = match derived {
             Ok(_) if request.body.len() as u64 > limit => return self.rejected(&Rejection::RequestTooLarge { limit }),
             Ok(derived) => derived,
-            Err(error) => return self.rejected(&caller_rejection(error)),
+            Err(error) => return self.rejected(&error.into()),
         };
         self.line("protected", format!("yes: {}", describe_key(policy, request)));
         self.line("caller", describe_caller(&policy.scope, &caller, request, &credentials));
@@ -248,14 +248,6 @@ impl Report {
             400
         };
         self.line("protected", format!("rejected: {status} {} ({})", rejection.label(), rejection_reason(rejection)));
-    }
-}
-
-fn caller_rejection(error: CallerError) -> Rejection {
-    match error {
-        CallerError::Unverified => Rejection::CallerUnverified(TokenRejection::MissingClaim),
-        CallerError::Unknown => Rejection::CallerUnknown,
-        CallerError::DuplicateCredential => Rejection::RequestInvalid(InvalidRequest::DuplicateCredential),
     }
 }
 
@@ -322,11 +314,7 @@ fn authenticate(
     if !policy.scope.requires_jwt() {
         return Ok((request.credentials.clone(), ""));
     }
-    let token = match bearer_token(&request.headers) {
-        Ok(Some(token)) => token,
-        Ok(None) => return Err(Rejection::CallerUnverified(TokenRejection::Missing)),
-        Err(_) => return Err(Rejection::RequestInvalid(InvalidRequest::DuplicateCredential)),
-    };
+    let token = bearer_token(&request.headers)?.ok_or(Rejection::CallerUnverified(TokenRejection::Missing))?;
     let (claims, token_note) = match settings.jwt.as_ref().map(|identity| (&identity.jwks, &identity.rules)) {
         Some((JwksSource::File(path), rules)) => {
             let text = std::fs::read(path).map_err(|_| Rejection::IdentityUnavailable)?;
@@ -339,8 +327,10 @@ fn authenticate(
         ),
         None => return Err(Rejection::IdentityUnavailable),
     };
-    let rejected = |reason: jwt::TokenError| Rejection::CallerUnverified(TokenRejection::Invalid(reason.description()));
-    Ok((VerifiedIdentity { token: Some(claims.map_err(rejected)?), ..request.credentials.clone() }, token_note))
+    Ok((
+        VerifiedIdentity { token: Some(claims.map_err(jwt::VerifyError::Rejected)?), ..request.credentials.clone() },
+        token_note,
+    ))
 }
 
 /// Describes which of the credentials listed in `scope` identify the caller, without revealing their values.

@@ -56,7 +56,7 @@ pub(crate) async fn with_forward_auth(
     let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
     if let Some(settings) = &policy.scope.forward_auth {
         // Reject a repeated `Authorization`: the lookup and the operation might use different values.
-        bearer_token(headers).map_err(to_rejection)?;
+        bearer_token(headers)?;
         match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
@@ -72,8 +72,7 @@ pub(crate) fn from_request(
     verified: &VerifiedIdentity,
 ) -> Result<Caller, Rejection> {
     let parts = &context.inbound.parts;
-    Caller::identify(&policy.scope, &parts.headers, parts.uri.query().unwrap_or_default(), verified)
-        .map_err(to_rejection)
+    Ok(Caller::identify(&policy.scope, &parts.headers, parts.uri.query().unwrap_or_default(), verified)?)
 }
 
 /// Returns the request's verified credentials. May wait for a JWKS refresh.
@@ -108,7 +107,7 @@ fn token_to_verify<'r>(
     if !policy.scope.requires_jwt() {
         return Ok(None);
     }
-    let token = bearer_token(&context.inbound.parts.headers).map_err(to_rejection)?;
+    let token = bearer_token(&context.inbound.parts.headers)?;
     let token = token.ok_or(Rejection::CallerUnverified(TokenRejection::Missing))?;
     // Configuration validation ensures that a `jwt:` scope has a verifier.
     let verifier = context.config.verifier.as_deref().ok_or(Rejection::IdentityUnavailable)?;
@@ -124,11 +123,13 @@ impl From<VerifyError> for Rejection {
     }
 }
 
-fn to_rejection(error: CallerError) -> Rejection {
-    match error {
-        CallerError::Unknown => Rejection::CallerUnknown,
-        CallerError::DuplicateCredential => Rejection::RequestInvalid(InvalidRequest::DuplicateCredential),
-        CallerError::Unverified => Rejection::CallerUnverified(TokenRejection::MissingClaim),
+impl From<CallerError> for Rejection {
+    fn from(error: CallerError) -> Self {
+        match error {
+            CallerError::Unknown => Self::CallerUnknown,
+            CallerError::DuplicateCredential => Self::RequestInvalid(InvalidRequest::DuplicateCredential),
+            CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
+        }
     }
 }
 
