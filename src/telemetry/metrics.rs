@@ -34,6 +34,9 @@ use self::{
 use super::timestamp;
 use crate::idempotency::{RouteName, WallMillis, policy::Mode};
 
+/// A route's name and mode. [`NO_ROUTE`] has no mode.
+type RouteKey = (RouteName, Option<Mode>);
+
 /// All metrics of one oncegate instance.
 #[derive(Debug)]
 pub struct Metrics {
@@ -41,9 +44,9 @@ pub struct Metrics {
     /// The time at which all counters were zero.
     pub(crate) started_at: WallMillis,
     route_families: RouteFamilies,
-    /// Keyed by route name and mode. Entries outlive a reload that removes the route, because its requests may still be
-    /// running and the route may be added again.
-    routes: Mutex<HashMap<(RouteName, Option<Mode>), Arc<RouteMetrics>>>,
+    /// Entries outlive a reload that removes the route, because its requests may still be running and the route may be
+    /// added again.
+    routes: Mutex<HashMap<RouteKey, Arc<RouteMetrics>>>,
     /// Failed upstream requests.
     pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
     /// Requests that were rejected because of a limit.

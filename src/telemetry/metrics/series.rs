@@ -88,7 +88,7 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>> PerLabel<L, Counte
 
 /// Increments a gauge on creation and decrements it on drop.
 #[derive(Debug)]
-pub struct GaugeGuard(Gauge);
+pub(crate) struct GaugeGuard(Gauge);
 
 impl GaugeGuard {
     #[must_use]
