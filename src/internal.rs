@@ -1,4 +1,4 @@
-//! The items that the tests, benchmarks and fuzzers use, under the names of their modules. Not a public API.
+//! The items that the tests, benchmarks and fuzzers use, by top-level module. Not a public API.
 //!
 //! List only what they use: the compiler reports unused code only if it is not reachable from here.
 
@@ -21,6 +21,15 @@ pub mod idempotency {
         IdempotencyKey, Keyring, NotStored, Outcome, Policy, ProbePlan, Record, RecordId, RecordSlot, RecordSummary,
         Rejection, RequestHead, RouteName, State, StateKind, StoreFailure, StoreKey, StoreTime, StoredBody,
         StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
+        identity::stamp::{Insertion, Stamp},
+        message::{FieldSource, Message},
+        policy::{BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown, probe_plan::ProbePath},
+        probe::verdict::{ProbeResponse, Verdict},
+        protocol::swap::WriteKind,
+        record::{
+            UnknownReasonKind,
+            response::{TRACE_LINK_HEADER, is_replayable},
+        },
     };
     pub mod acquire {
         pub use crate::idempotency::protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
@@ -31,30 +40,6 @@ pub mod idempotency {
     pub mod decide {
         pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, on_outcome};
     }
-    pub mod extract {
-        pub use crate::idempotency::message::{FieldSource, Message};
-    }
-    pub mod policy {
-        pub use crate::idempotency::policy::{BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown};
-    }
-    pub mod probe {
-        pub use crate::idempotency::{
-            policy::probe_plan::ProbePath,
-            probe::verdict::{ProbeResponse, Verdict},
-        };
-    }
-    pub mod record {
-        pub use crate::idempotency::record::UnknownReasonKind;
-    }
-    pub mod response {
-        pub use crate::idempotency::record::response::{TRACE_LINK_HEADER, is_replayable};
-    }
-    pub mod stamp {
-        pub use crate::idempotency::identity::stamp::{Insertion, Stamp};
-    }
-    pub mod swap {
-        pub use crate::idempotency::protocol::swap::WriteKind;
-    }
 }
 
 pub mod proxy {
@@ -62,47 +47,32 @@ pub mod proxy {
 }
 
 pub mod runtime {
-    pub mod memory_budget {
-        pub use crate::runtime::memory_budget::MemoryBudget;
-    }
-    pub mod shutdown {
-        pub use crate::runtime::shutdown::{Phase, Shutdown};
-    }
+    pub use crate::runtime::{
+        memory_budget::MemoryBudget,
+        shutdown::{Phase, Shutdown},
+    };
 }
 
 pub mod server {
-    pub use crate::server::Server;
-    pub mod listener {
-        pub use crate::server::listener::Listener;
-    }
+    pub use crate::server::{Server, listener::Listener};
 }
 
 pub mod store {
     pub use crate::store::{
         Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord, LoadError, Location,
-        OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings, Store, StoreError, open, open_with_budget,
+        OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings, Store, StoreError,
+        backend::{Change, Part, Row, RowPage, Selection, When, Written},
+        memory::MemoryBackend,
+        open, open_with_budget,
+        suspension::SuspendReason,
     };
-    pub mod backend {
-        pub use crate::store::backend::{Change, Part, Row, RowPage, Selection, When, Written};
-    }
-    pub mod memory {
-        pub use crate::store::memory::MemoryBackend;
-    }
-    pub mod suspension {
-        pub use crate::store::suspension::SuspendReason;
-    }
     pub mod unresolved {
         pub use crate::store::unresolved::count;
     }
 }
 
 pub mod telemetry {
-    pub mod metrics {
-        pub use crate::telemetry::metrics::Metrics;
-    }
-    pub mod otlp {
-        pub use crate::telemetry::otlp::Tracer;
-    }
+    pub use crate::telemetry::{metrics::Metrics, otlp::Tracer};
 }
 
 pub mod upstream {

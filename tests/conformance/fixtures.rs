@@ -11,8 +11,8 @@ pub(crate) use oncegate::internal::{
         StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
     },
     store::{
-        self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Settings, Store, StoreError,
-        backend::Selection,
+        self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Selection, Settings, Store,
+        StoreError,
     },
 };
 pub(crate) use tempfile::TempDir;
@@ -23,12 +23,8 @@ use std::{
 };
 
 use oncegate::internal::{
-    runtime::memory_budget::MemoryBudget,
-    store::{
-        Backend, Health,
-        backend::{Change, Part, Row, RowPage, When, Written},
-        memory::MemoryBackend,
-    },
+    runtime::MemoryBudget,
+    store::{Backend, Change, Health, MemoryBackend, Part, Row, RowPage, When, Written},
 };
 
 pub(crate) use crate::support::redis::RedisServer;

@@ -1,8 +1,8 @@
 //! A claim that someone else ended stays ended, whichever instance its holder uses.
 
 use oncegate::internal::{
-    idempotency::{State, swap::WriteKind},
-    store::{Backend, backend::Change, memory::MemoryBackend},
+    idempotency::{State, WriteKind},
+    store::{Backend, Change, MemoryBackend},
 };
 use tokio::join;
 

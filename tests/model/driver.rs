@@ -4,11 +4,10 @@ use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
 use oncegate::internal::idempotency::{
-    Claim, ClaimRequest, Disposition, Expect, Outcome, Policy, ProbePlan, Rejection, RequestHead, StoreFailure,
-    StoredResponse, SwapResult,
+    Claim, ClaimRequest, Disposition, Expect, OnUnknown, Outcome, Policy, ProbePlan, Rejection, RequestHead,
+    StoreFailure, StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, ProbeOutcome},
     decide::{self, LocalExecution},
-    policy::OnUnknown,
 };
 
 use super::{

@@ -23,9 +23,9 @@ use http::StatusCode;
 use oncegate::internal::{
     config,
     idempotency::{
-        CallerTag, Claim, ClaimToken, Fingerprint, Outcome, Policy, RecordId, RouteName, UnknownReason, WallMillis,
+        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, OnUnknown, Outcome, Policy, RecordId, RouteName,
+        UnknownReason, WallMillis,
         acquire::{self, Acquire, ProbeOutcome},
-        policy::{InFlight, OnUnknown},
     },
 };
 use stateright::{Model, Property};

@@ -2,7 +2,7 @@
 //!
 //! The reachability properties ensure that the others do not hold vacuously.
 
-use oncegate::internal::idempotency::policy::{InFlight, OnUnknown};
+use oncegate::internal::idempotency::{InFlight, OnUnknown};
 use stateright::Property;
 
 use super::{

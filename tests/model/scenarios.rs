@@ -1,6 +1,6 @@
 //! Runs the model checker on each policy, and verifies that it detects each mutant.
 
-use oncegate::internal::idempotency::{ProbePlan, probe::ProbePath};
+use oncegate::internal::idempotency::{ProbePath, ProbePlan};
 use stateright::{Checker, HasDiscoveries};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use http::HeaderMap;
-use oncegate::internal::idempotency::extract::{FieldSource, Message};
+use oncegate::internal::idempotency::{FieldSource, Message};
 use serde::Deserialize;
 
 /// One line from `xml_comparison.py`.

@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{IdempotencyKey, policy::KeyRules};
+use oncegate::internal::idempotency::{IdempotencyKey, KeyRules};
 
 fuzz_target!(|value: &[u8]| {
     let rules = KeyRules::default();

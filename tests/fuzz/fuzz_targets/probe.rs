@@ -9,10 +9,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use libfuzzer_sys::fuzz_target;
 use oncegate::internal::{
     config::{self, Settings},
-    idempotency::{
-        ProbePlan, WallMillis,
-        probe::{ProbeResponse, Verdict},
-    },
+    idempotency::{ProbePlan, ProbeResponse, Verdict, WallMillis},
 };
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};

@@ -12,8 +12,7 @@ use libfuzzer_sys::fuzz_target;
 use oncegate::internal::{
     config,
     idempotency::{
-        Decision, Policy, RecordId, StoredBody, StoredRecord, codec, decide,
-        response::{TRACE_LINK_HEADER, is_replayable},
+        Decision, Policy, RecordId, StoredBody, StoredRecord, TRACE_LINK_HEADER, codec, decide, is_replayable,
     },
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -5,11 +5,7 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{
-    RequestHead,
-    extract::{FieldSource, Message},
-    stamp::{Insertion, Stamp},
-};
+use oncegate::internal::idempotency::{FieldSource, Insertion, Message, RequestHead, Stamp};
 use serde_json::Value;
 
 const URL_ENCODED: &str = "application/x-www-form-urlencoded";

@@ -6,11 +6,7 @@
 
 use http::{HeaderMap, HeaderValue, Method, header};
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{
-    Fingerprint, RequestHead,
-    extract::{FieldSource, Message},
-    policy::{BodyFormat, FingerprintRules},
-};
+use oncegate::internal::idempotency::{BodyFormat, FieldSource, Fingerprint, FingerprintRules, Message, RequestHead};
 
 fuzz_target!(|data: &[u8]| {
     let Some(end) = data.iter().position(|&byte| byte == b'\n') else { return };

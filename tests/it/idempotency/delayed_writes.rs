@@ -12,13 +12,10 @@ use oncegate::internal::{
     config,
     idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write},
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
-    runtime::{
-        memory_budget::MemoryBudget,
-        shutdown::{Phase, Shutdown},
-    },
-    server::{Server, listener::Listener},
-    store::{Backend, Store, StoreError, memory::MemoryBackend},
-    telemetry::{metrics::Metrics, otlp::Tracer},
+    runtime::{MemoryBudget, Phase, Shutdown},
+    server::{Listener, Server},
+    store::{Backend, MemoryBackend, Store, StoreError},
+    telemetry::{Metrics, Tracer},
     upstream::Upstream as Pool,
 };
 

@@ -187,7 +187,7 @@ fn idempotency_status_table_matches_source() {
 fn unknown_reason_table_matches_source() {
     assert_eq!(
         table_column("docs/reference/records.md", "Unknown reasons", 0),
-        enum_labels::<oncegate::internal::idempotency::record::UnknownReasonKind>()
+        enum_labels::<oncegate::internal::idempotency::UnknownReasonKind>()
     );
 }
 

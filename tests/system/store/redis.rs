@@ -4,8 +4,8 @@ use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
 
 use oncegate::internal::{
     idempotency::{State, codec},
-    runtime::memory_budget::MemoryBudget,
-    store::{Credentials, suspension::SuspendReason},
+    runtime::MemoryBudget,
+    store::{Credentials, SuspendReason},
 };
 use tokio::{runtime, sync::oneshot};
 
