@@ -41,7 +41,7 @@ pub(crate) const ALPN_H2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1.
 pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
 
-/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM.
+/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM, so it must not derive `Debug`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ClientSettings {
     /// Trusted CA certificates, or `None` for the system trust store.

@@ -378,7 +378,7 @@ struct UploadProgress {
 
 impl UploadProgress {
     fn now() -> Self {
-        Self { last_read: AtomicInstant::now(), failed: AtomicBool::new(false), write_progress: Mutex::new(None) }
+        Self { last_read: AtomicInstant::default(), failed: AtomicBool::new(false), write_progress: Mutex::new(None) }
     }
 
     fn track_connection(&self, connection: &Connection) {

@@ -16,17 +16,13 @@ pub(crate) struct AtomicInstant {
 }
 
 impl Default for AtomicInstant {
+    /// Returns the current time.
     fn default() -> Self {
-        Self::now()
+        Self { created: Instant::now(), last: AtomicU64::new(0) }
     }
 }
 
 impl AtomicInstant {
-    /// Creates a timestamp set to the current time.
-    pub(crate) fn now() -> Self {
-        Self { created: Instant::now(), last: AtomicU64::new(0) }
-    }
-
     /// Sets the timestamp to the current time.
     pub(crate) fn touch(&self) {
         self.last.store(u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX), Relaxed);

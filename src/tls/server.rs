@@ -30,7 +30,7 @@ pub enum ClientAuth {
     Required,
 }
 
-/// PEM data and its source.
+/// PEM data and its source. It may be a private key, so it must not derive `Debug`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Pem {
     /// The PEM text.

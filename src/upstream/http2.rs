@@ -118,7 +118,7 @@ impl Http2Connection {
     /// Performs the HTTP/2 handshake and waits for the server preface. No request is sent before that, so a failure
     /// proves that nothing was executed. The caller must apply a timeout.
     pub(super) async fn handshake(socket: Box<dyn Socket>, scheme: &'static str) -> Result<Self, ConnectError> {
-        let (read_times, (sender, preface)) = (Arc::new(AtomicInstant::now()), oneshot::channel());
+        let (read_times, (sender, preface)) = (Arc::new(AtomicInstant::default()), oneshot::channel());
         let mut observer = ReadObserver { read_times: Arc::clone(&read_times), preface: Some((Vec::new(), sender)) };
         let tracked_io = InspectReader::new(socket, move |bytes: &[u8]| observer.record_read(bytes));
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())

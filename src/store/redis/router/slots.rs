@@ -119,9 +119,7 @@ fn parse_range(source: &RedisEndpoint, row: Value) -> Option<(u16, u16, RedisEnd
 fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpoint {
     match (host, source) {
         ("" | "?", RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _)) => RedisEndpoint::Tcp(host.clone(), port),
-        (host, RedisEndpoint::Tcp(..) | RedisEndpoint::Tls(..) | RedisEndpoint::Unix(_)) => {
-            RedisEndpoint::Tcp(host.to_owned(), port)
-        }
+        _ => RedisEndpoint::Tcp(host.to_owned(), port),
     }
 }
 
