@@ -19,10 +19,7 @@ pub(super) fn raise(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
     // `None` means unlimited.
-    let allowed = match setrlimit(Resource::Nofile, raised) {
-        Ok(()) => limit.maximum,
-        Err(_) => limit.current,
-    };
+    let allowed = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
     let needed = needed(settings);
     if let Some(allowed) = allowed
         && allowed < needed

@@ -201,22 +201,18 @@ impl Watcher {
                 // The store logs its own outages.
                 Ok(IndexProgress::Idle) | Err(StoreError::Unreachable(_)) => return IndexProgress::Idle,
                 Err(error) => {
-                    self.log_error(&error);
+                    if self.error_log.allow() {
+                        tracing::warn!(
+                            error = with_sources(&error),
+                            "cannot maintain the index of unresolved records, so oncegate_unknown_records may be too \
+                             low; if this continues, run `oncegate doctor`"
+                        );
+                    }
                     return IndexProgress::Idle;
                 }
             }
         }
         IndexProgress::Rebuilding
-    }
-
-    fn log_error(&self, error: &StoreError) {
-        if self.error_log.allow() {
-            tracing::warn!(
-                error = with_sources(error),
-                "cannot maintain the index of unresolved records, so oncegate_unknown_records may be too low; if this \
-                 continues, run `oncegate doctor`"
-            );
-        }
     }
 
     /// Reads the index, logs what has changed since the previous count, and updates the gauges.

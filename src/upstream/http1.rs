@@ -213,7 +213,8 @@ impl Http1Checkout {
         // The names that the upstream lists in `Connection` are hop-by-hop, so they are not forwarded.
         let nominated = headers::nominated(&head.headers);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            connection.detach();
+            // Dropping `self` must not close the upgraded connection.
+            drop(connection.task.take().map(AbortOnDropHandle::detach));
             return Ok(Response::from_parts(headers::rewrite_response(head, &nominated), UpstreamBody::detached(body)));
         }
         let connection_auth =
@@ -400,11 +401,6 @@ impl Http1Connection {
     fn return_to_pool(self, pool: &Weak<Pool>) {
         let Some(pool) = pool.upgrade() else { return };
         pool.put(self, Instant::now());
-    }
-
-    /// Detaches the connection task, so that dropping `self` does not close an upgraded connection.
-    fn detach(&mut self) {
-        drop(self.task.take().map(AbortOnDropHandle::detach));
     }
 
     /// Waits for the connection task to exit, aborting it after `grace_period`.

@@ -121,10 +121,8 @@ pub(super) async fn check_server(
     conns: &NodeConnections,
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
-    let mut connection = conns.connection();
-    let info: String =
-        cmd("INFO").query_async(&mut connection).await.map_err(|error| classify_error(&error, options))?;
-    check_primary_info(&info, options)
+    let info = cmd("INFO").query_async::<String>(&mut conns.connection()).await;
+    check_primary_info(&info.map_err(|error| classify_error(&error, options))?, options)
 }
 
 /// Checks a primary's version, role, durability settings and replica count.
