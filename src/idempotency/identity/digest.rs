@@ -82,6 +82,16 @@ mod tests {
     }
 
     #[test]
+    fn numbers_are_leb128() {
+        use sha2::{Digest as _, Sha256};
+        for (number, bytes) in [(127, &b"\0\x7F"[..]), (128, b"\0\x80\x01"), (16_384, b"\0\x80\x80\x01")] {
+            let mut digest = Digest::new("");
+            digest.number(number);
+            assert_eq!(digest.finish(), <[u8; 32]>::from(Sha256::digest(bytes)), "{number}");
+        }
+    }
+
+    #[test]
     fn absent_part_differs_from_empty_part() {
         let with = |part: Option<&[u8]>| {
             let mut digest = Digest::new("test/v1");

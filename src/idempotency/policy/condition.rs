@@ -112,6 +112,23 @@ mod tests {
     }
 
     #[test]
+    fn contradiction_and_implication_need_the_same_field() {
+        for (one, other, contradicts, implies) in [
+            ("json:/a=x", "json:/a=y", true, false),
+            ("json:/a=x", "json:/a=x", false, true),
+            ("json:/a=x", "json:/a", false, true),
+            ("json:/a=false", "json:/a", false, false),
+            ("json:/a", "json:/a=x", false, false),
+            ("json:/a", "json:/a", false, true),
+            ("json:/a=x", "json:/b=y", false, false),
+            ("json:/a=x", "json:/b", false, false),
+        ] {
+            let [one, other] = [one, other].map(|text| text.parse::<Condition>().unwrap());
+            assert_eq!((one.contradicts(&other), one.implies(&other)), (contradicts, implies), "{one}, {other}");
+        }
+    }
+
+    #[test]
     fn conditions_round_trip_and_invalid_ones_are_refused() {
         for text in ["json:/a", "json:/a=x=y", "header:a=\"b\"", "xml:/a/@b=c:d", "form:a"] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);

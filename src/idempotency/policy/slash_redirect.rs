@@ -33,3 +33,36 @@ pub(crate) fn is_slash_redirect(
         && new_path.starts_with('/')
         && (new_path.strip_suffix('/') == Some(old_path) || old_path.strip_suffix('/') == Some(new_path))
 }
+
+#[cfg(test)]
+mod tests {
+    use http::Method;
+
+    use super::*;
+    use crate::idempotency::samples;
+
+    #[test]
+    fn only_the_trailing_slash_may_differ() {
+        for (target, locations, expected) in [
+            ("/a", &["/a/"][..], true),
+            ("/a/", &["/a"], true),
+            ("/a?q", &["/a/?q"], true),
+            ("/a", &["https://API.test/a/"], true),
+            ("/a", &["//api.test/a/"], true),
+            ("/a", &["/a"], false),
+            ("/a", &["/b/"], false),
+            ("/a/", &["/b"], false),
+            ("/a?q", &["/a/"], false),
+            ("/a", &["https://other.test/a/"], false),
+            ("/", &["https://api.test"], false),
+            ("/a", &["/a/", "/a/"], false),
+            ("/a", &[], false),
+        ] {
+            let request =
+                RequestHead { method: &Method::POST, authority: "api.test", target, headers: &HeaderMap::new() };
+            let headers = locations.iter().map(|location| (header::LOCATION, location.parse().unwrap())).collect();
+            let found = is_slash_redirect(&samples::policy(), &request, StatusCode::MOVED_PERMANENTLY, &headers);
+            assert_eq!(found, expected, "{target} to {locations:?}");
+        }
+    }
+}

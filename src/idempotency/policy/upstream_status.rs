@@ -219,7 +219,7 @@ mod tests {
         Preset,
         StatusClass::{Release, Store, Unknown},
         StatusClasses, StatusConflict,
-        StatusPattern::{Class, Exact, Range},
+        StatusPattern::{self, Class, Exact, Range},
     };
 
     fn class(classes: &StatusClasses, status: u16) -> super::StatusClass {
@@ -387,6 +387,34 @@ mod tests {
             assert_eq!(class(&classes, status), expected, "{status}");
         }
         assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Unknown);
+    }
+
+    #[test]
+    fn webhook_preset() {
+        let classes = StatusClasses::from(Preset::Webhook);
+        for status in 100..=999 {
+            assert_eq!(class(&classes, status), if status / 100 == 2 { Store } else { Release }, "{status}");
+        }
+    }
+
+    #[test]
+    fn patterns_round_trip_and_invalid_ones_are_refused() {
+        for (text, pattern) in
+            [("404", Exact(404)), ("4xx", Class(4)), ("411-415", Range(411, 415)), ("404-404", Range(404, 404))]
+        {
+            assert_eq!(text.parse(), Ok(pattern));
+            assert_eq!(pattern.to_string(), text);
+        }
+        for (text, hint) in [
+            ("0404", "for example"),
+            ("+40", "for example"),
+            ("199", "use a status from 200"),
+            ("1xx", "use a status from 200"),
+            ("415-411", "did you mean \"411-415\""),
+        ] {
+            let (_, found) = text.parse::<StatusPattern>().unwrap_err();
+            assert!(found.starts_with(hint), "{text}: {found}");
+        }
     }
 
     proptest! {

@@ -140,6 +140,27 @@ mod tests {
     }
 
     #[test]
+    fn each_character_of_a_decoy_has_its_own_random_byte() {
+        let random = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15];
+        assert_eq!(decoy("123456789", random), "212345678");
+        assert_eq!(decoy("Oil", random), "Ghjkmnpqr");
+    }
+
+    #[test]
+    fn only_the_key_and_what_derives_from_it_identify_an_operation() {
+        let key = KeyRules::default();
+        let field = |text: &str| Placeholder::Field(text.parse().unwrap());
+        for placeholder in
+            [Placeholder::Key, Placeholder::Stamp, Placeholder::RecordId, field("header:idempotency-key")]
+        {
+            assert!(placeholder.identifies_operation(&key), "{placeholder:?}");
+        }
+        for placeholder in [Placeholder::Since, Placeholder::Parameter("shop".to_owned()), field("header:x-shop")] {
+            assert!(!placeholder.identifies_operation(&key), "{placeholder:?}");
+        }
+    }
+
+    #[test]
     fn control_needs_the_status_of_a_lookup() {
         let control = |path, status| {
             let (path, not_executed) = (ProbePath::parse(path).unwrap(), vec![StatusPattern::Exact(410)]);

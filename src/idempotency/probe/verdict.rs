@@ -337,6 +337,11 @@ mod tests {
     }
 
     #[test]
+    fn since_includes_every_element_that_is_not_old() {
+        assert_eq!(since(ATTEMPT), WallMillis(995_700));
+    }
+
+    #[test]
     fn closest_element_is_described() {
         let search = plan("results timestamp").search.unwrap();
         let lines = search.describe_closest(br#"[{"r": "1.0", "t": 5}]"#, &|_| Some("1".to_owned()));

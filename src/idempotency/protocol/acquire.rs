@@ -423,8 +423,8 @@ mod tests {
 
     use super::*;
     use crate::idempotency::{
-        State, StoredBody, UnknownReason,
-        policy::{InFlight, OnUnknown},
+        CallerTag, Fingerprint, State, StoredBody, UnknownReason,
+        policy::{InFlight, OnUnknown, Preset},
         samples,
     };
 
@@ -580,6 +580,26 @@ mod tests {
         assert_eq!(request.next(found(UNKNOWN, SECOND)), Step::Claim { expect, previous: Some(record(UNKNOWN)) });
         assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
         assert_eq!(request.next(Event::Done), Step::Execute);
+    }
+
+    #[test]
+    fn webhook_takes_over_a_different_request_only_on_its_own_route() {
+        let own = *record(UNKNOWN);
+        let (fingerprint, caller) = (Fingerprint([0xEE; 32]), CallerTag([0xEE; 32]));
+        let other_route = Record { route: "other".into(), ..own.clone() };
+        for (earlier, rejection) in [
+            (Record { fingerprint, caller, ..own }, None),
+            (other_route.clone(), None),
+            (Record { fingerprint, ..other_route.clone() }, Some(Rejection::KeyReused)),
+            (Record { fingerprint, caller, ..other_route }, Some(Rejection::CallerChanged)),
+        ] {
+            let mut request = Request::claiming(OnUnknown::Retry);
+            request.policy.outcome = Preset::Webhook.into();
+            let previous = Some(Box::new(earlier.clone()));
+            let takeover = Step::Claim { expect: Expect::OutcomeUnknown(earlier.token), previous };
+            let found = Event::Found(Some(Box::new(StoredRecord { record: earlier, idle: SECOND })));
+            assert_eq!(request.next(found), rejection.map_or(takeover, Step::Reject));
+        }
     }
 
     #[test]

@@ -225,3 +225,42 @@ impl FromStr for Attempt {
         if attempt.to_string() == text { Ok(attempt) } else { Err(InvalidAttempt) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::idempotency::{StoredBody, samples};
+
+    #[test]
+    fn window_shortens_only_the_retention_of_a_completed_record() {
+        let window = Duration::from_secs(5);
+        let claim = Claim { window: Some(window), ..samples::claim(1, &samples::policy()) };
+        let response = StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
+        for (write, retention) in [
+            (claim.acquire(), claim.retention),
+            (claim.renew(), claim.retention),
+            (claim.finish(Disposition::Unknown { reason: UnknownReason::Shutdown, response: None }), claim.retention),
+            (claim.finish(Disposition::Complete(response)), window),
+        ] {
+            assert_eq!(write.record().unwrap().retention, retention, "{write:?}");
+        }
+    }
+
+    #[test]
+    fn attempt_has_one_text_form() {
+        let attempt = Attempt { started_at: WallMillis(0x1a), token_hash: 0xb };
+        assert_eq!(attempt.to_string(), "at_1a_000000000000000b");
+        assert_eq!("at_1a_000000000000000b".parse(), Ok(attempt));
+        for text in ["", "at_1a", "at_1a_b", "at_1A_000000000000000b", "at_+1a_000000000000000b"] {
+            assert_eq!(text.parse::<Attempt>(), Err(InvalidAttempt), "{text}");
+        }
+    }
+
+    #[test]
+    fn same_request_is_recognized_by_its_start_time() {
+        let attempt = |token, time| Attempt::new(ClaimToken([token; 16]), WallMillis(time));
+        assert_ne!(attempt(1, 7), attempt(2, 7));
+        assert!(attempt(1, 7).is_same_request(attempt(2, 7)));
+        assert!(!attempt(1, 7).is_same_request(attempt(1, 8)));
+    }
+}

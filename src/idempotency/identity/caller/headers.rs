@@ -169,7 +169,9 @@ mod tests {
 
     fn assert_kind(names: &str, kind: Option<Kind>) {
         for name in names.split_whitespace() {
-            assert_eq!(classify(&name.parse().unwrap()), kind, "{name}");
+            let name = name.parse().unwrap();
+            assert_eq!(classify(&name), kind, "{name}");
+            assert_eq!(is_credential_header(&name), kind == Some(Kind::Credential), "{name}");
         }
     }
 
@@ -199,6 +201,13 @@ mod tests {
             amz-sdk-request amz-sdk-invocation-id X-Amz-Date x-ms-client-request-id X-Stainless-Retry-Count DPoP \
             Sec-Fetch-User Sec-Fetch-Site X-Forwarded-For Proxy-Authorization X-Recaptcha-Token id -";
         assert_kind(names, None);
+    }
+
+    #[test]
+    fn csrf_headers_are_recognized() {
+        for (name, expected) in [("X-CSRFToken", true), ("X-WP-Nonce", true), ("X-Auth-Token", false)] {
+            assert_eq!(is_csrf_header(&name.parse().unwrap()), expected, "{name}");
+        }
     }
 
     #[test]

@@ -212,3 +212,19 @@ fn find<'a>(claims: &'a [(String, String)], names: &[&str]) -> Option<&'a str> {
         ranked.min().map(|(_, value)| value)
     })
 }
+
+#[cfg(test)]
+mod tests {
+    //! The tests of the parent module cover parsing.
+
+    use super::*;
+
+    #[test]
+    fn claim_with_a_very_long_name_is_skipped() {
+        for (length, count) in [(MAX_NAME, 1), (MAX_NAME + 1, 0)] {
+            let mut claims = Vec::new();
+            flatten(&"a".repeat(length), &Value::from(7), &mut claims);
+            assert_eq!(claims.len(), count, "{length}");
+        }
+    }
+}

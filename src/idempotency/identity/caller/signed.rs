@@ -123,7 +123,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::signer;
+    use super::{is_ntlm, signer, signer_or_kerberos};
 
     #[test]
     fn spelling_does_not_change_signer() {
@@ -139,6 +139,16 @@ mod tests {
         for text in ["abc", "OAuth opaque", "Token token=a", "ApiKey a:b", "Bearer id=a,sig=b", "AWS :b", "Hawk id=\"a"]
         {
             assert_eq!(signer(text.as_bytes()), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn kerberos_and_ntlm_are_recognized() {
+        for text in ["Negotiate YIIa", "kerberos YIIb"] {
+            assert_eq!(signer_or_kerberos(text.as_bytes()), Some(Vec::new()), "{text}");
+        }
+        for (text, expected) in [("ntlm TlRMTVNT", true), ("Negotiate TlRMTVNTUA", true), ("Negotiate YIIa", false)] {
+            assert_eq!(is_ntlm(text.as_bytes()), expected, "{text}");
         }
     }
 

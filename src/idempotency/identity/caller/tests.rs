@@ -1,16 +1,20 @@
 //! Tests for caller identification and record IDs.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderName, HeaderValue, Method};
 use proptest::prelude::*;
 
 use super::{
-    Caller, CallerError, CertificateName, ClaimValue, Issuer, RecordId, VerifiedIdentity, VerifiedToken, bearer_token,
-    jwt,
+    Caller, CallerError, CertificateName, ClaimValue, Issuer, RecordId, UpstreamIdentity, VerifiedIdentity,
+    VerifiedToken, bearer_token, compared_headers, credential_headers, is_caller_header, jwt, with_query_credentials,
 };
 use crate::idempotency::{
-    IdempotencyKey,
-    policy::{Anonymous, HeaderNameOrd, KeyRules, ScopeRules, ScopeSource},
+    IdempotencyKey, Policy,
+    policy::{
+        Anonymous, AuthorizeRequest, ForwardAuth, HeaderNameOrd, KeyRules, KeySource, ScopeRules, ScopeSource,
+        Uniqueness,
+    },
+    samples,
 };
 
 fn header(name: &str) -> ScopeSource {
@@ -31,6 +35,17 @@ fn default_rules() -> ScopeRules {
 
 fn share_anonymous(rules: ScopeRules) -> ScopeRules {
     ScopeRules { anonymous: Anonymous::Share, ..rules }
+}
+
+/// Returns rules that look up the caller with a request that carries `X-Shop-Id` and `X-Region`.
+fn forward_auth() -> ScopeRules {
+    let auth = ForwardAuth {
+        request: AuthorizeRequest { method: Method::GET, target: "/me".parse().unwrap() },
+        identity: "json:/id".parse().unwrap(),
+        headers: ["x-shop-id", "x-region"].map(HeaderName::from_static).to_vec(),
+        cache_ttl: std::time::Duration::ZERO,
+    };
+    ScopeRules { forward_auth: Some(auth), ..rules([ScopeSource::ForwardAuth]) }
 }
 
 fn headers<V: AsRef<[u8]>>(lines: impl IntoIterator<Item = (&'static str, V)>) -> HeaderMap {
@@ -183,6 +198,112 @@ fn debug_output_shows_no_digest() {
     );
 }
 
+#[test]
+fn debug_output_shows_no_verified_identity() {
+    let identity = VerifiedIdentity {
+        certificate: Some(CertificateName(b"name"[..].into())),
+        upstream: Some(UpstreamIdentity::new("7")),
+        ..verified("idp", &[("sub", text_claim("7"))])
+    };
+    assert_eq!(
+        format!("{identity:?} {:?}", text_claim("7")),
+        "VerifiedIdentity { token: Some(VerifiedToken(…)), certificate: Some(CertificateName(…)), \
+         upstream: Some(UpstreamIdentity(…)) } text"
+    );
+}
+
+// Signed requests
+
+#[test]
+fn new_signature_has_same_id_and_different_tag() {
+    for (source, name, template) in [
+        ("authorization", "authorization", "AWS4-HMAC-SHA256 Credential=USER/NONCE/s3, Signature=NONCE"),
+        ("authorization", "authorization", "Signature keyId=a/USER, signature=NONCE"),
+        ("authorization", "authorization", "AWS USER:NONCE"),
+        ("authorization", "authorization", "X-HMAC USER:NONCE"),
+        ("authorization", "signature", "keyId=USER, signature=NONCE"),
+        ("signature", "signature", "keyId=USER, signature=NONCE"),
+    ] {
+        let [first, retry, other] = [("a", "1"), ("a", "2"), ("b", "1")].map(|(user, nonce)| {
+            caller(&rules([header(source)]), &[(name, &template.replace("USER", user).replace("NONCE", nonce))])
+        });
+        assert_eq!(first.id(), retry.id(), "{template}");
+        assert_ne!(first.tag(), retry.tag(), "{template}");
+        assert_ne!(first.id(), other.id(), "{template}");
+        assert!(!first.is_verified(), "{template}");
+    }
+}
+
+#[test]
+fn message_signature_does_not_replace_another_credential() {
+    let id = |token| caller(&default_rules(), &[("authorization", token), ("signature", "keyId=a, signature=1")]).id();
+    assert_ne!(id("Bearer a"), id("Bearer b"));
+}
+
+// Headers outside `scope`
+
+#[test]
+fn tenant_headers_and_unverified_credentials_are_compared() {
+    let trusted = rules([ScopeSource::TrustedHeader(HeaderNameOrd("x-user".parse().unwrap()))]);
+    for (rules, sent, compared) in [
+        (&default_rules(), "authorization accept x-forwarded-host x-token x-tenant", "x-tenant x-token"),
+        (&rules([]), "x-token x-tenant", "x-tenant"),
+        (&rules([claim("sub")]), "authorization x-token", "x-token"),
+        (&trusted, "x-user x-token x-tenant", "x-tenant"),
+        (&trusted, "x-token", "x-token"),
+        (&forward_auth(), "accept x-forwarded-host x-shop-id x-tenant", "x-forwarded-host x-tenant"),
+        (&forward_auth(), "accept x-token", ""),
+        (&forward_auth(), "cookie x-token", "x-token"),
+        (&forward_auth(), "authorization x-token", "x-token"),
+    ] {
+        let headers = headers(sent.split(' ').map(|name| (name, "a")));
+        let names: Vec<_> = compared_headers(rules, &headers).into_iter().map(HeaderName::as_str).collect();
+        assert_eq!(names.join(" "), compared, "{sent} under {:?}", rules.sources);
+    }
+}
+
+#[test]
+fn caller_headers_are_recognized_or_configured() {
+    let mut included = default_rules();
+    included.caller_headers.include.push(HeaderName::from_static("x-region"));
+    for (rules, expected) in [
+        (default_rules(), &["x-tenant"][..]),
+        (included, &["x-region", "x-tenant"]),
+        (rules([header("x-region")]), &["x-region", "x-tenant"]),
+        (forward_auth(), &["cookie", "x-region", "x-tenant"]),
+    ] {
+        let mut names = vec!["accept", "cookie", "x-region", "x-tenant"];
+        names.retain(|name| is_caller_header(&rules, &name.parse().unwrap()));
+        assert_eq!(names, expected, "{rules:?}");
+    }
+}
+
+// Requests on the caller's behalf
+
+#[test]
+fn only_caller_headers_and_listed_cookies_are_passed_on() {
+    let (token, cookies) = (("x-token", "t"), ("cookie", "a=1; b=2; c=3"));
+    // The name of the key's header looks like that of a credential.
+    let key = KeyRules { sources: vec![KeySource::header(HeaderName::from_static("x-key"))], ..KeyRules::default() };
+    let sent = headers([token, cookies, ("accept", "x"), ("x-key", "k")]);
+    for (scope, expected) in [
+        (default_rules(), vec![token]),
+        (rules([cookie("a"), cookie("c")]), vec![token, ("cookie", "a=1; c=3")]),
+        (rules([cookie("a"), header("cookie")]), vec![token, cookies]),
+    ] {
+        let policy = Policy { scope, key: key.clone(), ..samples::policy() };
+        assert_eq!(credential_headers(&policy, &sent), headers(expected));
+    }
+}
+
+#[test]
+fn only_listed_query_parameters_are_passed_on() {
+    let rules = rules([ScopeSource::Query("token".to_owned())]);
+    assert_eq!(with_query_credentials(&rules, "/me", "a=1&t%6Fken=x+y"), "/me?t%6Fken=x+y");
+    assert_eq!(with_query_credentials(&rules, "/me?b", "token=x"), "/me?b&token=x");
+    assert_eq!(with_query_credentials(&rules, "/me", "a=1"), "/me");
+}
+
 // Cookies
 
 #[test]
@@ -244,6 +365,19 @@ fn split_cookie_headers_are_joined() {
     let whole = caller(&sources, &[("cookie", "a=1; b=2; c=3")]);
     assert_eq!(whole, caller(&sources, &[("cookie", "a=1"), ("cookie", "b=2"), ("cookie", "c=3")]));
     assert_ne!(record_id(&whole), record_id(&caller(&sources, &[("cookie", "a=1; b=2")])));
+}
+
+#[test]
+fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
+    let (request_hash, sent_key) = (IdempotencyKey::request_hash(&[0; 32]), key("k"));
+    for (compares_cookies, key, differs) in
+        [(true, &request_hash, true), (true, &sent_key, false), (false, &request_hash, false)]
+    {
+        let mut rules = rules([]);
+        rules.caller_headers.compares_cookies = compares_cookies;
+        let tag = |cookies| caller(&rules, &[]).tag_for(key, &rules, &headers([("cookie", cookies)]));
+        assert_eq!(tag("a=1") != tag("a=2"), differs, "{compares_cookies} {key:?}");
+    }
 }
 
 // Anonymous requests
@@ -407,6 +541,24 @@ fn jwt_without_a_string_subject_is_recognized() {
 }
 
 #[test]
+fn subject_is_taken_from_known_claims_if_sub_is_missing() {
+    let after = |count| format!(r#"{{{}"uid":7}}"#, (0..count).map(|n| format!(r#""c{n}":1,"#)).collect::<String>());
+    for (payload, subject) in [
+        (r#"{"sub":"7","org":"a"}"#, "7"),
+        (r#"{"sub":"","uid":"7"}"#, "7"),
+        (r#"{"sub":7,"jti":"x"}"#, "7"),
+        (r#"{"id":1,"user":{"name":"a","id":7},"user_agent":"0"}"#, "7"),
+        (r#"{"data":{"https://example.com/user_id":7}}"#, "7"),
+        (r#"{"uid":7,"org_id":"a"}"#, "7\0a"),
+        (r#"{"jti":"x"}"#, ""),
+        (&after(127), "7"),
+        (&after(128), ""),
+    ] {
+        assert_eq!(issuer_and_subject(bearer(payload).as_bytes()).unwrap().1, subject, "{payload}");
+    }
+}
+
+#[test]
 fn malformed_jwt_is_treated_as_opaque() {
     let good = r#"{"sub":"7"}"#;
     let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
@@ -418,6 +570,7 @@ fn malformed_jwt_is_treated_as_opaque() {
         ("five parts, encrypted", format!("{h}.{p}.c2ln.c2ln.c2ln")),
         ("standard base64 alphabet", format!("{h}.{p}.+/+/")),
         ("an impossible length", format!("{h}.{p}.abcde")),
+        ("an impossible length of one", format!("{h}.{p}.a")),
         ("trailing text", format!("{h}.{p}.c2ln x")),
         ("a header that is not an object", token("[]", good, "s")),
         ("a header that is not JSON", token("{", good, "s")),
@@ -497,6 +650,14 @@ const GOLDEN_OPAQUE: &str = "9b25804641903bab30bcb5aa15cf962ac87eab98fee573617a5
 const GOLDEN_JWT: &str = "f70c58e35ee8b5ea9f78d4d18e6e13795fc2ac6c616ef3f3251f230d4ba9625b";
 
 #[test]
+fn globally_unique_key_has_one_record_for_all_callers() {
+    let rules = ScopeRules { uniqueness: Uniqueness::Global, ..default_rules() };
+    let [one, two] = ["a", "b"].map(|token| caller(&rules, &[("authorization", token)]));
+    assert_eq!([record_id(&one), record_id(&two)], [RecordId::global("oncegate", &key("k")); 2]);
+    assert_ne!(one.tag(), two.tag());
+}
+
+#[test]
 fn record_id_is_displayed_in_hex() {
     let id = RecordId(std::array::from_fn(|index| u8::try_from(index).unwrap()));
     assert_eq!(id.to_string(), "000102030405060708090a0b0c0d0e0f101112131415161718191a1b1c1d1e1f");
@@ -561,6 +722,21 @@ fn verified_claim_identifies_caller_across_tokens() {
     );
     assert_eq!(identify("a", &verified("x", &[("name", text_claim("alice"))])), Err(CallerError::Unverified));
     assert_eq!(identify("a", &VerifiedIdentity::default()), Err(CallerError::Unverified));
+}
+
+#[test]
+fn forward_auth_verifies_the_caller_and_its_tag_covers_the_endpoint() {
+    let identify = |target: &str, user| {
+        let mut rules = forward_auth();
+        rules.forward_auth.as_mut().unwrap().request.target = target.parse().unwrap();
+        let verified = VerifiedIdentity { upstream: Some(UpstreamIdentity::new(user)), ..VerifiedIdentity::default() };
+        Caller::identify(&rules, &HeaderMap::new(), "", &verified).unwrap()
+    };
+    let (one, moved) = (identify("/me", "7"), identify("/whoami", "7"));
+    assert!(one.is_verified());
+    assert_ne!(one.id(), identify("/me", "8").id());
+    assert_eq!(one.id(), moved.id());
+    assert_ne!(one.tag(), moved.tag());
 }
 
 #[test]

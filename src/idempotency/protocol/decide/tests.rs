@@ -292,6 +292,25 @@ fn connection_listing_scope_source_is_rejected() {
 }
 
 #[test]
+fn connection_listing_authorization_is_rejected_if_scope_has_a_jwt() {
+    let mut policy = samples::policy();
+    policy.scope.sources = vec![ScopeSource::Jwt("sub".to_owned())];
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[("connection", b"authorization"), KEY])), hop_by_hop_abuse());
+    assert_eq!(admit(&policy, &Method::POST, &headers(&[("connection", b"close"), KEY])), protected(&policy));
+}
+
+#[test]
+fn connection_listing_tenant_header_is_rejected_only_with_a_key() {
+    let policy = samples::policy();
+    for (name, expected) in [("x-tenant", hop_by_hop_abuse()), ("x-other", protected(&policy))] {
+        let lines = [("connection", name.as_bytes()), (name, b"a"), KEY];
+        assert_eq!(admit(&policy, &Method::POST, &headers(&lines)), expected, "{name}");
+        let keyless = admit(&policy, &Method::POST, &headers(&lines[..2]));
+        assert_eq!(keyless, Admission::Passthrough(PassthroughReason::NoKey), "{name}");
+    }
+}
+
+#[test]
 fn connection_listing_fingerprint_header_is_rejected() {
     let mut policy = samples::policy();
     let lines = headers(&[("connection", b"X-Tenant"), KEY]);
@@ -462,6 +481,34 @@ fn different_request_is_rejected_in_every_state() {
                 Decision::Reject(Rejection::KeyReused),
                 "{state_name} under {name}"
             );
+        }
+    }
+}
+
+#[test]
+fn different_webhook_delivery_is_rejected_only_after_a_response_or_without_retry() {
+    for (name, policy) in policies() {
+        let policy = Policy { outcome: Preset::Webhook.into(), ..policy };
+        let same = samples::claim(MINE, &policy);
+        for (state_name, state, idle) in states(&policy) {
+            let current = stored_record(OTHER, &policy, state, idle);
+            let as_retry = expected(state_name, name);
+            assert_eq!(on_existing(&policy, same.caller, same.fingerprint, &current), as_retry);
+            let is_like_retry = match state_name {
+                "claimed" | "claimed, at end of lease" => true,
+                "lease expired" | "unknown" => policy.unknown == OnUnknown::Retry,
+                _ => false,
+            };
+            for (caller, fingerprint, rejection) in [
+                (CallerTag([0xEE; 32]), same.fingerprint, Rejection::CallerChanged),
+                (same.caller, Fingerprint([0xEE; 32]), Rejection::KeyReused),
+            ] {
+                assert_eq!(
+                    on_existing(&policy, caller, fingerprint, &current),
+                    if is_like_retry { as_retry.clone() } else { Decision::Reject(rejection) },
+                    "{state_name} under {name}"
+                );
+            }
         }
     }
 }

@@ -219,6 +219,42 @@ fn aborted_takeover_restores_previous_record() {
 }
 
 #[test]
+fn release_is_needed_until_the_record_is_gone_or_restored() {
+    // The last columns tell whether the write is obsolete with no record, the claim of `MINE`, and that of `OTHER`.
+    for (write, is_release, is_obsolete) in [
+        (Write::Delete, true, [true, false, false]),
+        (restore(OTHER), true, [true, false, true]),
+        (renew(MINE), false, [false; 3]),
+        (complete(MINE), false, [false; 3]),
+        (mark_unknown(MINE), false, [false; 3]),
+    ] {
+        assert_eq!(write.is_release(), is_release, "{write:?}");
+        let slots = [RecordSlot::default(), claimed(MINE), claimed(OTHER)];
+        assert_eq!(slots.map(|slot| write.is_already_released(slot.get(START).as_ref())), is_obsolete, "{write:?}");
+    }
+}
+
+#[test]
+fn response_size_is_zero_without_a_response() {
+    let writes = [complete(MINE), mark_unknown(MINE), Write::Delete];
+    assert_eq!(writes.map(|write| write.response_size()), [1, 0, 0]);
+}
+
+#[test]
+fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
+    use WriteKind::*;
+    for (kinds, expected) in [
+        (&[Claim, Takeover][..], (true, true)),
+        (&[Completion, MarkUnknown, MarkExpired, Resolution], (true, false)),
+        (&[Renewal, Release, Restore, OperatorRelease, Purge], (false, false)),
+    ] {
+        for kind in kinds {
+            assert_eq!((kind.needs_replication(), kind.starts_execution()), expected, "{kind:?}");
+        }
+    }
+}
+
+#[test]
 fn only_operator_deletes_completed_record() {
     let mut slot = completed(MINE);
     for expect in [Expect::Absent, Expect::HeldBy(token(MINE)), Expect::OutcomeUnknown(token(MINE))] {
