@@ -67,6 +67,20 @@ jobs:
           name: failing-inputs
           path: tests/fuzz/artifacts
 
+  mutants:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 110
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update stable
+      - run: cargo install cargo-mutants --version 27.1.0 --locked
+      - run: tests/mutants/run
+      - uses: actions/upload-artifact@v4
+        if: failure()
+        with:
+          name: mutants
+          path: target/mutants/mutants.out
+
   # An advisory can appear without any change to this repository.
   advisories:
     runs-on: ubuntu-24.04
