@@ -273,7 +273,6 @@ pub enum ConnectError {
 
 impl SendState {
     /// Returns a short description for error messages.
-    #[must_use]
     pub fn description(self) -> &'static str {
         match self {
             Self::NeverWritten => "request never written",

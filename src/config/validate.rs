@@ -152,7 +152,7 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
 
 fn header_of(source: &ScopeSource) -> Option<&HeaderName> {
     let (ScopeSource::Header(name) | ScopeSource::TrustedHeader(name)) = source else { return None };
-    Some(&name.0)
+    Some(name)
 }
 
 /// Returns whether the `scope` entry `source` reads `field`.

@@ -101,7 +101,6 @@ pub enum Mode {
 
 impl Mode {
     /// Returns the value used in the configuration.
-    #[must_use]
     pub fn as_str(self) -> &'static str {
         self.into()
     }
@@ -173,16 +172,17 @@ pub struct CallerHeaders {
 }
 
 /// An entry of the `scope` setting: a part of a request that identifies the caller.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
 pub enum ScopeSource {
     /// `header:NAME`: a credential in a request header.
-    Header(HeaderNameOrd),
+    Header(HeaderName),
     /// `cookie:NAME`; cookie names are case-sensitive (RFC 6265).
     Cookie(String),
     /// `query:NAME`: a credential in a query parameter.
     Query(String),
     /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other peer sends it.
-    TrustedHeader(HeaderNameOrd),
+    TrustedHeader(HeaderName),
     /// `jwt:CLAIM`: a claim of the verified Bearer token.
     Jwt(String),
     /// `client-cert`: the identity in the verified TLS client certificate.
@@ -191,45 +191,21 @@ pub enum ScopeSource {
     ForwardAuth,
 }
 
-/// A `HeaderName` that can be ordered and hashed by its lower-case text.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct HeaderNameOrd(pub HeaderName);
-
-impl PartialOrd for HeaderNameOrd {
-    fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for HeaderNameOrd {
-    fn cmp(&self, other: &Self) -> std::cmp::Ordering {
-        self.0.as_str().cmp(other.0.as_str())
-    }
-}
-
 impl ScopeSource {
     /// Returns whether this is `header:Authorization`.
     pub fn is_authorization(&self) -> bool {
-        matches!(self, Self::Header(name) if name.0 == http::header::AUTHORIZATION)
+        matches!(self, Self::Header(name) if name == http::header::AUTHORIZATION)
     }
 
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into record IDs.
     pub fn kind(&self) -> &'static str {
-        match self {
-            Self::Header(_) => "header",
-            Self::Cookie(_) => "cookie",
-            Self::Query(_) => "query",
-            Self::TrustedHeader(_) => "trusted-header",
-            Self::Jwt(_) => "jwt",
-            Self::ClientCert => "client-cert",
-            Self::ForwardAuth => "forward-auth",
-        }
+        self.into()
     }
 
     /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
     pub fn name(&self) -> &str {
         match self {
-            Self::Header(name) | Self::TrustedHeader(name) => name.0.as_str(),
+            Self::Header(name) | Self::TrustedHeader(name) => name.as_str(),
             Self::Cookie(name) | Self::Query(name) | Self::Jwt(name) => name,
             Self::ClientCert | Self::ForwardAuth => "",
         }
@@ -312,7 +288,6 @@ pub enum InFlight {
 
 impl InFlight {
     /// Returns how long a duplicate may wait, which is zero for `Reject`.
-    #[must_use]
     pub fn wait_timeout(self) -> Duration {
         match self {
             Self::Reject => Duration::ZERO,
@@ -406,11 +381,11 @@ impl fmt::Display for ReferenceSource {
 mod tests {
     use http::HeaderName;
 
-    use super::{HeaderNameOrd, ScopeSource};
+    use super::ScopeSource;
 
     #[test]
     fn scope_source_displays_in_config_syntax() {
-        let header = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-api-key")));
+        let header = ScopeSource::Header(HeaderName::from_static("x-api-key"));
         assert_eq!(header.to_string(), "header:x-api-key");
         assert_eq!(ScopeSource::Cookie("Session".into()).to_string(), "cookie:Session");
     }

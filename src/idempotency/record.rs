@@ -21,7 +21,6 @@ pub struct StoreTime(pub Duration);
 
 impl StoreTime {
     /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
@@ -33,7 +32,6 @@ pub struct WallMillis(pub u64);
 
 impl WallMillis {
     /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
-    #[must_use]
     pub fn since(self, earlier: Self) -> Duration {
         Duration::from_millis(self.0.saturating_sub(earlier.0))
     }
@@ -54,7 +52,6 @@ impl ClaimToken {
     }
 
     /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
-    #[must_use]
     pub fn resolver(self) -> Option<Resolver> {
         [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
     }
@@ -200,7 +197,6 @@ pub enum UnknownReason {
 
 impl UnknownReason {
     /// Returns the name used in logs, metrics and the admin API.
-    #[must_use]
     pub fn label(self) -> &'static str {
         UnknownReasonKind::from(self).into()
     }
@@ -245,11 +241,7 @@ impl Record {
     /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease expires when `idle`
     /// is strictly greater than its duration.
     pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
-        match self.state {
-            State::Claimed => idle > self.lease,
-            State::Completed(_) => false,
-            State::Unknown { .. } => true,
-        }
+        self.unknown_for(idle).is_some()
     }
 
     /// Returns the time since the record was marked unknown or its lease expired, or `None` if neither has happened.
@@ -266,19 +258,7 @@ impl Record {
     /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that the request was not
     /// sent, and delete the record.
     pub fn has_recorded_outcome(&self) -> bool {
-        match self.state {
-            State::Claimed | State::Unknown { reason: UnknownReason::LeaseExpired, .. } => false,
-            State::Completed(_)
-            | State::Unknown {
-                reason:
-                    UnknownReason::ResponseLost
-                    | UnknownReason::UpstreamTimeout
-                    | UnknownReason::UpstreamStatus(_)
-                    | UnknownReason::Shutdown
-                    | UnknownReason::InternalError,
-                ..
-            } => true,
-        }
+        !matches!(self.state, State::Claimed | State::Unknown { reason: UnknownReason::LeaseExpired, .. })
     }
 
     /// Returns the time and stamp of the request that created the record, also after a takeover.
@@ -353,7 +333,6 @@ pub enum StateKind {
 
 impl StateKind {
     /// Returns the name used in logs, the admin API and the CLI.
-    #[must_use]
     pub fn label(self) -> &'static str {
         self.into()
     }

@@ -8,8 +8,8 @@ use super::{
     Fingerprint,
     identity::caller::{CallerTag, RecordId},
     policy::{
-        BodyFormat, FingerprintRules, HeaderNameOrd, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
-        ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
+        BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy, ReplayRules,
+        ScopeRules, ScopeSource, StatusClasses, StatusPattern,
         probe_plan::{ProbePath, ProbePlan},
     },
     protocol::claim::{Claim, ClaimRequest},
@@ -23,9 +23,7 @@ pub(crate) fn policy() -> Policy {
         methods: vec![Method::POST, Method::PATCH],
         key: KeyRules::default(),
         scope: ScopeRules {
-            sources: [header::AUTHORIZATION, HeaderName::from_static("x-api-key")]
-                .map(|name| ScopeSource::Header(HeaderNameOrd(name)))
-                .to_vec(),
+            sources: [header::AUTHORIZATION, HeaderName::from_static("x-api-key")].map(ScopeSource::Header).to_vec(),
             ..ScopeRules::default()
         },
         fingerprint: FingerprintRules { body: BodyFormat::Raw, ignore: Vec::new(), headers: Vec::new() },

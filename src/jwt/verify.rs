@@ -80,7 +80,6 @@ pub enum TokenError {
 
 impl TokenError {
     /// Returns a description for clients, which reveals no token contents or configuration.
-    #[must_use]
     pub fn description(self) -> &'static str {
         match self {
             Self::Malformed => "it is not a signed JWT",

@@ -97,7 +97,6 @@ impl When<'_> {
     }
 
     /// Returns the token that an existing row must have.
-    #[must_use]
     pub fn token(self) -> Option<ClaimToken> {
         match self {
             Self::Matches(condition) => condition.token,

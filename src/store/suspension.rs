@@ -43,13 +43,11 @@ impl SuspendReason {
         [Self::ConfigUnverified, Self::DataLoss, Self::DataUnverified, Self::Full, Self::LowDisk];
 
     /// Returns the metric label value.
-    #[must_use]
     pub fn label(self) -> &'static str {
         self.into()
     }
 
     /// Returns the fixed text used in `/readyz` and in the `reason` field of logs.
-    #[must_use]
     pub fn description(self) -> &'static str {
         match self {
             Self::ConfigUnverified => "store: configuration not verified yet",

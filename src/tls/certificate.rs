@@ -29,7 +29,6 @@ const EXPIRY_WARNING_SECONDS: i64 = 7 * 24 * 60 * 60;
 
 impl Validity {
     /// Returns the status at `now`, in Unix seconds.
-    #[must_use]
     pub fn status_at(self, now: i64) -> ExpiryStatus {
         let remaining = self.not_after.saturating_sub(now);
         if now < self.not_before {

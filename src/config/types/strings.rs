@@ -10,7 +10,7 @@ use crate::{
     format_host_port,
     idempotency::{
         RouteName,
-        policy::{AuthorizeRequest, HeaderNameOrd, KeyPattern, ScopeSource},
+        policy::{AuthorizeRequest, KeyPattern, ScopeSource},
     },
     proxy::ListenAddress,
     routes::{HostPattern, PathTemplate},
@@ -262,7 +262,7 @@ impl FromText for ScopeSource {
                 let message = "the whole `Cookie` header cannot identify a caller: it changes whenever any cookie does";
                 invalid(message.to_owned(), "use `cookie:NAME` to select the session cookie")
             }
-            "header" => Ok(Self::Header(HeaderNameOrd(HeaderName::parse(name)?))),
+            "header" => Ok(Self::Header(HeaderName::parse(name)?)),
             // Cookie names have the same syntax as header names (RFC 6265 §4.1.1), but are case-sensitive.
             "cookie" if HeaderName::from_bytes(name.as_bytes()).is_ok() => Ok(Self::Cookie(name.to_owned())),
             "cookie" => Err(ParseError::new(format!("`{name}` is not a valid cookie name"))),
@@ -278,7 +278,7 @@ impl FromText for ScopeSource {
                          credential, use `header:NAME`";
                     return invalid(format!("`{name}` is reserved and cannot be a trusted header"), hint);
                 }
-                Ok(Self::TrustedHeader(HeaderNameOrd(name)))
+                Ok(Self::TrustedHeader(name))
             }
             "jwt" if ["exp", "iat", "nbf", "jti"].contains(&name) => {
                 let hint = "use a stable claim such as `jwt:sub`";
@@ -517,12 +517,12 @@ mod tests {
 
     #[test]
     fn parses_scope_sources() {
-        let header = |name: &'static str| ScopeSource::Header(HeaderNameOrd(HeaderName::from_static(name)));
+        let header = |name: &'static str| ScopeSource::Header(HeaderName::from_static(name));
         assert_eq!(parse("header:X-API-Key"), Ok(header("x-api-key")));
         assert_eq!(parse("cookie:__Host-Session"), Ok(ScopeSource::Cookie("__Host-Session".to_owned())));
         assert_eq!(parse("client-cert"), Ok(ScopeSource::ClientCert));
         assert_eq!(parse("jwt:https://a/b"), Ok(ScopeSource::Jwt("https://a/b".to_owned())));
-        let user = HeaderNameOrd(HeaderName::from_static("x-forwarded-user"));
+        let user = HeaderName::from_static("x-forwarded-user");
         assert_eq!(parse("trusted-header:X-Forwarded-User"), Ok(ScopeSource::TrustedHeader(user)));
         for text in [
             "",

@@ -340,14 +340,14 @@ fn credential<'a>(
             let claim = token.claim(claim).ok_or(CallerError::Unverified)?;
             return Ok(Some(Credential::VerifiedClaim(&token.issuer, claim)));
         }
-        ScopeSource::Header(name) if name.0 == header::COOKIE => all_cookies(headers),
+        ScopeSource::Header(name) if name == header::COOKIE => all_cookies(headers),
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
-            if signed::is_message_signature_header(&name.0)
+            if signed::is_message_signature_header(name)
                 && let Some((signer, text)) = signed::message_signature(headers)
             {
                 return Ok(Some(Credential::Signed(signer, Cow::Owned(text))));
             }
-            single_header(headers, &name.0)?.map(Cow::Borrowed)
+            single_header(headers, name)?.map(Cow::Borrowed)
         }
         ScopeSource::Cookie(name) => single_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
         ScopeSource::Query(name) => {

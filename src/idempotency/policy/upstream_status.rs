@@ -51,7 +51,6 @@ pub enum StatusPattern {
 
 impl StatusPattern {
     /// Returns the lowest and highest matching status.
-    #[must_use]
     pub fn bounds(self) -> (u16, u16) {
         match self {
             Self::Exact(status) => (status, status),
@@ -61,14 +60,12 @@ impl StatusPattern {
     }
 
     /// Returns whether the pattern matches `status`.
-    #[must_use]
     pub fn covers(self, status: u16) -> bool {
         let (first, last) = self.bounds();
         (first..=last).contains(&status)
     }
 
     /// Returns the pattern's precedence. Higher values win.
-    #[must_use]
     pub fn specificity(self) -> u8 {
         match self {
             Self::Class(_) => 1,

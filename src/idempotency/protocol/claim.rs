@@ -202,7 +202,6 @@ impl Attempt {
 
     /// Returns whether both attempts have the same start time. Unlike equality, this still holds after resolving a
     /// record has replaced its token. It relies on wall clocks, so use it only for reporting.
-    #[must_use]
     pub(crate) fn is_same_request(self, other: Self) -> bool {
         self.started_at == other.started_at
     }

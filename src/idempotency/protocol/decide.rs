@@ -161,7 +161,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
         || is_method_override(name)
         || policy.fingerprint.headers.iter().any(|listed| listed.as_str() == name)
         || policy.scope.sources.iter().any(|source| match source {
-            ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => header.0.as_str() == name,
+            ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => header.as_str() == name,
             ScopeSource::Cookie(_) => name == "cookie",
             ScopeSource::Jwt(_) => name == "authorization",
             ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,

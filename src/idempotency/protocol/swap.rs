@@ -251,13 +251,11 @@ pub enum WriteKind {
 impl WriteKind {
     /// Returns whether the write allows a request to be sent. A store that is short of space or may have lost records
     /// refuses only these writes.
-    #[must_use]
     pub fn starts_execution(self) -> bool {
         matches!(self, Self::Claim | Self::Takeover)
     }
 
     /// Returns whether the write must survive a failover before it is acknowledged.
-    #[must_use]
     pub fn needs_replication(self) -> bool {
         // A lost renewal is repeated anyway, and a lost deletion only leaves a record that blocks its key.
         !matches!(self, Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge)
@@ -266,7 +264,6 @@ impl WriteKind {
     /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone* for the condition's
     /// token for as long as the old record would have existed, so that its holder does not mistake a missing record for
     /// a lost one.
-    #[must_use]
     pub fn leaves_tombstone(self) -> bool {
         matches!(self, Self::Takeover | Self::Resolution | Self::OperatorRelease)
     }

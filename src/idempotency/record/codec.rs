@@ -110,7 +110,7 @@ pub enum DecodeError {
 pub(crate) enum Encoding {
     /// As described above. Also used if there is no response.
     Plain = 0,
-    /// See `store::encrypt`.
+    /// See `store::encoder`.
     Encrypted = 1,
     /// See `store::compress`.
     Compressed = 2,

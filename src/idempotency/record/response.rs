@@ -59,7 +59,6 @@ pub enum NotStored {
 
 impl NotStored {
     /// Returns the name used in logs and metrics.
-    #[must_use]
     pub fn label(self) -> &'static str {
         self.into()
     }

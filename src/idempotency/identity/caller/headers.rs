@@ -127,7 +127,7 @@ fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
     rules
         .sources
         .iter()
-        .any(|source| matches!(source, ScopeSource::Header(own) | ScopeSource::TrustedHeader(own) if own.0 == *name))
+        .any(|source| matches!(source, ScopeSource::Header(own) | ScopeSource::TrustedHeader(own) if own == *name))
 }
 
 /// Returns whether the header `name` may differ in a retry. A credential may, if `scope` is empty or provides a
@@ -143,7 +143,7 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
         // The upstream is assumed to check `Authorization`, or else the request's only credential.
         ScopeSource::ForwardAuth => *name == header::AUTHORIZATION || !headers.keys().any(is_other_credential),
         ScopeSource::TrustedHeader(trusted) => {
-            headers.get(&trusted.0).is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
+            headers.get(trusted).is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
         }
         ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::Query(_) | ScopeSource::ClientCert => false,
     };

@@ -10,15 +10,12 @@ use super::{
 };
 use crate::idempotency::{
     IdempotencyKey, Policy,
-    policy::{
-        Anonymous, AuthorizeRequest, ForwardAuth, HeaderNameOrd, KeyRules, KeySource, ScopeRules, ScopeSource,
-        Uniqueness,
-    },
+    policy::{Anonymous, AuthorizeRequest, ForwardAuth, KeyRules, KeySource, ScopeRules, ScopeSource, Uniqueness},
     samples,
 };
 
 fn header(name: &str) -> ScopeSource {
-    ScopeSource::Header(HeaderNameOrd(name.parse().unwrap()))
+    ScopeSource::Header(name.parse().unwrap())
 }
 
 fn cookie(name: &str) -> ScopeSource {
@@ -244,7 +241,7 @@ fn message_signature_does_not_replace_another_credential() {
 
 #[test]
 fn tenant_headers_and_unverified_credentials_are_compared() {
-    let trusted = rules([ScopeSource::TrustedHeader(HeaderNameOrd("x-user".parse().unwrap()))]);
+    let trusted = rules([ScopeSource::TrustedHeader("x-user".parse().unwrap())]);
     for (rules, sent, compared) in [
         (&default_rules(), "authorization accept x-forwarded-host x-token x-tenant", "x-tenant x-token"),
         (&rules([]), "x-token x-tenant", "x-tenant"),
@@ -681,7 +678,7 @@ fn text_claim(text: &str) -> ClaimValue {
 #[test]
 fn verified_callers_are_stable_across_versions() {
     let certificate = Some(CertificateName(b"name"[..].into()));
-    let trusted = ScopeSource::TrustedHeader(HeaderNameOrd("x-user".parse().unwrap()));
+    let trusted = ScopeSource::TrustedHeader("x-user".parse().unwrap());
     let hashes = [
         (claim("sub"), verified("idp", &[("sub", text_claim("7"))])),
         (claim("sub"), verified("idp", &[("sub", ClaimValue::Integer("7".to_owned()))])),
@@ -898,7 +895,7 @@ fn certificate_is_combined_with_other_sources() {
     assert_ne!(identify(&alone, &none, &with_certificate(Some("b"))).unwrap().id(), a.id());
     assert_eq!(identify(&alone, &none, &with_certificate(None)), Err(CallerError::Unknown));
     // A header with the same value cannot impersonate the certificate.
-    let key = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-api-key")));
+    let key = ScopeSource::Header(HeaderName::from_static("x-api-key"));
     let with_key = HeaderMap::from_iter([(HeaderName::from_static("x-api-key"), HeaderValue::from_static("a"))]);
     assert_ne!(identify(std::slice::from_ref(&key), &with_key, &with_certificate(None)).unwrap().id(), a.id());
     let both = [ScopeSource::ClientCert, key];

@@ -8,7 +8,7 @@ use http::{HeaderName, HeaderValue};
 use super::*;
 use crate::idempotency::{
     CallerTag, Claim, Fingerprint, NotStored, Record, SwapResult, WallMillis,
-    policy::{HeaderNameOrd, KeyRules, KeySource, Preset, ScopeRules, StatusClasses, StatusPattern},
+    policy::{KeyRules, KeySource, Preset, ScopeRules, StatusClasses, StatusPattern},
     protocol::acquire::Event,
     samples,
 };
@@ -277,7 +277,7 @@ fn connection_listing_key_header_is_always_rejected() {
 fn connection_listing_scope_source_is_rejected() {
     let policy = samples::policy();
     let session = ScopeSource::Cookie("session".to_owned());
-    let tenant = ScopeSource::Header(HeaderNameOrd(HeaderName::from_static("x-tenant")));
+    let tenant = ScopeSource::Header(HeaderName::from_static("x-tenant"));
     let policy = Policy { scope: ScopeRules { sources: vec![session, tenant], ..policy.scope.clone() }, ..policy };
     for (line, rejected) in [("cookie", true), ("Cookie", true), ("x-tenant", true), ("session", false)] {
         let expected = if rejected { hop_by_hop_abuse() } else { protected(&policy) };
