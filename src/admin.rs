@@ -13,7 +13,7 @@ mod readiness;
 mod records;
 mod server;
 
-use std::{fmt, net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use arc_swap::ArcSwap;
 use axum::{
@@ -45,12 +45,13 @@ use crate::{
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
 };
 
-/// The `[admin]` section of the configuration.
-#[derive(Clone, PartialEq, Eq)]
+/// The `[admin]` section of the configuration. `Debug` redacts the token.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub struct Settings {
     /// The listen address, or `None` for `"off"`.
     pub listen: Option<String>,
     /// The bearer token, or `None` if it is unset or empty.
+    #[debug("{:?}", token.as_ref().map(|_| "***"))]
     pub token: Option<String>,
     /// The file that supplies the token if `token` is `None`.
     pub token_file: Option<PathBuf>,
@@ -71,18 +72,6 @@ impl Settings {
                  admin.token_file to a writable path, or set admin.token or ONCEGATE_ADMIN_TOKEN"
             ),
         }
-    }
-}
-
-impl fmt::Debug for Settings {
-    /// Redacts the token.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let token = self.token.as_ref().map(|_| "***");
-        f.debug_struct("Settings")
-            .field("listen", &self.listen)
-            .field("token", &token)
-            .field("token_file", &self.token_file)
-            .finish()
     }
 }
 

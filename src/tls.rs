@@ -8,7 +8,7 @@ pub(crate) mod server;
 mod verifier;
 
 use std::{
-    fmt, io,
+    io,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
@@ -79,7 +79,9 @@ pub enum Setting {
 }
 
 /// A validated TLS client configuration. Two clients are equal if their settings are.
-#[derive(Clone)]
+/// `Debug` omits the settings, which include the private key.
+#[derive(Clone, derive_more::Debug)]
+#[debug("Client {{ name: {name:?}, .. }}")]
 pub struct Client {
     pub(crate) settings: ClientSettings,
     /// The validity period of the client certificate, if there is one.
@@ -97,13 +99,6 @@ impl PartialEq for Client {
 }
 
 impl Eq for Client {}
-
-impl fmt::Debug for Client {
-    /// Omits the settings, which include the private key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Client").field("name", &self.name).finish_non_exhaustive()
-    }
-}
 
 impl Client {
     /// Creates a client.

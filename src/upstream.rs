@@ -20,7 +20,7 @@ mod permits;
 mod socket;
 
 use std::{
-    fmt, io,
+    io,
     path::PathBuf,
     sync::Arc,
     time::{Duration, Instant},
@@ -76,9 +76,10 @@ pub struct Settings {
 }
 
 /// One entry of `upstream.url`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Target {
     /// `http://host:port`.
+    #[display("http://{}", self.authority())]
     Tcp {
         /// Host name or IP address, without brackets.
         host: String,
@@ -86,6 +87,7 @@ pub enum Target {
         port: u16,
     },
     /// `https://host:port`
+    #[display("https://{}", self.authority())]
     Tls {
         /// Host name or IP address, without brackets.
         host: String,
@@ -93,6 +95,7 @@ pub enum Target {
         port: u16,
     },
     /// `unix:PATH`
+    #[display("unix:{}", _0.display())]
     Unix(PathBuf),
 }
 
@@ -126,16 +129,6 @@ impl Target {
 fn format_authority(host: &str, port: u16, default_port: u16) -> String {
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     if port == default_port { host } else { format!("{host}:{port}") }
-}
-
-impl fmt::Display for Target {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp { .. } => write!(f, "http://{}", self.authority()),
-            Self::Tls { .. } => write!(f, "https://{}", self.authority()),
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-        }
-    }
 }
 
 /// The HTTP version for upstream connections (`upstream.http`).

@@ -24,17 +24,22 @@ use self::{
 pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum FieldSource {
     /// `header:NAME`: the header value, without surrounding whitespace.
+    #[display("header:{_0}")]
     Header(HeaderName),
     /// `json:/POINTER`: a string, or the digits of an integer of any size, in a JSON body. `null` counts as absent.
+    #[display("json:{}", _0.as_str())]
     Json(JsonPointer),
     /// `xml:/PATH`: the text of an element, or an attribute, in an XML body.
+    #[display("xml:{}", _0.as_str())]
     Xml(XmlPath),
     /// `form:NAME`: a field of a URL-encoded or multipart body.
+    #[display("form:{_0}")]
     Form(String),
     /// `query:NAME`: a query parameter.
+    #[display("query:{_0}")]
     Query(String),
 }
 
@@ -145,18 +150,6 @@ impl FromStr for FieldSource {
             Some(("form", name)) => field_name(name).map(Self::Form),
             Some(("query", name)) => field_name(name).map(Self::Query),
             Some(_) | None => Err(ParseSourceError::UnknownKind),
-        }
-    }
-}
-
-impl fmt::Display for FieldSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Header(name) => write!(f, "header:{name}"),
-            Self::Json(pointer) => write!(f, "json:{}", pointer.as_str()),
-            Self::Xml(path) => write!(f, "xml:{}", path.as_str()),
-            Self::Form(name) => write!(f, "form:{name}"),
-            Self::Query(name) => write!(f, "query:{name}"),
         }
     }
 }

@@ -330,7 +330,8 @@ pub struct ReplayRules {
 }
 
 /// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response accepts them.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{method} {target}")]
 pub struct AuthorizeRequest {
     /// `GET` or `HEAD`.
     pub method: Method,
@@ -338,20 +339,16 @@ pub struct AuthorizeRequest {
     pub target: PathAndQuery,
 }
 
-impl fmt::Display for AuthorizeRequest {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {}", self.method, self.target)
-    }
-}
-
 /// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ReferenceSource {
     /// A header, a query parameter or a field of the body.
     Field(FieldSource),
     /// `path`: the request path as sent, without the query.
+    #[display("path")]
     Path,
     /// `key`: the idempotency key, if the client sent one.
+    #[display("key")]
     Key,
 }
 
@@ -363,16 +360,6 @@ impl FromStr for ReferenceSource {
             "path" => Ok(Self::Path),
             "key" => Ok(Self::Key),
             _ => text.parse().map(Self::Field),
-        }
-    }
-}
-
-impl fmt::Display for ReferenceSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Field(field) => write!(f, "{field}"),
-            Self::Path => f.write_str("path"),
-            Self::Key => f.write_str("key"),
         }
     }
 }

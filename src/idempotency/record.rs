@@ -7,7 +7,7 @@ pub(crate) mod details;
 pub(crate) mod reference;
 pub(crate) mod response;
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use http::StatusCode;
 
@@ -38,7 +38,9 @@ impl WallMillis {
 }
 
 /// A random fencing token that identifies one claim. Every change to an existing record must present its token.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+/// `Debug` shows the first four bytes, which is enough to distinguish claims in a log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("token:{}", hex::encode(&_0[..4]))]
 pub struct ClaimToken(pub [u8; 16]);
 
 impl ClaimToken {
@@ -54,13 +56,6 @@ impl ClaimToken {
     /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
     pub fn resolver(self) -> Option<Resolver> {
         [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
-    }
-}
-
-impl fmt::Debug for ClaimToken {
-    /// Shows the first four bytes, which is enough to distinguish claims in a log.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "token:{}", hex::encode(&self.0[..4]))
     }
 }
 
@@ -87,7 +82,8 @@ impl Resolver {
 }
 
 /// The configured name of a route. Cheap to clone.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display, derive_more::From)]
+#[from(&str)]
 pub struct RouteName(pub Arc<str>);
 
 impl RouteName {
@@ -100,18 +96,6 @@ impl RouteName {
     /// Returns whether this is the route name of a shadow record.
     pub fn is_shadow(&self) -> bool {
         &*self.0 == Self::SHADOW
-    }
-}
-
-impl From<&str> for RouteName {
-    fn from(name: &str) -> Self {
-        Self(name.into())
-    }
-}
-
-impl fmt::Display for RouteName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
     }
 }
 

@@ -23,10 +23,12 @@ use crate::{
 };
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
-#[derive(Debug)]
+#[derive(Debug, derive_more::From)]
 pub(super) enum ProxyError {
+    #[from]
     Rejected(Rejection),
     /// The request head cannot be rewritten for the upstream.
+    #[from]
     Protocol(ProtocolError),
     /// The client disconnected while waiting for another request with its key.
     ClientDisconnected {
@@ -48,21 +50,9 @@ pub(super) enum ProxyError {
     AuthorizationTimedOut,
 }
 
-impl From<Rejection> for ProxyError {
-    fn from(rejection: Rejection) -> Self {
-        Self::Rejected(rejection)
-    }
-}
-
 impl From<Overload> for ProxyError {
     fn from(limit: Overload) -> Self {
         Self::Rejected(Rejection::Overloaded(limit))
-    }
-}
-
-impl From<ProtocolError> for ProxyError {
-    fn from(error: ProtocolError) -> Self {
-        Self::Protocol(error)
     }
 }
 

@@ -1,9 +1,8 @@
 //! Host patterns, such as `api.example.com` and `*.example.com`. Matching ignores the port, case and a trailing dot.
 
-use std::fmt;
-
 /// An exact host, or all subdomains of a domain.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}{name}", if *wildcard { "*." } else { "" })]
 pub struct HostPattern {
     /// The host name in lowercase, without a leading `*.` or trailing dot.
     name: String,
@@ -59,15 +58,6 @@ impl HostPattern {
             (true, true) => self.name == other.name || self.matches(&other.name),
             (false, true) => false,
         }
-    }
-}
-
-impl fmt::Display for HostPattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.wildcard {
-            f.write_str("*.")?;
-        }
-        f.write_str(&self.name)
     }
 }
 

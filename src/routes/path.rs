@@ -3,7 +3,7 @@
 //! Canonicalization makes two spellings compare equal if an upstream may treat them as the same path. A canonical path
 //! is ASCII, with all other bytes percent-encoded in uppercase.
 
-use std::{borrow::Cow, fmt};
+use std::borrow::Cow;
 
 use hex::FromHex;
 use percent_encoding::percent_decode_str;
@@ -154,7 +154,8 @@ pub(super) fn fold_case(canonical: &str) -> String {
 ///
 /// `{name}` matches one segment, or the non-empty part of it between a literal prefix and suffix, as in `{id}.json`.
 /// `{*name}` matches the rest of the path, which may be empty.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{source}")]
 pub struct PathTemplate {
     source: String,
     segments: Vec<Segment>,
@@ -344,12 +345,6 @@ impl PathTemplate {
         self.rest == other.rest
             && self.segments.len() == other.segments.len()
             && self.segments.iter().zip(&other.segments).all(same)
-    }
-}
-
-impl fmt::Display for PathTemplate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.source)
     }
 }
 

@@ -67,7 +67,9 @@ pub struct MemoryBudget {
     counters: Arc<Counters>,
 }
 
-#[derive(Default)]
+/// `Debug` omits the uploads, which contain request bodies.
+#[derive(Default, derive_more::Debug)]
+#[debug("Counters {{ limit: {limit:?}, used: {used:?}, .. }}")]
 struct Counters {
     limit: AtomicU64,
     used: AtomicU64,
@@ -94,13 +96,6 @@ impl Counters {
         if used > allowance {
             self.responses.shed_above(allowance);
         }
-    }
-}
-
-impl std::fmt::Debug for Counters {
-    /// Omits the uploads, which contain request bodies.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Counters").field("limit", &self.limit).field("used", &self.used).finish_non_exhaustive()
     }
 }
 

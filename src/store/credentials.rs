@@ -3,28 +3,21 @@
 //! A secret file and the server never change at the same moment, and the file may be read while it is being written. A
 //! new connection therefore tries the newest credentials first, and then those that worked before.
 
-use std::{fmt, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 
 /// During a rotation, the nodes of one deployment may accept either the old or the new credentials.
 const MAX_ACCEPTED: usize = 2;
 
-/// A username and password.
-#[derive(Clone, Default, PartialEq, Eq)]
+/// A username and password. `Debug` redacts the password.
+#[derive(Clone, Default, PartialEq, Eq, derive_more::Debug)]
 pub struct Credentials {
     /// The user. For Redis, `None` is `default`.
     pub username: Option<String>,
     /// Password.
+    #[debug("{:?}", password.as_ref().map(|_| "***"))]
     pub password: Option<String>,
-}
-
-impl fmt::Debug for Credentials {
-    /// Redacts the password.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let password = self.password.as_ref().map(|_| "***");
-        f.debug_struct("Credentials").field("username", &self.username).field("password", &password).finish()
-    }
 }
 
 /// Reads the current credentials from files. It may block. Its error is logged, so it must not contain secrets.
@@ -49,7 +42,8 @@ impl PartialEq for Rotation {
 impl Eq for Rotation {}
 
 /// Provides the credentials of one setting to new connections. Clones share their state.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("CredentialSource(…)")]
 pub struct CredentialSource {
     state: Arc<Mutex<State>>,
     /// Held during a read, so that a hung file system blocks only one thread.
@@ -135,11 +129,5 @@ impl CredentialSource {
             tracing::warn!("cannot re-read the store credentials, using the previous ones: {error}");
         }
         result.ok()
-    }
-}
-
-impl fmt::Debug for CredentialSource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CredentialSource").finish_non_exhaustive()
     }
 }

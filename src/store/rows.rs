@@ -182,18 +182,14 @@ impl RowCodec {
     }
 }
 
+#[derive(derive_more::From)]
 enum ReadError {
     /// The record was replaced during the read.
     Changed,
     /// The record was deleted or expired during the read.
     Gone,
+    #[from]
     Store(StoreError),
-}
-
-impl From<StoreError> for ReadError {
-    fn from(error: StoreError) -> Self {
-        Self::Store(error)
-    }
 }
 
 /// Ties `reservation` to the record's response body, growing it if the body is larger.

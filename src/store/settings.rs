@@ -1,6 +1,6 @@
 //! The validated `[store]` settings, and the parsed forms of `store.url`.
 
-use std::{fmt, path::PathBuf, time::Duration};
+use std::{path::PathBuf, time::Duration};
 
 use super::credentials::{Credentials, Rotation};
 use crate::{
@@ -225,21 +225,15 @@ pub struct RedisAddress {
 }
 
 /// The transport address of a Redis server.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum RedisEndpoint {
     /// Host and port.
+    #[display("{}", format_host_port(_0, *_1))]
     Tcp(String, u16),
     /// Host and port, with TLS.
+    #[display("{}", format_host_port(_0, *_1))]
     Tls(String, u16),
     /// A unix socket.
+    #[display("{}", _0.display())]
     Unix(PathBuf),
-}
-
-impl fmt::Display for RedisEndpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Tcp(host, port) | Self::Tls(host, port) => f.write_str(&format_host_port(host, *port)),
-            Self::Unix(path) => write!(f, "{}", path.display()),
-        }
-    }
 }

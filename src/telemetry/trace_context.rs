@@ -1,13 +1,12 @@
 //! Parses and formats the `traceparent` header (W3C Trace Context, Level 1).
 
-use std::fmt;
-
 use http::{HeaderMap, HeaderName};
 
 pub(super) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// The contents of a `traceparent` header.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// The contents of a `traceparent` header. `Display` gives a `traceparent` value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("00-{trace}-{}-{:02x}", hex::encode(parent), u8::from(*sampled))]
 pub struct TraceContext {
     /// The trace ID.
     pub trace: TraceId,
@@ -18,22 +17,9 @@ pub struct TraceContext {
 }
 
 /// A trace ID. Never all zeros.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{}", hex::encode(_0))]
 pub struct TraceId(pub [u8; 16]);
-
-impl fmt::Display for TraceId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
-}
-
-impl fmt::Display for TraceContext {
-    /// Formats the context as a `traceparent` value.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let parent = u64::from_be_bytes(self.parent);
-        write!(f, "00-{}-{parent:016x}-{:02x}", self.trace, u8::from(self.sampled))
-    }
-}
 
 impl TraceContext {
     /// Parses the `traceparent` header. Returns `None` if it is missing, repeated or invalid.

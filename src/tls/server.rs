@@ -3,7 +3,7 @@
 //! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are enabled, so that every
 //! connection's certificate is verified.
 
-use std::{fmt, io, path::PathBuf, sync::Arc};
+use std::{io, path::PathBuf, sync::Arc};
 
 use rustls::{
     ServerConfig,
@@ -61,7 +61,9 @@ pub struct ServerSettings {
 }
 
 /// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings are.
-#[derive(Clone)]
+/// `Debug` omits the settings, which include the private key.
+#[derive(Clone, derive_more::Debug)]
+#[debug("Server {{ validity: {validity:?}, .. }}")]
 pub struct Server {
     settings: Arc<ServerSettings>,
     validity: Option<Validity>,
@@ -75,13 +77,6 @@ impl PartialEq for Server {
 }
 
 impl Eq for Server {}
-
-impl fmt::Debug for Server {
-    /// Omits the settings, which include the private key.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Server").field("validity", &self.validity).finish_non_exhaustive()
-    }
-}
 
 /// An error from [`Server::reload`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,7 +1,6 @@
 //! One address of the upstream, with its pooled connections, its choice of HTTP version and its health.
 
 use std::{
-    fmt,
     net::SocketAddr,
     sync::{
         Arc,
@@ -42,7 +41,8 @@ struct Outage {
 }
 
 /// One address of one entry in `upstream.url`. Dropping it closes its idle connections.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Display)]
+#[display("{}", pool.address)]
 pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
@@ -228,11 +228,5 @@ impl Endpoint {
     /// Returns whether a new connection will probably use HTTP/2.
     fn expects_http2(&self, purpose: Purpose) -> bool {
         self.http == HttpVersion::Http2 || (self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed))
-    }
-}
-
-impl fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.pool.address.fmt(f)
     }
 }

@@ -286,7 +286,8 @@ pub(crate) fn with_query_credentials(rules: &ScopeRules, target: &str, query: &s
 
 /// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the same record ID but
 /// different tags.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CallerTag(…)")]
 pub struct CallerTag(pub [u8; 32]);
 
 impl CallerTag {
@@ -297,21 +298,10 @@ impl CallerTag {
     }
 }
 
-impl fmt::Debug for CallerTag {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CallerTag(…)")
-    }
-}
-
 /// A hash that identifies a caller across keys and credentials.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("CallerId(…)")]
 pub struct CallerId(pub [u8; 32]);
-
-impl fmt::Debug for CallerId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CallerId(…)")
-    }
-}
 
 /// The request's value for one entry of the `scope` setting.
 enum Credential<'a> {
@@ -415,7 +405,8 @@ fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
 }
 
 /// The ID of a record: a hash of the namespace, caller and idempotency key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("record:{}", hex::encode(&_0[..4]))]
 pub struct RecordId(pub [u8; 32]);
 
 impl RecordId {
@@ -472,13 +463,6 @@ impl FromStr for RecordId {
             return Err(ParseRecordIdError);
         }
         FromHex::from_hex(text).map(Self).map_err(|_| ParseRecordIdError)
-    }
-}
-
-impl fmt::Debug for RecordId {
-    /// Shows the first four bytes.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "record:{}", hex::encode(&self.0[..4]))
     }
 }
 

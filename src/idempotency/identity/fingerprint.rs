@@ -8,8 +8,6 @@ mod content_type;
 mod form;
 mod json;
 
-use std::fmt;
-
 use http::{HeaderMap, HeaderName, Method, header};
 
 use self::content_type::ContentType;
@@ -25,7 +23,8 @@ use crate::idempotency::{
 };
 
 /// A SHA-256 hash of the parts of a request that must be the same in every retry.
-#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("Fingerprint(…)")]
 pub struct Fingerprint(pub [u8; 32]);
 
 impl Fingerprint {
@@ -85,12 +84,6 @@ impl Fingerprint {
 }
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
-
-impl fmt::Debug for Fingerprint {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Fingerprint(…)")
-    }
-}
 
 /// Headers that some frameworks use in place of the request method. They are part of every fingerprint.
 static METHOD_OVERRIDES: [HeaderName; 3] = [

@@ -19,7 +19,8 @@ const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 const PART_SEPARATOR: char = '\t';
 
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("IdempotencyKey(…)")]
 pub struct IdempotencyKey {
     text: String,
     /// With `key.per_path`, the canonical path within which the key is unique.
@@ -160,12 +161,6 @@ impl IdempotencyKey {
 
     pub(crate) fn path(&self) -> Option<&str> {
         self.path.as_deref()
-    }
-}
-
-impl fmt::Debug for IdempotencyKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("IdempotencyKey(…)")
     }
 }
 

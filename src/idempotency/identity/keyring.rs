@@ -3,13 +3,12 @@
 //! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of client data. Applying
 //! an HMAC to them prevents an attacker who can read the store from testing guesses of that data.
 
-use std::fmt;
-
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
 /// A 32-byte random secret, used only to derive other keys. `Debug` shows only its ID.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("StoreKey({})", self.id())]
 pub struct StoreKey([u8; 32]);
 
 impl StoreKey {
@@ -35,14 +34,10 @@ impl StoreKey {
     }
 }
 
-impl fmt::Debug for StoreKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "StoreKey({})", self.id())
-    }
-}
-
 /// Identifies a [`StoreKey`] without revealing it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug)]
+#[display("{}", hex::encode(_0))]
+#[debug("key:{}", hex::encode(_0))]
 pub struct KeyId(pub [u8; Self::LEN]);
 
 impl KeyId {
@@ -50,20 +45,9 @@ impl KeyId {
     pub const LEN: usize = 8;
 }
 
-impl fmt::Display for KeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex::encode(self.0))
-    }
-}
-
-impl fmt::Debug for KeyId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "key:{self}")
-    }
-}
-
 /// The optional HMAC key for record IDs, fingerprints and caller tags (`store.hash_key`).
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("HashKey({})", self.id().map_or("plain".to_owned(), |id| id.to_string()))]
 pub struct HashKey(Option<(KeyId, [u8; 32])>);
 
 impl HashKey {
@@ -78,15 +62,6 @@ impl HashKey {
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
     pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
         self.0.as_ref().map_or(hash, |(_, key)| mac(key, domain, &hash))
-    }
-}
-
-impl fmt::Debug for HashKey {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.id() {
-            Some(id) => write!(f, "HashKey({id})"),
-            None => f.write_str("HashKey(plain)"),
-        }
     }
 }
 

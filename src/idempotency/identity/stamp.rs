@@ -3,8 +3,6 @@
 //!
 //! A stamp is only inserted. Every byte of the client's request is forwarded, in its original order.
 
-use std::fmt;
-
 use http::{HeaderName, header};
 use uuid::Uuid;
 
@@ -14,7 +12,8 @@ use crate::idempotency::message::{
 };
 
 /// The stamp that a record's request carried. `Display` shows the UUID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, derive_more::Display)]
+#[display("{}", Uuid::from_bytes(*uuid))]
 pub struct Stamp {
     /// The value that the upstream received.
     pub uuid: [u8; 16],
@@ -32,12 +31,6 @@ impl Stamp {
     /// Returns whether the stamp was sent in `field`.
     pub fn is_in(&self, field: &FieldSource) -> bool {
         self.field_hash == hash(field)
-    }
-}
-
-impl fmt::Display for Stamp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Uuid::from_bytes(self.uuid).fmt(f)
     }
 }
 

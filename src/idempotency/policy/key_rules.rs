@@ -1,6 +1,6 @@
 //! The route's `key` settings: where a request has its idempotency key, and which keys are valid.
 
-use std::{fmt, str::FromStr, time::Duration};
+use std::{str::FromStr, time::Duration};
 
 use http::HeaderName;
 
@@ -109,13 +109,15 @@ impl PartialEq for KeyPattern {
 }
 
 /// A place where a request may have its idempotency key. `FromStr` and `Display` use the configuration syntax.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum KeySource {
     /// A value that the client sends.
     Field(FieldSource),
     /// Several values that together are the key. It is present only if all of them are.
+    #[display("{:?}", _0.iter().map(ToString::to_string).collect::<Vec<_>>())]
     Combined(Vec<FieldSource>),
     /// `request-hash`: the request's fingerprint. Every request has one.
+    #[display("request-hash")]
     RequestHash,
 }
 
@@ -148,16 +150,6 @@ impl FromStr for KeySource {
 
     fn from_str(text: &str) -> Result<Self, ParseSourceError> {
         if text == "request-hash" { Ok(Self::RequestHash) } else { text.parse().map(Self::Field) }
-    }
-}
-
-impl fmt::Display for KeySource {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Field(field) => write!(f, "{field}"),
-            Self::Combined(fields) => write!(f, "{:?}", fields.iter().map(ToString::to_string).collect::<Vec<_>>()),
-            Self::RequestHash => f.write_str("request-hash"),
-        }
     }
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A route uses the default table, a preset, or its own status lists on top of the defaults.
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use http::{HeaderMap, StatusCode, header};
 
@@ -39,13 +39,16 @@ pub struct StatusClasses {
 }
 
 /// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// `FromStr` and `Display` use the configuration syntax.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StatusPattern {
     /// One status.
     Exact(u16),
     /// An inclusive range, such as `411-415`.
+    #[display("{_0}-{_1}")]
     Range(u16, u16),
     /// All statuses with this first digit, such as `4xx`.
+    #[display("{_0}xx")]
     Class(u8),
 }
 
@@ -102,17 +105,6 @@ impl FromStr for StatusPattern {
             [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
             [b'1', b'x' | b'X', b'x' | b'X'] => Err(invalid(IN_RANGE)),
             _ => status(text).map(Self::Exact),
-        }
-    }
-}
-
-impl fmt::Display for StatusPattern {
-    /// Uses the configuration syntax.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Exact(status) => write!(f, "{status}"),
-            Self::Range(first, last) => write!(f, "{first}-{last}"),
-            Self::Class(digit) => write!(f, "{digit}xx"),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! A claim on an idempotency key, and the store writes that acquire, renew and end it.
 //! Operators refer to a claim by its [`Attempt`].
 
-use std::{fmt, str::FromStr, sync::Arc, time::Duration};
+use std::{str::FromStr, sync::Arc, time::Duration};
 
 use super::swap::Write;
 use crate::idempotency::{
@@ -180,7 +180,9 @@ pub enum Disposition {
 ///
 /// A record ID stays the same when a key is released and executed again. An operator's verdict is about one attempt,
 /// so it must not be applied to a later attempt whose outcome is also unknown.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Its prefix keeps a spreadsheet from converting the text to a number or a date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("at_{:x}_{token_hash:016x}", started_at.0)]
 pub(crate) struct Attempt {
     started_at: WallMillis,
     token_hash: u64,
@@ -204,13 +206,6 @@ impl Attempt {
     /// record has replaced its token. It relies on wall clocks, so use it only for reporting.
     pub(crate) fn is_same_request(self, other: Self) -> bool {
         self.started_at == other.started_at
-    }
-}
-
-impl fmt::Display for Attempt {
-    /// The prefix keeps a spreadsheet from converting the value to a number or a date.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "at_{:x}_{:016x}", self.started_at.0, self.token_hash)
     }
 }
 

@@ -3,7 +3,7 @@
 //! A probe depends on the stamp and the time of the first attempt. The other details come from the client, and no
 //! decision to execute or replay depends on them.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use http::Method;
 
@@ -51,11 +51,13 @@ pub enum References {
 }
 
 /// A business identifier taken from a request, such as an order ID.
-#[derive(Clone, PartialEq, Eq, Hash)]
+/// `Debug` omits the value, which must never be logged.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 pub struct Reference {
     /// The entry in the `reference` setting, such as `json:/order_id`.
     pub source: String,
     /// The value. It can contain any character.
+    #[debug(skip)]
     pub value: String,
 }
 
@@ -103,12 +105,5 @@ impl References {
 impl Default for References {
     fn default() -> Self {
         Self::Plain(Vec::new())
-    }
-}
-
-impl fmt::Debug for Reference {
-    /// Omits the value, which must never be logged.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Reference").field("source", &self.source).finish_non_exhaustive()
     }
 }

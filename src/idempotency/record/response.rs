@@ -3,8 +3,6 @@
 //! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`]. Their names start
 //! with [`METADATA_PREFIX`], so a later release can add some that this one does not replay.
 
-use std::fmt;
-
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 
@@ -13,21 +11,23 @@ use crate::idempotency::policy::ReplayRules;
 /// Headers or trailers in order, including repeated names.
 pub(crate) type HeaderList = Vec<(HeaderName, HeaderValue)>;
 
-/// An upstream response as stored in a record.
-#[derive(Clone, PartialEq, Eq, Hash)]
+/// An upstream response as stored in a record. `Debug` keeps its contents out of logs.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 pub struct StoredResponse {
     /// The status, or `None` if an operator resolved the record without a response.
     pub status: Option<StatusCode>,
     /// The headers to replay.
+    #[debug("{} lines", headers.len())]
     pub headers: HeaderList,
     /// The body.
     pub body: StoredBody,
 }
 
 /// The body of a stored response.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 pub enum StoredBody {
     /// The complete body, as the upstream sent it.
+    #[debug("{} bytes, {} trailers", bytes.len(), trailers.len())]
     Full {
         /// The bytes, without transfer coding.
         bytes: Bytes,
@@ -35,6 +35,7 @@ pub enum StoredBody {
         trailers: HeaderList,
     },
     /// The body was not stored, so the response cannot be replayed.
+    #[debug("NotStored({})", _0.label())]
     NotStored(NotStored),
     /// A refused write returned this record, and the store did not load the response because the writer does not need
     /// it ([`Write::needs_response`]). The status and headers are missing too. This variant is never written.
@@ -96,27 +97,6 @@ impl StoredResponse {
             if bytes.len() <= MAX_DETACHED_BODY {
                 *bytes = Bytes::copy_from_slice(bytes);
             }
-        }
-    }
-}
-
-impl fmt::Debug for StoredResponse {
-    /// Shows only the status and sizes, to keep response contents out of logs.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StoredResponse")
-            .field("status", &self.status)
-            .field("headers", &format_args!("{} lines", self.headers.len()))
-            .field("body", &self.body)
-            .finish()
-    }
-}
-
-impl fmt::Debug for StoredBody {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Full { bytes, trailers } => write!(f, "{} bytes, {} trailers", bytes.len(), trailers.len()),
-            Self::NotStored(reason) => write!(f, "NotStored({})", reason.label()),
-            Self::NotLoaded => f.write_str("NotLoaded"),
         }
     }
 }

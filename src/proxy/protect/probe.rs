@@ -426,8 +426,8 @@ impl Lookup<'_> {
     fn replayable(&self, Fetched { status, mut headers, body, .. }: Fetched) -> StoredResponse {
         let rules = &self.route.policy.replay;
         let StoredBody::Full { bytes, mut trailers } = body else {
-            // The operation was executed, but the body is too large to store. Retries get `response-not-stored`. The status
-            // is omitted because it is the probe's, and would be reported as that of the original response.
+            // The operation was executed, but the body is too large to store. Retries get `response-not-stored`. The
+            // status is omitted because it is the probe's, and would be reported as that of the original response.
             return StoredResponse { status: None, headers: Vec::new(), body };
         };
         trailers.retain(|(name, _)| is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str()));

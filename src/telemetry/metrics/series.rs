@@ -139,13 +139,9 @@ impl Sample {
 }
 
 /// Calls the wrapped function on each scrape.
+#[derive(derive_more::Debug)]
+#[debug("Sampler(…)")]
 pub(super) struct Sampler<F>(pub(super) F);
-
-impl<F> fmt::Debug for Sampler<F> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Sampler(…)")
-    }
-}
 
 impl<F: Fn() -> Vec<Sample> + Send + Sync + 'static> Collector for Sampler<F> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {

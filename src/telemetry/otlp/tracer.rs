@@ -3,7 +3,6 @@
 //! Invalid values are logged and ignored, so that a tracing mistake never prevents the proxy from starting.
 
 use std::{
-    fmt,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
@@ -27,7 +26,8 @@ use super::{
 use crate::{telemetry::metrics::Sample, tls};
 
 /// Creates and exports spans, unless export is off. Cheap to clone. Dropping the last clone exports queued spans.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("Tracer({})", if _0.is_some() { "on" } else { "off" })]
 pub struct Tracer(Option<Arc<Inner>>);
 
 struct Inner {
@@ -131,12 +131,6 @@ impl Tracer {
         if timeout(within, spawn_blocking(move || provider.force_flush())).await.is_err() {
             tracing::warn!("final trace export timed out; remaining spans were dropped");
         }
-    }
-}
-
-impl fmt::Debug for Tracer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "Tracer(on)" } else { "Tracer(off)" })
     }
 }
 

@@ -1,6 +1,6 @@
 //! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
 
-use std::{fmt, sync::Arc};
+use std::sync::Arc;
 
 use crate::idempotency::identity::digest::Digest;
 
@@ -16,7 +16,8 @@ pub struct VerifiedIdentity {
 }
 
 /// A hash of the ID that the upstream reported for a caller.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("UpstreamIdentity(…)")]
 pub struct UpstreamIdentity(pub(crate) [u8; 32]);
 
 impl UpstreamIdentity {
@@ -28,25 +29,14 @@ impl UpstreamIdentity {
     }
 }
 
-impl fmt::Debug for UpstreamIdentity {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("UpstreamIdentity(…)")
-    }
-}
-
-/// An unambiguous encoding of the identity in a verified client certificate.
-#[derive(Clone, PartialEq, Eq)]
+/// An unambiguous encoding of the identity in a verified client certificate. It may be personal data.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("CertificateName(…)")]
 pub struct CertificateName(pub Arc<[u8]>);
 
-impl fmt::Debug for CertificateName {
-    /// Omits the name, which may be personal data.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("CertificateName(…)")
-    }
-}
-
-/// The claims of a verified JWT.
-#[derive(Clone, PartialEq, Eq)]
+/// The claims of a verified JWT. `Debug` omits them, because they may be personal data.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("VerifiedToken(…)")]
 pub struct VerifiedToken {
     /// The `iss` claim, or an empty string if it is absent.
     pub issuer: String,
@@ -55,11 +45,13 @@ pub struct VerifiedToken {
 }
 
 /// The value of a JWT claim that can identify a caller. `7` and `"7"` are different callers.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 pub enum ClaimValue {
     /// A non-empty string.
+    #[debug("text")]
     Text(String),
     /// An integer, in decimal.
+    #[debug("whole")]
     Integer(String),
 }
 
@@ -83,18 +75,5 @@ impl ClaimValue {
         match self {
             Self::Text(text) | Self::Integer(text) => text,
         }
-    }
-}
-
-impl fmt::Debug for VerifiedToken {
-    /// Omits the claims, which may be personal data.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("VerifiedToken(…)")
-    }
-}
-
-impl fmt::Debug for ClaimValue {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.kind())
     }
 }
