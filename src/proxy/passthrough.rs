@@ -146,8 +146,8 @@ async fn await_response(
             } else {
                 RequestOutcome::Passthrough
             };
-            let upload_failed = upload.failed.load(Relaxed);
-            let forward_outcome = if upload_failed { ForwardOutcome::Lost } else { reason.forward_outcome() };
+            let is_unsent = reason.is_unsent() && !upload.failed.load(Relaxed);
+            let forward_outcome = if is_unsent { ForwardOutcome::NotSent } else { ForwardOutcome::Lost };
             let problem = reason.into_problem(&context.proxy, &upload);
             let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
             access.set_problem(problem.kind, outcome);
@@ -302,22 +302,15 @@ impl NoResponse {
     /// Returns the error type recorded on the span.
     fn label(&self) -> &'static str {
         match self {
-            Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }) => {
-                "upstream_unreachable"
-            }
+            Self::Failed(_) if self.is_unsent() => "upstream_unreachable",
             Self::Failed(_) => "response_lost",
             Self::TimedOut => "upstream_timeout",
             Self::ClientDisconnected => "abandoned",
         }
     }
 
-    fn forward_outcome(&self) -> ForwardOutcome {
-        match self {
-            Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }) => {
-                ForwardOutcome::NotSent
-            }
-            Self::Failed(_) | Self::TimedOut | Self::ClientDisconnected => ForwardOutcome::Lost,
-        }
+    fn is_unsent(&self) -> bool {
+        matches!(self, Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }))
     }
 
     /// Returns the error for the client, and counts the failure if the upstream caused it.

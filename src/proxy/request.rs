@@ -12,6 +12,7 @@ use std::{
 };
 
 use http::{Request, Version, header, request::Parts};
+use http_body_util::BodyExt;
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
@@ -66,7 +67,8 @@ impl RequestContext {
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
-        AbortOnDisconnect::boxed(body, Arc::clone(&self.client), grace, self.response_timeout)
+        let (client, response_timeout) = (Arc::clone(&self.client), self.response_timeout);
+        AbortOnDisconnect { body, client, grace, response_timeout, disconnected: None }.boxed_unsync()
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.
@@ -109,18 +111,9 @@ impl InboundHead {
         self.rewrite_for_upstream(proxy, config, self.parts.clone(), kind)
     }
 
-    /// Rewrites another head, such as a probe's, as if this request's client had sent it.
-    pub(super) fn rewrite_other(
-        &self,
-        proxy: &Proxy,
-        config: &ConfigSnapshot,
-        head: Parts,
-    ) -> Result<Parts, ProtocolError> {
-        self.rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
-    }
-
-    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client.
-    fn rewrite_for_upstream(
+    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client. The head may be
+    /// that of another request, such as a probe.
+    pub(super) fn rewrite_for_upstream(
         &self,
         proxy: &Proxy,
         config: &ConfigSnapshot,

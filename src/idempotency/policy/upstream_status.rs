@@ -181,7 +181,8 @@ fn configured_class(
     }
 }
 
-/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the rest.
+/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the
+/// rest.
 fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
     match status.as_u16() {
         307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {

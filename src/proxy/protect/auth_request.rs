@@ -72,8 +72,9 @@ pub(super) fn build(
     policy: &Policy,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
-    with_credentials(&context.inbound.parts, policy, endpoint)
-        .and_then(|head| context.inbound.rewrite_other(&context.proxy, &context.config, head).ok())
+    let RequestContext { proxy, config, inbound, .. } = context;
+    with_credentials(&inbound.parts, policy, endpoint)
+        .and_then(|head| inbound.rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected).ok())
         .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
 }
 

@@ -275,7 +275,7 @@ async fn run_for_client(
     permit: Option<&UpstreamPermit>,
 ) -> Result<ProbeOutcome, Failure> {
     let (upstream, memory, head) = (config.probe_upstream(route), &proxy.memory, &inbound.parts);
-    let rewrite = &|head| inbound.rewrite_other(proxy, config, head).ok();
+    let rewrite = &|head| inbound.rewrite_for_upstream(proxy, config, head, RequestKind::Protected).ok();
     let mut lookup = Lookup { upstream, permit, memory, route, head, rewrite, trace: None, control: None };
     let result = lookup.run(subject).await;
     if let Some(control) = lookup.control {

@@ -14,7 +14,6 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
-use http_body_util::BodyExt;
 
 use crate::{BoxError, idempotency::identity::caller::CertificateName, proxy::body::Body};
 
@@ -52,23 +51,12 @@ pub(crate) trait ClientConnection: Send + Sync {
 /// A streaming response body that fails if the client disconnects while there is no data to send. Without it, a quiet
 /// event stream would stay open until its next write.
 pub(super) struct AbortOnDisconnect {
-    body: Body,
-    client: Arc<dyn ClientConnection>,
-    grace: HalfCloseGrace,
-    response_timeout: Duration,
+    pub(super) body: Body,
+    pub(super) client: Arc<dyn ClientConnection>,
+    pub(super) grace: HalfCloseGrace,
+    pub(super) response_timeout: Duration,
     /// Dropped at each frame, which restarts the grace period.
-    disconnected: Option<BoxFuture<'static, ()>>,
-}
-
-impl AbortOnDisconnect {
-    pub(super) fn boxed(
-        body: Body,
-        client: Arc<dyn ClientConnection>,
-        grace: HalfCloseGrace,
-        response_timeout: Duration,
-    ) -> Body {
-        Self { body, client, grace, response_timeout, disconnected: None }.boxed_unsync()
-    }
+    pub(super) disconnected: Option<BoxFuture<'static, ()>>,
 }
 
 impl http_body::Body for AbortOnDisconnect {
