@@ -164,11 +164,7 @@ pub(crate) fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) 
 
 /// Returns whether fingerprinting must buffer the body rather than hash it while streaming.
 pub(crate) fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
-    match rules.body {
-        BodyFormat::Auto => is_multipart(headers),
-        BodyFormat::Raw | BodyFormat::None => false,
-        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart => true,
-    }
+    rules.body.names_a_format() || (rules.body == BodyFormat::Auto && is_multipart(headers))
 }
 
 /// Hashes a request body while it streams to the upstream.
@@ -187,14 +183,10 @@ impl BodyHasher {
         let bodiless = FingerprintRules { body: BodyFormat::None, ..rules.clone() };
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
-        match rules.body {
-            BodyFormat::None => digest.number(0),
-            BodyFormat::Auto
-            | BodyFormat::Raw
-            | BodyFormat::Json
-            | BodyFormat::Xml
-            | BodyFormat::Form
-            | BodyFormat::Multipart => digest.part(&self.0.finalize()),
+        if rules.body == BodyFormat::None {
+            digest.number(0)
+        } else {
+            digest.part(&self.0.finalize())
         };
         Fingerprint(digest.finish())
     }

@@ -51,11 +51,7 @@ impl ExecutionLimiter {
 
     /// Returns whether `try_acquire` would currently fail.
     pub(super) fn is_full(&self, route: &RouteName, limit: usize) -> bool {
-        if limit == UNLIMITED {
-            return false;
-        }
-        let running = self.running.lock();
-        running.get(route).is_some_and(|count| *count >= limit)
+        limit != UNLIMITED && self.running.lock().get(route).is_some_and(|count| *count >= limit)
     }
 }
 
@@ -120,11 +116,7 @@ impl Bucket {
 impl NewKeyLimiter {
     /// Returns whether `caller` has a token available, without consuming it.
     pub(super) fn has_capacity(&self, caller: CallerTag, limit: u32, now: Instant) -> bool {
-        if limit == 0 {
-            return true;
-        }
-        let callers = self.callers.lock();
-        callers.get(&caller).is_none_or(|bucket| bucket.available(f64::from(limit), now) >= 1.0)
+        limit == 0 || self.callers.lock().get(&caller).is_none_or(|bucket| bucket.available(limit.into(), now) >= 1.0)
     }
 
     /// Consumes one token. Returns `false` if `caller` has none left.

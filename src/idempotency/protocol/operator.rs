@@ -96,18 +96,15 @@ pub(crate) fn decide(
             Ok((Expect::OutcomeUnknown(record.token), Write::Complete(record.resolved(token, response))))
         }
         (OperatorAction::Resolve(_), State::Completed(_)) => Err(ActionError::AlreadyCompleted),
-        // Here and below, `Unknown` is listed only for exhaustiveness: it always matches an `outcome_unknown` arm.
-        (OperatorAction::Resolve(_), State::Claimed | State::Unknown { .. }) => Err(ActionError::InProgress),
         (OperatorAction::Release { .. }, State::Completed(_)) => Ok((Expect::AnyState(record.token), Write::Delete)),
         (OperatorAction::Release { .. }, _) if outcome_unknown => {
             Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
         }
-        (OperatorAction::Release { force: true }, State::Claimed | State::Unknown { .. }) => {
+        // Only a live claim remains.
+        (OperatorAction::Release { force: true }, _) => {
             Ok((Expect::HeldBy(record.token), Write::MarkUnknown(record.with_lease_expired())))
         }
-        (OperatorAction::Release { force: false }, State::Claimed | State::Unknown { .. }) => {
-            Err(ActionError::InProgress)
-        }
+        (OperatorAction::Release { force: false } | OperatorAction::Resolve(_), _) => Err(ActionError::InProgress),
     }
 }
 
