@@ -78,8 +78,8 @@ pub enum Setting {
     ServerName,
 }
 
-/// A validated TLS client configuration. Two clients are equal if their settings are.
-/// `Debug` omits the settings, which include the private key.
+/// A validated TLS client configuration. Two clients are equal if their settings are. `Debug` omits the settings, which
+/// include the private key.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Client {{ name: {name:?}, .. }}")]
 pub struct Client {

@@ -37,8 +37,8 @@ impl WallMillis {
     }
 }
 
-/// A random fencing token that identifies one claim. Every change to an existing record must present its token.
-/// `Debug` shows the first four bytes, which is enough to distinguish claims in a log.
+/// A random fencing token that identifies one claim. Every change to an existing record must present its token. `Debug`
+/// shows the first four bytes, which is enough to distinguish claims in a log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
 #[debug("token:{}", hex::encode(&_0[..4]))]
 pub struct ClaimToken(pub [u8; 16]);

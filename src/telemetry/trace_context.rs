@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName};
 
 pub(super) const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// The contents of a `traceparent` header. `Display` gives a `traceparent` value.
+/// The contents of a `traceparent` header. `Display` gives its value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("00-{trace}-{}-{:02x}", hex::encode(parent), u8::from(*sampled))]
 pub struct TraceContext {

@@ -60,8 +60,8 @@ pub struct ServerSettings {
     pub client_auth: ClientAuth,
 }
 
-/// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings are.
-/// `Debug` omits the settings, which include the private key.
+/// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings are. `Debug` omits the
+/// settings, which include the private key.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Server {{ validity: {validity:?}, .. }}")]
 pub struct Server {

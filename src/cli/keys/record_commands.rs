@@ -41,8 +41,8 @@ impl Show {
 /// Resolve an unknown outcome as executed or not executed
 ///
 /// First check in your API whether the operation ran, because oncegate cannot verify it. With --executed, retries
-/// receive the response you supply, or 409 response-not-stored if you supply none. With --not-executed, the next retry is
-/// forwarded to the API. If the API's response to the original request arrives later and contradicts your decision,
+/// receive the response you supply, or 409 response-not-stored if you supply none. With --not-executed, the next retry
+/// is forwarded to the API. If the API's response to the original request arrives later and contradicts your decision,
 /// oncegate logs the conflict.
 ///
 /// With --from, applies the verdicts in a file from `keys list --format csv` or `--format json`. Set each `verdict` to

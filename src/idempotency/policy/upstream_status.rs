@@ -38,8 +38,8 @@ pub struct StatusClasses {
     lists: Vec<(StatusPattern, StatusClass)>,
 }
 
-/// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
-/// `FromStr` and `Display` use the configuration syntax.
+/// A set of statuses in the configuration. If patterns overlap, the most specific one wins. `FromStr` and `Display` use
+/// the configuration syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StatusPattern {
     /// One status.

@@ -180,7 +180,8 @@ pub enum Disposition {
 ///
 /// A record ID stays the same when a key is released and executed again. An operator's verdict is about one attempt,
 /// so it must not be applied to a later attempt whose outcome is also unknown.
-/// Its prefix keeps a spreadsheet from converting the text to a number or a date.
+///
+/// The prefix of its text form keeps a spreadsheet from converting it to a number or a date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("at_{:x}_{token_hash:016x}", started_at.0)]
 pub(crate) struct Attempt {

@@ -50,8 +50,8 @@ pub enum References {
     Encrypted(Vec<u8>),
 }
 
-/// A business identifier taken from a request, such as an order ID.
-/// `Debug` omits the value, which must never be logged.
+/// A business identifier taken from a request, such as an order ID. `Debug` omits the value, which must never be
+/// logged.
 #[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
 pub struct Reference {
     /// The entry in the `reference` setting, such as `json:/order_id`.

@@ -29,7 +29,7 @@ impl UpstreamIdentity {
     }
 }
 
-/// An unambiguous encoding of the identity in a verified client certificate. It may be personal data.
+/// An unambiguous encoding of the identity in a verified client certificate. `Debug` omits this personal data.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("CertificateName(…)")]
 pub struct CertificateName(pub Arc<[u8]>);
