@@ -399,7 +399,7 @@ fn metric_label(kind: WriteKind) -> StoreOp {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use std::time::Duration;
+    use std::{collections::VecDeque, time::Duration};
 
     use async_trait::async_trait;
     use parking_lot::Mutex;
@@ -411,7 +411,9 @@ pub(crate) mod tests {
         *,
     };
     use crate::{
-        idempotency::{Disposition, HashKey, Keyring, StoreFailure, UnknownReason, samples},
+        idempotency::{
+            Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason, samples,
+        },
         telemetry::metrics::Metrics,
     };
 
@@ -445,6 +447,9 @@ pub(crate) mod tests {
         pub(crate) pings: usize,
         write_error: Option<fn() -> StoreError>,
         read_error: Option<fn() -> StoreError>,
+        /// Replies to the next reads and to the next write, which then do not reach the records.
+        next_reads: VecDeque<Result<Option<Row>, StoreError>>,
+        next_write: Option<Written>,
         has_quarantined_shard: bool,
         after_next_write: Option<Box<dyn FnOnce() + Send>>,
         /// `None` makes the check fail.
@@ -465,6 +470,9 @@ pub(crate) mod tests {
             if let Some(error) = self.1.lock().write_error {
                 return Err(error());
             }
+            if let Some(written) = self.1.lock().next_write.take() {
+                return Ok(written);
+            }
             let written = self.0.write(id, when, change).await;
             self.1.lock().after_next_write.take().into_iter().for_each(|hook| hook());
             written
@@ -473,6 +481,9 @@ pub(crate) mod tests {
         async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
             if let Some(error) = self.1.lock().read_error {
                 return Err(error());
+            }
+            if let Some(reply) = self.1.lock().next_reads.pop_front() {
+                return reply;
             }
             self.0.read(id, part).await
         }
@@ -665,5 +676,107 @@ pub(crate) mod tests {
         assert_eq!(reason_after(60, &store).await, Some(SuspendReason::LowDisk));
         faults.lock().health = Some(Health::default());
         assert_eq!(reason_after(1, &store).await, None);
+    }
+
+    #[tokio::test]
+    async fn conflict_that_races_with_a_suspension_is_checked_too() {
+        for reason in SuspendReason::ALL.into_iter().filter(|reason| reason.may_hide_records()) {
+            for token in [1, 2] {
+                let (store, faults) = stub();
+                try_claim(&store, 1, 1).await.unwrap();
+                let shared = Arc::clone(&store);
+                faults.lock().after_next_write = Some(Box::new(move || shared.suspensions.suspend(reason, "a test")));
+                let swapped = try_claim(&store, 1, token).await;
+                match (token, reason == SuspendReason::ConfigUnverified) {
+                    (1, _) => assert_eq!(swapped.unwrap_err().failure(), StoreFailure::UnsafeClaim),
+                    (_, true) => assert!(is_suspended(&swapped, reason)),
+                    (_, false) => assert!(matches!(swapped, Ok(SwapResult::Conflict { current: Some(_) }))),
+                }
+            }
+        }
+    }
+
+    fn corrupt_row() -> Row {
+        Row { bytes: Bytes::from_static(b"junk"), length: 4, idle: Ok(Duration::ZERO) }
+    }
+
+    /// Stores a completed record, and returns its row as if that were the head of a longer one that is expiring.
+    async fn partial_row(store: &Store) -> Row {
+        let (running, body) = (claim(1, 1), StoredBody::Full { bytes: "paid".into(), trailers: Vec::new() });
+        let response = StoredResponse { status: Some(http::StatusCode::OK), headers: Vec::new(), body };
+        let completion = running.finish(Disposition::Complete(response));
+        store.swap(&running.id, Expect::HeldBy(running.token), &completion).await.unwrap();
+        let row = store.backend().unwrap().read(&running.id, Part::Head).await.unwrap().unwrap();
+        Row { length: row.length + 1, idle: Ok(running.retention), ..row }
+    }
+
+    #[tokio::test]
+    async fn suspension_hides_an_unreadable_record_only_if_ids_may_be_wrong() {
+        for reason in SuspendReason::ALL {
+            let (store, faults) = stub();
+            store.suspensions.suspend(reason, "a test");
+            faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
+            let is_hidden = reason == SuspendReason::ConfigUnverified;
+            let expected = if is_hidden { StoreFailure::Refused } else { StoreFailure::Unreadable };
+            assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn read_starts_over_a_limited_number_of_times() {
+        let ((store, faults), id) = (stub(), claim(1, 1).id);
+        let head = partial_row(&store).await;
+        let changes = |count| (0..count).flat_map(|_| [Ok(Some(head.clone())), Ok(None)]).collect();
+        faults.lock().next_reads = changes(MAX_READ_ATTEMPTS - 1);
+        assert_eq!(store.read(&id).await.unwrap().unwrap().record.token, claim(1, 1).token);
+        faults.lock().next_reads = changes(MAX_READ_ATTEMPTS);
+        assert_eq!(store.read(&id).await.unwrap_err().failure(), StoreFailure::Indeterminate);
+        // `Unreachable` would allow a bypass although a record was seen.
+        faults.lock().next_reads = changes(1);
+        faults.lock().next_reads.push_back(Err(unreachable()));
+        assert_eq!(store.read(&id).await.unwrap_err().failure(), StoreFailure::Indeterminate);
+    }
+
+    #[tokio::test]
+    async fn record_is_not_deleted_as_unreadable_if_it_changes_or_cannot_be_checked() {
+        let ((store, faults), id) = (stub(), claim(1, 1).id);
+        let (head, corrupt) = (partial_row(&store).await, || Ok(Some(corrupt_row())));
+        let gone = || Ok(SwapResult::Conflict { current: None });
+        for (reads, written, expected) in [
+            (vec![Ok(None)], None, gone()),
+            (vec![corrupt()], Some(Written::Conflict(None)), gone()),
+            (vec![corrupt()], None, Err(StoreFailure::Indeterminate)),
+            (vec![Ok(Some(head.clone())), Ok(None)], None, Err(StoreFailure::Indeterminate)),
+            (vec![Ok(Some(head)), Err(unreachable())], None, Err(StoreFailure::Indeterminate)),
+            (vec![Err(unreachable())], None, Err(StoreFailure::Unreachable)),
+        ] {
+            *faults.lock() = Faults { next_reads: reads.into(), next_write: written, ..Faults::default() };
+            let swapped = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
+            assert_eq!(swapped.map_err(|error| error.failure()), expected);
+            assert!(store.read(&id).await.unwrap().is_some());
+        }
+    }
+
+    #[tokio::test]
+    async fn deletions_report_a_failed_write() {
+        let ((store, faults), running) = (stub(), claim(1, 1));
+        faults.lock().write_error = Some(|| StoreError::Busy);
+        faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
+        assert!(matches!(store.swap(&running.id, Expect::Unreadable, &Write::Delete).await, Err(StoreError::Busy)));
+        assert!(matches!(store.purge(&running.id, running.token).await, Err(StoreError::Busy)));
+    }
+
+    #[tokio::test]
+    async fn store_is_unreachable_until_it_is_open() {
+        let (store, running) = (Store::without_backend(&settings(), &MemoryBudget::new(u64::MAX)), claim(1, 1));
+        for error in [
+            try_claim(&store, 1, 1).await.err(),
+            store.swap(&running.id, Expect::Unreadable, &Write::Delete).await.err(),
+            store.purge(&running.id, running.token).await.err(),
+            store.read(&running.id).await.err(),
+            store.ping().await.err(),
+        ] {
+            assert!(matches!(error, Some(StoreError::Unreachable(_))), "{error:?}");
+        }
     }
 }

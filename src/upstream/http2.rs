@@ -319,6 +319,7 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
 #[cfg(test)]
 mod tests {
     use http::{HeaderMap, Method, Request};
+    use tokio::{io::AsyncWriteExt, net::UnixStream};
 
     use super::*;
 
@@ -391,5 +392,51 @@ mod tests {
         assert_eq!(parse_incrementally(&frame(7, &[0; 8])), None);
         assert_eq!(parse_incrementally(b"HTTP/1.1 400 Bad Request\r\n\r\n"), None);
         assert_eq!(parse_incrementally(&frame(SETTINGS_FRAME, &vec![0; MAX_PREFACE_LEN])), None);
+    }
+
+    #[test]
+    fn preface_is_reported_when_its_last_byte_is_read() {
+        let (sender, mut preface) = oneshot::channel();
+        let read_times = Arc::new(AtomicInstant::default());
+        let mut observer = ReadObserver { read_times, preface: Some((Vec::new(), sender)) };
+        for byte in frame(SETTINGS_FRAME, &[0, 3, 0, 0, 0, 7]) {
+            assert_eq!(preface.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+            observer.record_read(&[byte]);
+        }
+        assert_eq!(preface.try_recv(), Ok(ServerPreface { max_streams: Some(7) }));
+    }
+
+    async fn reserved_stream() -> (Http2Stream, UnixStream) {
+        let (socket, mut server) = UnixStream::pair().unwrap();
+        server.write_all(&frame(SETTINGS_FRAME, &[])).await.unwrap();
+        (Http2Pool::default().put(Http2Connection::handshake(Box::new(socket), "http").await.unwrap()), server)
+    }
+
+    async fn assert_never_written(stream: Http2Stream, host: &str) {
+        let request = Request::post("/pay").header("host", host).body(RequestBody::default()).unwrap();
+        let error = stream.send(Box::new(request)).await.unwrap_err();
+        assert_eq!(error.state, SendState::NeverWritten);
+        let request = error.request.expect("the error should return the request");
+        assert_eq!(request.uri(), "/pay");
+        assert_eq!(request.headers()["host"], host);
+    }
+
+    #[tokio::test]
+    async fn request_with_invalid_authority_is_never_written() {
+        let (stream, _server) = reserved_stream().await;
+        assert_never_written(stream, "not a host").await;
+    }
+
+    #[tokio::test]
+    async fn request_on_connection_closed_after_checkout_is_never_written() {
+        let (stream, server) = reserved_stream().await;
+        drop(server);
+        let closed = async {
+            while !stream.connection.sender.is_closed() {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(20), closed).await.unwrap();
+        assert_never_written(stream, "api.test").await;
     }
 }

@@ -305,3 +305,13 @@ async fn permits_are_limited_and_released_on_drop() {
     drop(permit);
     assert!(upstream.acquire_permit(None).await.is_some());
 }
+
+#[test]
+fn address_for_traces_has_a_port_only_for_one_network_target() {
+    let (tls, unix) = (Target::Tls { host: "api.test".to_owned(), port: 443 }, Target::Unix("/api.sock".into()));
+    assert_eq!(settings(loopback(81)).address(), ("127.0.0.1".to_owned(), Some(81)));
+    assert_eq!(settings(tls.clone()).address(), ("api.test".to_owned(), Some(443)));
+    assert_eq!(settings(unix.clone()).address(), ("/api.sock".to_owned(), None));
+    let both = Settings { targets: vec![tls, unix], ..settings(loopback(81)) };
+    assert_eq!(both.address(), ("https://api.test,unix:/api.sock".to_owned(), None));
+}

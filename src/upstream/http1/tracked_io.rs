@@ -294,7 +294,7 @@ impl Drop for Http1Io {
 #[cfg(test)]
 mod tests {
     use tokio::{
-        io::{AsyncReadExt, AsyncWriteExt},
+        io::{AsyncReadExt, AsyncWriteExt, BufWriter},
         net::UnixStream,
     };
 
@@ -406,5 +406,39 @@ mod tests {
         let (_tracker, socket, mut peer) = socket_pair();
         drop(socket);
         assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_is_unwritten_only_once_its_socket_is_closed() {
+        let (tracker, socket, _peer) = socket_pair();
+        let progress = WriteProgress(tracker);
+        assert!(!progress.is_unwritten().await);
+        drop(socket);
+        assert!(progress.is_unwritten().await);
+    }
+
+    #[test]
+    fn head_end_is_found_one_byte_at_a_time() {
+        assert_eq!(HEAD_END.chunks(1).fold(0, |matched, byte| match_head_end(byte, matched)), HEAD_END.len());
+    }
+
+    /// Holds written data until it is flushed, as TLS does.
+    impl Socket for BufWriter<UnixStream> {
+        fn is_open_and_idle(&mut self) -> bool {
+            self.get_mut().is_open_and_idle()
+        }
+    }
+
+    #[tokio::test]
+    async fn failed_flush_is_a_write_error() {
+        let (local, _) = UnixStream::pair().unwrap();
+        let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::new(local)));
+        tracker.mark_body_ended();
+        socket.write_all(b"POST / HTTP/1.1\r\n\r\n").await.unwrap();
+        socket.flush().await.unwrap();
+        assert_eq!((tracker.send_state(), tracker.is_sent()), (SendState::ResponseLost, false));
+        assert_eq!(socket.write_vectored(&[IoSlice::new(b"body")]).await.unwrap(), 4);
+        assert_eq!(tracker.written.load(Ordering::Acquire), 19, "discarded bytes should not be counted");
+        assert!(tracker.record_write_error(io::ErrorKind::TimedOut.into()).is_err(), "only a close is hidden");
     }
 }

@@ -266,6 +266,34 @@ async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc
             return;
         }
     }
+    // Gives the client a chance to reuse the connection before it sees the close.
+    tokio::task::yield_now().await;
+}
+
+/// Sends requests from several clients on one new pool. Returns each path, and its state if the request failed.
+async fn send_concurrently(settings: &Settings, round: usize) -> Vec<(String, Option<SendState>)> {
+    let upstream = Arc::new(Upstream::new(settings.clone()));
+    pool(&upstream).assume_evidence();
+    let clients = (0..4).map(|client| {
+        let upstream = Arc::clone(&upstream);
+        tokio::spawn(async move {
+            let mut outcomes = Vec::new();
+            for request in 0..4 {
+                let path = format!("/{round}/{client}/{request}");
+                let connection = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+                let outcome = match connection.send(get(&path)).await {
+                    Ok(response) => {
+                        assert_eq!(body_text(response).await, path, "received the response to another request");
+                        None
+                    }
+                    Err(error) => Some(error.state),
+                };
+                outcomes.push((path, outcome));
+            }
+            outcomes
+        })
+    });
+    with_timeout(futures_util::future::try_join_all(clients)).await.unwrap().concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -279,39 +307,91 @@ async fn never_written_is_accurate_when_racing_with_close() {
             tokio::spawn(serve_then_close(stream, max_responses, Arc::clone(&server_log)));
         }
     });
-    let upstream = Arc::new(upstream);
-    let clients: Vec<_> = (0..8)
-        .map(|client| {
-            let upstream = Arc::clone(&upstream);
-            tokio::spawn(async move {
-                let mut outcomes = Vec::new();
-                for round in 0..150 {
-                    let path = format!("/{client}/{round}");
-                    let connection = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
-                    let outcome = match connection.send(get(&path)).await {
-                        Ok(response) => {
-                            assert_eq!(body_text(response).await, path, "received the response to another request");
-                            None
-                        }
-                        Err(error) => Some(error.state),
-                    };
-                    outcomes.push((path, outcome));
-                }
-                outcomes
-            })
-        })
-        .collect();
-    for client in clients {
-        for (path, outcome) in with_timeout(client).await.unwrap() {
-            let times = received.lock().iter().filter(|received| **received == path).count();
-            match outcome {
-                None => assert_eq!(times, 1, "{path}"),
-                Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {
-                    assert_eq!(times, 0, "{path}")
-                }
-                Some(SendState::ResponseLost) => assert!(times <= 1, "{path}"),
+    // The first close that a pool notices pauses reuse and ends the race, so each round has its own pool.
+    let mut outcomes = Vec::new();
+    for round in 0.. {
+        outcomes.extend(send_concurrently(upstream.settings(), round).await);
+        if round >= 75 && outcomes.iter().any(|(_, outcome)| outcome.is_some()) {
+            break;
+        }
+        assert!(round < 5000, "no request was sent on a connection that the server was closing");
+    }
+    for (path, outcome) in outcomes {
+        let times = received.lock().iter().filter(|received| **received == path).count();
+        match outcome {
+            None => assert_eq!(times, 1, "{path}"),
+            Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {
+                assert_eq!(times, 0, "{path}")
             }
+            Some(SendState::ResponseLost) => assert!(times <= 1, "{path}"),
         }
     }
     server.abort();
+}
+
+/// Forces both results of the race. The server closes after the request has been queued for the connection task, and
+/// goes on reading, so that it sees every byte that is written.
+#[test]
+fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
+    // This runtime polls for socket events after each task.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().event_interval(1).build().unwrap();
+    for (is_noticed_first, expected) in [(true, SendState::NeverWritten), (false, SendState::ResponseLost)] {
+        runtime.block_on(async {
+            let fixture = UnixFixture::new();
+            let (connection, mut peer) = fixture.connect().await;
+            poll_event_loop().await;
+            if is_noticed_first {
+                // Runs before the connection task, which then finds the close before the request.
+                tokio::spawn(async {});
+            }
+            let mut sending = Box::pin(connection.send(post("/pay", "body")));
+            assert!((&mut sending).now_or_never().is_none(), "the request should be queued");
+            peer.stream.shutdown().await.unwrap();
+            let error = with_timeout(sending).await.unwrap_err();
+            peer.wait_closed().await;
+            assert_eq!(error.state, expected);
+            assert_eq!((peer.received.is_empty(), error.request.is_some()), (is_noticed_first, is_noticed_first));
+        });
+    }
+}
+
+#[tokio::test]
+async fn failed_first_write_is_never_written() {
+    let fixture = UnixFixture::new();
+    let (connection, mut peer) = fixture.connect().await;
+    // Writes to the server now fail, although the connection looks open.
+    rustix::net::shutdown(&peer.stream, rustix::net::Shutdown::Read).unwrap();
+    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    assert_eq!(error.state, SendState::NeverWritten);
+    assert_eq!(peer.read_more().await, 0);
+}
+
+#[tokio::test]
+async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
+    let (socket, server) = UnixStream::pair().unwrap();
+    socket.writable().await.unwrap();
+    let filled: usize = std::iter::from_fn(|| socket.try_write(&[0; 4096]).ok()).sum();
+    let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default()).await.unwrap();
+    let checkout = Box::new(Http1Checkout::new(connection, &pool(&UnixFixture::new().upstream), false));
+    let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
+    assert!((&mut sending).now_or_never().is_none(), "the request should be queued");
+    poll_event_loop().await;
+    let mut peer = Peer::new(server);
+    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    let error = with_timeout(sending).await.unwrap_err();
+    assert_eq!(error.to_string(), "request never written: the upstream responded before the request was sent");
+    peer.wait_closed().await;
+    assert_eq!(peer.received.len(), filled, "the request must not be written after the error");
+}
+
+#[tokio::test]
+async fn request_without_room_for_a_framing_header_is_never_written() {
+    let fixture = TcpFixture::new().await;
+    let (connection, mut peer) = fixture.connect().await;
+    let mut request = post("/pay", "body");
+    let mut names = (0..).map(|index| header::HeaderName::try_from(format!("x-{index}")).unwrap());
+    while request.headers_mut().try_insert(names.next().unwrap(), header::HeaderValue::from(1)).is_ok() {}
+    let error = connection.send(request).await.unwrap_err();
+    assert_eq!(error.to_string(), "request never written: too many headers");
+    assert_eq!(peer.read_more().await, 0);
 }
