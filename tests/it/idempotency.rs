@@ -22,6 +22,7 @@ mod route_isolation;
 mod shadow;
 mod slow_responses;
 mod stamp;
+mod store_faults;
 mod trailing_slash;
 mod transfers;
 mod unknown_if;

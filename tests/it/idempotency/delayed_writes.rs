@@ -68,51 +68,36 @@ impl Delays {
     }
 }
 
-struct InProcessProxy {
-    runtime: tokio::runtime::Runtime,
-    store: Arc<Delays>,
-    shutdown: Shutdown,
-    address: Address,
+/// A proxy that runs in the test's process, so that the test can supply its store.
+pub(super) struct InProcessProxy {
+    pub(super) runtime: tokio::runtime::Runtime,
+    pub(super) shutdown: Shutdown,
+    pub(super) pool: Arc<Pool>,
+    pub(super) address: Address,
 }
 
 impl InProcessProxy {
-    fn start(upstream: &Upstream, claims_to_delay: usize) -> Self {
+    /// `extra` continues the `[defaults]` section of the configuration.
+    pub(super) fn start(upstream: &Upstream, store: Arc<Store>, extra: &str) -> Self {
         let api = upstream.address();
         let text = format!(
-            "[upstream]\nurl = \"http://{api}\"\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\nlease = \"2s\"\n"
+            "[upstream]\nurl = \"http://{api}\"\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n{extra}\n"
         );
         let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shutdown = Shutdown::default();
-        let store = Arc::new(Delays {
-            backend: Arc::default(),
-            claims_to_delay: Mutex::new(claims_to_delay),
-            delayed: Mutex::default(),
-            released: Latch::new(),
-        });
         let bound = runtime.block_on(Listener::bind(&ListenAddress::Tcp("127.0.0.1:0".to_owned()))).unwrap();
         let address = Address::Tcp(bound.local_address().parse().unwrap());
         let _entered = runtime.enter();
         let hash_key = settings.store.hash_key.clone();
-        let upstream = Arc::new(Pool::new(settings.upstream));
+        let pool = Arc::new(Pool::new(settings.upstream));
         let metrics = Metrics::new();
         let snapshot =
-            ConfigSnapshot::new(settings.proxy, settings.routes, upstream, None, Tracer::default(), &metrics);
-        let proxy = Proxy::new(
-            snapshot,
-            Arc::clone(&store).into_store(),
-            hash_key,
-            shutdown.clone(),
-            metrics,
-            MemoryBudget::new(u64::MAX),
-        );
+            ConfigSnapshot::new(settings.proxy, settings.routes, Arc::clone(&pool), None, Tracer::default(), &metrics);
+        let proxy = Proxy::new(snapshot, store, hash_key, shutdown.clone(), metrics, MemoryBudget::new(u64::MAX));
         runtime.spawn(Server::new(proxy).serve(bound, Arc::new(Workers::start(1).unwrap())));
         drop(_entered);
-        Self { runtime, store, shutdown, address }
-    }
-
-    fn deliver(&self) -> Vec<SwapResult> {
-        self.runtime.block_on(self.store.deliver())
+        Self { runtime, shutdown, pool, address }
     }
 }
 
@@ -122,8 +107,18 @@ impl Drop for InProcessProxy {
     }
 }
 
+fn start(upstream: &Upstream, claims_to_delay: usize) -> (InProcessProxy, Arc<Delays>) {
+    let delays = Arc::new(Delays {
+        backend: Arc::default(),
+        claims_to_delay: Mutex::new(claims_to_delay),
+        delayed: Mutex::default(),
+        released: Latch::new(),
+    });
+    (InProcessProxy::start(upstream, Arc::clone(&delays).into_store(), "lease = \"2s\""), delays)
+}
+
 /// Starts an upstream that responds with 429 once and with 201 afterwards.
-fn busy_once() -> Upstream {
+pub(super) fn busy_once() -> Upstream {
     Upstream::start(Script::on_request(|exchange| match exchange.execute() {
         1 => exchange.respond(429, &[], b"later"),
         _ => exchange.respond(201, &[], b"paid"),
@@ -133,11 +128,11 @@ fn busy_once() -> Upstream {
 #[test]
 fn claim_applied_after_its_release_is_released_again() {
     let upstream = busy_once();
-    let proxy = InProcessProxy::start(&upstream, 1);
+    let (proxy, delays) = start(&upstream, 1);
     let request = Req::pay("k1");
     // The first write is delayed and the second succeeds. The upstream's 429 then releases the key.
     request.send(&proxy.address).expect(429, "", "released");
-    assert_eq!(proxy.deliver(), [SwapResult::Applied], "the delayed claim is applied");
+    assert_eq!(proxy.runtime.block_on(delays.deliver()), [SwapResult::Applied], "the delayed claim is applied");
     let started = Instant::now();
     loop {
         let response = request.send(&proxy.address);
@@ -156,15 +151,15 @@ fn claim_applied_after_its_release_is_released_again() {
 #[test]
 fn abandoned_claim_is_released_even_if_applied_late() {
     let upstream = busy_once();
-    let proxy = InProcessProxy::start(&upstream, usize::MAX);
+    let (proxy, delays) = start(&upstream, usize::MAX);
     let request = Req::pay("k1");
     request.send(&proxy.address).expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
-    *proxy.store.claims_to_delay.lock().unwrap() = 0;
+    *delays.claims_to_delay.lock().unwrap() = 0;
     // The release runs in the background, and must not fall between two of the delayed writes.
-    proxy.store.released.wait();
+    delays.released.wait();
     // The writes share a token. The first one applies, and the others conflict with it.
-    let results = proxy.deliver();
+    let results = proxy.runtime.block_on(delays.deliver());
     assert_eq!(results[0], SwapResult::Applied);
     assert!(results[1..].iter().all(|swapped| matches!(swapped, SwapResult::Conflict { current: Some(_) })));
     let started = Instant::now();
@@ -178,9 +173,9 @@ fn abandoned_claim_is_released_even_if_applied_late() {
 #[test]
 fn retried_claim_writes_share_one_token() {
     let upstream = busy_once();
-    let proxy = InProcessProxy::start(&upstream, 3);
+    let (proxy, delays) = start(&upstream, 3);
     Req::pay("k1").send(&proxy.address).expect(429, "", "released");
-    let attempts = proxy.store.delayed.lock().unwrap();
+    let attempts = delays.delayed.lock().unwrap();
     let tokens: Vec<ClaimToken> = attempts.iter().map(|(_, record)| record.token).collect();
     assert_eq!(tokens.len(), 3);
     assert!(tokens.iter().all(|token| *token == tokens[0]));

@@ -103,3 +103,17 @@ fn nonstandard_status_is_replayed() {
     proxy.send(&Req::pay("k1")).expect(299, "", "executed");
     proxy.send(&Req::pay("k1")).expect(299, "", "replayed");
 }
+
+#[test]
+fn replay_of_a_head_request_keeps_its_content_length() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\n");
+    }));
+    let proxy = Proxy::builder(&upstream).route("name = 'head'\npath = '/report'\nmethods = ['HEAD']").start();
+    for status in ["executed", "replayed"] {
+        let response = Req::new("HEAD", "/report").auth("a").key("k").begin(proxy.address()).response_to("HEAD");
+        assert_eq!(response.expect(200, "", status).header("content-length"), Some("7"));
+    }
+    assert_eq!(upstream.executions("k"), 1);
+}

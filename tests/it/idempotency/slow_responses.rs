@@ -7,6 +7,7 @@ use crate::{
     support::{
         client::{Client, Req, trailer},
         h2_client::H2Client,
+        http1::DEADLINE,
         proxy::{ADMIN_TOKEN, Proxy},
         sync::Latch,
         tls::{TestCa, TlsClient, tls_proxy},
@@ -220,4 +221,34 @@ fn http_1_0_response_is_streamed_only_with_a_length_and_holds_no_upstream_connec
         assert_eq!(proxy.send(&request()).expect(201, "", "replayed").text(), "firstlast");
         assert_eq!(upstream.executions("k"), 1);
     }
+}
+
+#[test]
+fn trailers_of_an_unstored_stream_cannot_set_the_idempotency_status() {
+    let (upstream, latch) = paused(CHUNKED, |exchange| {
+        exchange.chunk(&[b'x'; 4096]);
+        exchange.last_chunk(&[("X-Sum", "9"), ("Idempotency-Status", "replayed")]);
+    });
+    latch.open();
+    let proxy = Proxy::builder(&upstream).defaults("max_response_body = \"1KiB\"").start();
+    let response = proxy.send(&request());
+    response.expect(201, "", "executed");
+    assert_eq!((trailer(&response, "x-sum"), trailer(&response, "idempotency-status")), (vec!["9"], vec![]));
+    proxy.send(&request()).expect(409, "response-not-stored", "executed");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn shutdown_aborts_an_unstored_stream() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.begin_events(&[b'x'; 4096]);
+        exchange.chunk(b"first");
+        exchange.read_to_end();
+    }));
+    let builder = Proxy::builder(&upstream).defaults("max_response_body = \"1KiB\"");
+    let mut proxy = builder.set("server", "shutdown_grace = \"300ms\"").start();
+    let mut client = begin(&proxy, "executed");
+    proxy.sigterm();
+    assert!(client.read_to_end().0.trim_ascii().is_empty(), "the stream must not appear complete");
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }

@@ -1,12 +1,20 @@
 //! The outcome of a request when the upstream stalls, times out or closes its connection.
 
-use std::{thread, time::Duration};
+use std::{
+    io::{Read, Write},
+    os::unix::net::{UnixListener, UnixStream},
+    thread,
+    time::Duration,
+};
+
+use rustix::net::RecvFlags;
 
 use crate::{
     all_stores::outcomes::{HELD, LOST, assert_attempt_and_retry},
     support::{
         client::Req,
-        proxy::Proxy,
+        http1::find,
+        proxy::{Proxy, ProxyBuilder},
         sync::Latch,
         upstream::{Script, Upstream},
     },
@@ -182,4 +190,45 @@ fn partially_written_head_is_an_unknown_outcome() {
         proxy.send(&request).expect(expected.0, expected.1, expected.2);
     }
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("api.sock");
+    let listener = UnixListener::bind(&path).unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let proxy = ProxyBuilder::new(&format!("unix:{}", path.display()))
+        .set("upstream", "idle_reuse = \"1s\"")
+        .set("upstream", "response_timeout = \"1s\"")
+        .set("upstream", "max_execution = \"1s\"")
+        .start();
+    // The server responds without reading, so the buffer of a reused connection fills up. A Unix socket accepts a write
+    // of this size completely or not at all.
+    let (mut streams, mut unread, mut key) = (Vec::<UnixStream>::new(), vec![0; 4 << 20], String::new());
+    let mut keys = (0..).map(|index| format!("key-{index}-end"));
+    proxy.wait_until("a request is not written", || {
+        key = keys.next().unwrap();
+        let mut client = Req::pay(&key).body(vec![b'x'; 16 << 10]).begin(proxy.address());
+        while client.is_silent_for(Duration::from_millis(1)) {
+            streams.extend(listener.accept().map(|(stream, _)| stream));
+            let receiver = streams.iter_mut().rev().find(|stream| {
+                let peeked = rustix::net::recv(stream, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+                peeked.is_ok_and(|(length, _)| find(&unread[..length], key.as_bytes()).is_some())
+            });
+            if let Some(stream) = receiver {
+                // Fails if the request has timed out on a slow machine.
+                let _ = stream.write_all(b"HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n");
+                break;
+            }
+        }
+        client.response().summary() == (502, "upstream-unreachable".to_owned(), "not-executed".to_owned())
+    });
+    drop(proxy);
+    for mut stream in streams {
+        let mut received = Vec::new();
+        // A reset ends the data too.
+        let _ = stream.read_to_end(&mut received);
+        assert_eq!(find(&received, key.as_bytes()), None);
+    }
 }
