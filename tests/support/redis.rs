@@ -126,6 +126,13 @@ impl RedisServer {
         self.signal(Signal::CONT);
     }
 
+    /// Returns how often Redis has run `command`, such as `get` or `cluster|nodes`, since `CONFIG RESETSTAT`.
+    pub fn calls(&self, command: &str) -> usize {
+        let stats = self.command(&["INFO", "commandstats"]);
+        let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
+        line.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
+    }
+
     /// Runs a command and returns the raw RESP reply.
     pub fn command(&self, args: &[&str]) -> String {
         self.command_with_timeout(args, DEADLINE).unwrap()

@@ -127,7 +127,8 @@ fn flood_in_every_way(proxies: &[Proxy], upstream: &Upstream) {
 fn requests_admitted_to_an_empty_store_cannot_fill_it() {
     let latch = Latch::new();
     let upstream = upstream(&latch);
-    let proxy = embedded(&upstream, "8MiB").route(PAY_ROUTE).start();
+    // Unrouted requests can use three quarters of the connections.
+    let proxy = embedded(&upstream, "8MiB").set("upstream", "max_connections = 300").route(PAY_ROUTE).start();
     let bystander = Bystander::start(&[proxy.address()]);
     let clients: Vec<_> = (0..200).map(|index| flood_request("/held?200", index).begin(proxy.address())).collect();
     latch.wait_for_waiters(clients.len());

@@ -56,11 +56,7 @@ fn unacknowledged_claim_after_flush_is_not_used() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     // Each claim attempt adds its index entry. A rebuild cannot, because it receives no replies.
     proxy.wait_log_text("built the index");
-    let claims = || {
-        let stats = redis.command(&["INFO", "commandstats"]);
-        let calls = stats.split_once("cmdstat_zadd:calls=").and_then(|(_, rest)| rest.split_once(','));
-        calls.map_or(0, |(calls, _)| calls.parse::<u32>().unwrap())
-    };
+    let claims = || redis.calls("zadd");
     let before = claims();
     relay.stall_replies();
     redis.command(&["FLUSHALL"]);

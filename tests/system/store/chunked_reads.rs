@@ -34,13 +34,6 @@ fn stored_length(server: &RedisServer, claim: &Claim) -> usize {
     server.command(&["STRLEN", &redis_key(claim)]).trim_start_matches(':').trim().parse().unwrap()
 }
 
-/// Returns how often Redis has run `command` since `CONFIG RESETSTAT`.
-fn calls(server: &RedisServer, command: &str) -> usize {
-    let stats = server.command(&["INFO", "commandstats"]);
-    let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
-    line.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
-}
-
 async fn assert_round_trips(settings: &Settings, server: &RedisServer) {
     let store = store::open(settings).await.unwrap();
     let probe = claim(999, 1);
@@ -101,7 +94,7 @@ async fn large_unknown_record_is_read_in_full() {
     server.command(&["CONFIG", "RESETSTAT"]);
     let stored = expect_conflict(store.swap(&mine.id, Expect::Absent, &claim(1, 2).acquire()).await).unwrap();
     assert!(stored.is_outcome_unknown() && stored.record.token == mine.token);
-    assert_eq!(calls(&server, "getrange"), 1, "only the head should be read");
+    assert_eq!(server.calls("getrange"), 1, "only the head should be read");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -116,7 +109,7 @@ async fn response_is_not_read_unless_needed() {
         server.command(&["CONFIG", "RESETSTAT"]);
         let stored = expect_conflict(store.swap(&mine.id, Expect::Absent, &other.acquire()).await).unwrap().record;
         assert_eq!((stored.token, stored.fingerprint, stored.caller), (mine.token, mine.fingerprint, mine.caller));
-        assert_eq!((calls(&server, "set"), calls(&server, "getrange")), (1, 1));
+        assert_eq!((server.calls("set"), server.calls("getrange")), (1, 1));
     }
     server.command(&["CONFIG", "RESETSTAT"]);
     let other_token = token(9);
@@ -126,11 +119,7 @@ async fn response_is_not_read_unless_needed() {
     }
     let own = expect_conflict(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await).unwrap();
     assert_eq!(own.record.token, mine.token);
-    assert_eq!(
-        (calls(&server, "get"), calls(&server, "getrange")),
-        (0, 8),
-        "only headers and first chunks should be read"
-    );
+    assert_eq!((server.calls("get"), server.calls("getrange")), (0, 8), "only headers and first chunks should be read");
 }
 
 /// Stores a large record and starts a read that stalls after the inline part and one chunk.
