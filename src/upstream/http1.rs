@@ -414,3 +414,44 @@ impl Http1Connection {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+    use http::HeaderValue;
+    use tokio::net::UnixStream;
+
+    use super::*;
+
+    #[test]
+    fn keep_alive_that_is_not_ascii_is_ignored() {
+        let parse = |value: &[u8]| {
+            let line = (HeaderName::from_static("keep-alive"), HeaderValue::from_bytes(value).unwrap());
+            parse_keep_alive(&HeaderMap::from_iter([line]))
+        };
+        assert_eq!(parse(b"timeout=5, e"), Some(Duration::from_secs(4)));
+        assert_eq!(parse(b"timeout=5, \xe9"), None);
+    }
+
+    #[tokio::test]
+    async fn finished_upload_lingers_only_below_the_limit() {
+        for (others, lingers) in [(MAX_IDLE_CONNECTIONS - 1, true), (MAX_IDLE_CONNECTIONS, false)] {
+            let uploads = Arc::<Uploads>::default();
+            let _others: Vec<_> = (0..others).map(|_| uploads.lingering.token()).collect();
+            let (socket, _peer) = UnixStream::pair().unwrap();
+            let mut connection = Http1Connection::handshake(Box::new(socket), &uploads).await.unwrap();
+            connection.tracker.mark_body_ended();
+            let body = TrackedBody::new(RequestBody::default(), None, NominatedHeaders::default());
+            let _response = connection.sender.try_send_request(Request::new(body));
+            let sent = async {
+                while !connection.tracker.is_sent() {
+                    sleep(Duration::from_millis(1)).await;
+                }
+            };
+            timeout(Duration::from_secs(20), sent).await.unwrap();
+            let mut finishing = Box::pin(connection.finish_upload(uploads.pending.token()));
+            assert_eq!(finishing.as_mut().now_or_never().is_none(), lingers);
+            assert_eq!((uploads.pending.len(), uploads.lingering.len()), (0, MAX_IDLE_CONNECTIONS));
+        }
+    }
+}

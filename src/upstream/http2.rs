@@ -359,6 +359,11 @@ mod tests {
         assert_eq!(head.uri.authority().unwrap(), "api.test");
     }
 
+    #[test]
+    fn target_without_a_path_becomes_the_root() {
+        assert_eq!(translated(Method::GET, "other.test:80", &[("host", "api.test")]).uri, "https://api.test/");
+    }
+
     fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
         let mut frame = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
         frame.extend([kind, 0, 0, 0, 0, 0]);

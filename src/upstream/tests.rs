@@ -248,6 +248,15 @@ async fn missing_unix_socket_is_connect_error() {
 }
 
 #[tokio::test]
+async fn reconnect_to_a_removed_socket_is_connect_error() {
+    let fixture = UnixFixture::new();
+    let (connection, _peer) = fixture.connect().await;
+    std::fs::remove_file(fixture.listener.local_addr().unwrap().as_pathname().unwrap()).unwrap();
+    let failure = fixture.upstream.reconnect(connection.endpoint(), Purpose::Streamed).await.unwrap_err();
+    assert!(matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound));
+}
+
+#[tokio::test]
 async fn unaccepted_connection_times_out() {
     // The listener never accepts, so connections beyond its backlog hang.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();

@@ -77,12 +77,10 @@ pub(super) struct InProcessProxy {
 }
 
 impl InProcessProxy {
-    /// `extra` continues the `[defaults]` section of the configuration.
-    pub(super) fn start(upstream: &Upstream, store: Arc<Store>, extra: &str) -> Self {
-        let api = upstream.address();
-        let text = format!(
-            "[upstream]\nurl = \"http://{api}\"\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n{extra}\n"
-        );
+    /// `upstream` is the `[upstream]` section of the configuration, and `extra` continues its `[defaults]` section.
+    pub(super) fn start(upstream: &str, store: Arc<Store>, extra: &str) -> Self {
+        let text =
+            format!("[upstream]\n{upstream}\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n{extra}\n");
         let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shutdown = Shutdown::default();
@@ -114,7 +112,8 @@ fn start(upstream: &Upstream, claims_to_delay: usize) -> (InProcessProxy, Arc<De
         delayed: Mutex::default(),
         released: Latch::new(),
     });
-    (InProcessProxy::start(upstream, Arc::clone(&delays).into_store(), "lease = \"2s\""), delays)
+    let section = format!("url = '{}'", upstream.url());
+    (InProcessProxy::start(&section, Arc::clone(&delays).into_store(), "lease = \"2s\""), delays)
 }
 
 /// Starts an upstream that responds with 429 once and with 201 afterwards.

@@ -133,3 +133,23 @@ fn running_check_takes_nothing_from_other_requests() {
     proxy.wait_log_text("check of the probe was inconclusive");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 }
+
+#[test]
+fn success_whose_body_is_not_stored_is_checked() {
+    let upstream = Upstream::start(by_method(
+        |exchange| {
+            exchange.execute();
+            exchange.respond(201, &[], &[b'x'; 4096]);
+        },
+        |exchange| {
+            let status = if exchange.request.target == "/payments/k1" { 200 } else { 404 };
+            exchange.respond(status, &[], b"{}");
+        },
+    ));
+    let lines = "max_response_body = '1KiB'\nunknown = 'probe'\nprobe.path = '/payments/{key}'";
+    let proxy = Proxy::builder(&upstream).defaults(lines).start();
+    proxy.send(&Req::pay("k1")).expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 1);
+    proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
+    assert_eq!(upstream.executions_total(), 1);
+}

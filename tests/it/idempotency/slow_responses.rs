@@ -252,3 +252,26 @@ fn shutdown_aborts_an_unstored_stream() {
     assert!(client.read_to_end().0.trim_ascii().is_empty(), "the stream must not appear complete");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
+
+#[test]
+fn draining_is_limited_and_ends_at_shutdown() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.begin_events(&[b'x'; 4096]);
+        exchange.chunk(b"first");
+        exchange.read_to_end();
+    }));
+    let builder = Proxy::builder(&upstream).defaults("max_response_body = \"1KiB\"");
+    let mut proxy = builder.set("upstream", "max_connections = 1").set("server", "shutdown_grace = \"300ms\"").start();
+    for key in ["k1", "k2"] {
+        let mut client = Req::pay(key).begin(proxy.address());
+        client.read_until(b"first");
+        client.reset();
+    }
+    // One response is aborted, which shows that the other is being drained.
+    proxy.wait_log_text("too many responses are being drained");
+    proxy.sigterm();
+    assert_eq!(proxy.wait_exit(DEADLINE), 0);
+    assert_eq!(proxy.log_count("too many responses are being drained"), 1);
+    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+}

@@ -2,7 +2,7 @@
 
 use std::{
     collections::VecDeque,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, mpsc},
     time::Duration,
 };
 
@@ -19,6 +19,8 @@ use crate::{
     conformance::fixtures::intercepted,
     support::{
         client::{Client, Req, Response},
+        h2_client::H2Client,
+        h2_upstream::FrameUpstream,
         http1::DEADLINE,
         redis_topology::wait_for,
         sync::Watched,
@@ -60,6 +62,10 @@ struct Setup {
 
 impl Setup {
     fn start(upstream: &Upstream, config: &str, faults: impl IntoIterator<Item = Fault>) -> Self {
+        Self::with_upstream_section(&format!("url = '{}'", upstream.url()), config, faults)
+    }
+
+    fn with_upstream_section(upstream: &str, config: &str, faults: impl IntoIterator<Item = Fault>) -> Self {
         let faults = Arc::new(Mutex::new(VecDeque::from_iter(faults)));
         let writes = Arc::new(Watched::new(Vec::new()));
         let (pending, ended) = (Arc::clone(&faults), Arc::clone(&writes));
@@ -172,6 +178,71 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
         Req::pay("k1").send(address).expect(503, "draining", "not-executed");
         assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 0));
     }
+}
+
+#[test]
+fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
+    // An HTTP/2 connection is reused without first being watched for `idle_reuse`.
+    let upstream = FrameUpstream::start(|peer, stream| peer.pay(stream));
+    let section = format!("url = '{}'\nhttp = '2'\nidle_reuse = '60s'\nconnect_timeout = '20s'", upstream.url());
+    let setup = Setup::with_upstream_section(&section, "", []);
+    Req::pay("first").send(&setup.proxy.address).expect(201, "", "executed");
+    let shutdown = setup.proxy.shutdown.clone();
+    let end_grace = Fault::delay(WriteKind::Claim, async move {
+        shutdown.advance(Phase::GraceExpired);
+    });
+    setup.faults.lock().unwrap().push_back(end_grace);
+    setup.pay().expect(503, "draining", "not-executed");
+    assert_eq!((setup.count(WriteKind::Release), upstream.connections(), upstream.executions()), (1, 1, 1));
+}
+
+#[test]
+fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
+    let (upstream, latch) = Upstream::events(b"first", b"");
+    let section = format!("url = '{}'\nmax_connections = 1\nconnect_timeout = '20s'", upstream.url());
+    let setup = Setup::with_upstream_section(&section, "", []);
+    let InProcessProxy { runtime, pool, shutdown, address } = &setup.proxy;
+    // A response of unknown length is never streamed to an HTTP/1.0 client.
+    let mut client = Client::connect(address);
+    client.send(String::from_utf8(Req::pay("k1").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0").as_bytes());
+    latch.wait_for_waiters(1);
+    // The execution returns the only permit once it has the head and finds the body slow.
+    drop(runtime.block_on(pool.acquire_permit(None)).unwrap());
+    shutdown.advance(Phase::GraceExpired);
+    client.response().expect(502, "response-not-stored", "executed");
+    assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (1, 1));
+    latch.open();
+}
+
+#[test]
+fn shutdown_cancels_the_retry_of_an_outcome_write() {
+    let upstream = Upstream::payments();
+    let (sender, retry) = mpsc::channel();
+    let endless = Fault::delay(WriteKind::Completion, async move {
+        sender.send(()).unwrap();
+        std::future::pending::<()>().await;
+    });
+    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Completion, unreachable()), endless]);
+    setup.pay().expect(201, "", "unrecorded");
+    retry.recv_timeout(DEADLINE).unwrap();
+    setup.proxy.shutdown.advance(Phase::GraceExpired);
+    // Cancelling the write drops `sender`.
+    assert_eq!(retry.recv_timeout(DEADLINE), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (1, 1));
+}
+
+#[test]
+fn claim_is_released_if_the_request_has_no_room_for_forwarding_headers() {
+    let upstream = Upstream::payments();
+    let setup = Setup::start(&upstream, "[server]\nmax_header_bytes = '2MiB'", []);
+    // Only HTTP/2 admits enough headers to fill a `HeaderMap`.
+    let mut request = H2Client::pay("k1");
+    let headers = request.headers_mut().unwrap();
+    let mut names = (0..).map(|index| http::HeaderName::try_from(format!("x-{index}")).unwrap());
+    while headers.try_insert(names.next().unwrap(), http::HeaderValue::from(1)).is_ok() {}
+    assert_eq!(H2Client::connect(&setup.proxy.address).send(request, b"").status, 400);
+    assert_eq!(*setup.writes.lock(), [WriteKind::Claim, WriteKind::Release]);
+    assert_eq!(upstream.executions_total(), 0);
 }
 
 #[test]

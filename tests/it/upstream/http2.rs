@@ -62,6 +62,27 @@ fn refused_stream_is_retried_once_on_a_new_connection() {
 }
 
 #[test]
+fn stream_refused_after_a_504_is_retried_and_its_response_is_stored() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = FrameUpstream::start(move |peer, stream| {
+        if peer.connection == 1 {
+            script_latch.wait();
+            peer.reset(stream, REFUSED_STREAM);
+        } else {
+            // In one frame, because `response_timeout` also limits a pause in the body.
+            peer.execute();
+            peer.head(stream, true);
+        }
+    });
+    let proxy = proxy_builder(&upstream).set("upstream", "response_timeout = \"100ms\"").start();
+    proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
+    latch.open();
+    proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "replayed");
+    assert_eq!((upstream.requests(), upstream.executions()), (2, 1));
+}
+
+#[test]
 fn goaway_allows_retry_only_above_last_stream_id() {
     let upstream =
         FrameUpstream::start(

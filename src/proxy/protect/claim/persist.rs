@@ -217,3 +217,16 @@ impl PendingRelease {
         Box::pin(self.retry_until_acknowledged()).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::idempotency::{UnknownReason, samples::record};
+
+    #[test]
+    fn records_without_an_outcome_are_described() {
+        let unknown = State::Unknown { reason: UnknownReason::ResponseLost, response: None };
+        assert_eq!(describe(Some(&record(State::Claimed))), "claimed");
+        assert_eq!(describe(Some(&record(unknown))), "unknown, response_lost");
+    }
+}
