@@ -187,7 +187,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
         Phase::Idle => {
             protocol.attempts().any(|other| world.phase(other) == Phase::Idle && protocol.may_arrive(world, other))
         }
-        Phase::Claiming { .. } | Phase::MarkingUnknown | Phase::Resolving | Phase::Settling => {
+        Phase::Claiming { .. } | Phase::MarkingUnknown | Phase::Resolving | Phase::Finishing => {
             world.network.iter().any(|command| command.awaited && command.token == world.token(attempt))
         }
         Phase::ClaimTimedOut { .. }
