@@ -1,6 +1,6 @@
 //! The idempotency record, its three states, the types of its fields, and the summary that listings show.
 //!
-//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`](self::codec) for the storage format.
+//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage format.
 
 pub(crate) mod codec;
 pub(crate) mod details;

@@ -82,9 +82,9 @@ pub enum Placeholder {
     Key,
     /// `{record_id}`: the record ID, which the upstream receives in `Idempotency-Record-Id`.
     RecordId,
-    /// `{stamp}`: the record's [stamp](super::identity::stamp).
+    /// `{stamp}`: the record's [stamp](crate::idempotency::identity::stamp).
     Stamp,
-    /// `{since}`: [shortly before](verdict::since) the record's first attempt, in RFC 3339 format.
+    /// `{since}`: shortly before the record's first attempt (`probe::verdict::since`), in RFC 3339 format.
     Since,
     /// `{NAME}`: a parameter of the route's path.
     Parameter(String),
