@@ -46,7 +46,7 @@ pub struct RequestDetails {
 pub enum References {
     /// Readable references, at most [`MAX_REFERENCES`].
     Plain(Vec<Reference>),
-    /// References encrypted by `store::encrypt`. A store returns this variant only if it cannot decrypt them.
+    /// References encrypted by `store::encoder`. A store returns this variant only if it cannot decrypt them.
     Encrypted(Vec<u8>),
 }
 
