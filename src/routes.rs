@@ -278,18 +278,18 @@ impl RouteTable {
         routes.iter().any(|route| requires_key(route, overridden) && !(are_same && requires_key(route, method)))
     }
 
-    /// If `route` can never be selected, returns the preceding routes that match all its requests. There are none if
-    /// it has no methods.
-    pub fn hiding(&self, route: &Route) -> Option<Vec<&Route>> {
+    /// Returns the preceding routes that together match every request of `route`, or `None` if `route` can be selected.
+    /// The list is empty if `route` has no methods.
+    pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
         let methods = &route.policy.methods;
-        let hides = |other: &&Route| {
+        let covers = |other: &&Route| {
             other.precedes(route)
                 && other.matcher.covers(&route.matcher)
                 && other.policy.methods.iter().any(|one| methods.contains(one))
         };
-        let others: Vec<&Route> = self.routes.iter().map(AsRef::as_ref).filter(hides).collect();
-        let is_hidden = |method| others.iter().any(|other| other.policy.methods.contains(method));
-        methods.iter().all(is_hidden).then_some(others)
+        let others: Vec<&Route> = self.routes.iter().map(AsRef::as_ref).filter(covers).collect();
+        let is_covered = |method| others.iter().any(|other| other.policy.methods.contains(method));
+        methods.iter().all(is_covered).then_some(others)
     }
 }
 
@@ -592,7 +592,7 @@ mod tests {
             route("exact", "/w", POST).host("a.example"),
         ]);
         let describe = |route: &Arc<Route>| {
-            let others: Vec<_> = table.hiding(route)?.iter().map(|other| other.index).collect();
+            let others: Vec<_> = table.covering_routes(route)?.iter().map(|other| other.index).collect();
             Some(format!("{} {others:?}", route.name))
         };
         let unreachable: Vec<_> = table.routes.iter().filter_map(describe).collect();

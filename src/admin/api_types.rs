@@ -93,7 +93,7 @@ pub(crate) struct RecordInfo {
     pub(crate) problem: Option<String>,
 }
 
-/// The response to `GET /records/{id}`. That for an unreadable record has only the members of `info`.
+/// The response to `GET /records/{id}`. If the record is unreadable, it has only the members of `info`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RecordDetails {

@@ -120,7 +120,7 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
     let Connection { server, settings, client, activity } = connection;
     let service =
         service_fn(|request| handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request));
-    let connection = http1::Builder::new()
+    let serving = http1::Builder::new()
         .preserve_header_case(true)
         // Applies to headers whose original case is unknown. Some old clients match `Content-Type` case-sensitively.
         .title_case_headers(true)
@@ -131,7 +131,7 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
         .max_header_size(settings.max_header_bytes)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
-    let mut timed = TimedConnection::new(connection, Arc::clone(activity));
+    let mut timed = TimedConnection::new(serving, Arc::clone(activity));
     let reason = tokio::select! {
         // Poll the connection first, so that `is_blocked` below is true only if output could not be flushed.
         biased;
@@ -169,13 +169,13 @@ pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
         handle(Arc::clone(&server.proxy), client.clone(), activity.begin_request(), request)
     });
     let executor = StreamExecutor { timeout: activity.stall_timeout(), activity: Arc::clone(activity) };
-    let connection = http2::Builder::new(executor)
+    let serving = http2::Builder::new(executor)
         .timer(TokioTimer::new())
         .max_header_list_size(u32::try_from(settings.max_header_bytes).unwrap_or(u32::MAX))
         .max_concurrent_streams(u32::from(MAX_STREAMS))
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .serve_connection(TokioIo::new(io), service);
-    let mut timed = TimedConnection::new(connection, Arc::clone(activity));
+    let mut timed = TimedConnection::new(serving, Arc::clone(activity));
     tokio::select! {
         _ = &mut timed => return,
         () = shutdown.reached(if is_late { Phase::Draining } else { Phase::NotReady }) => {}

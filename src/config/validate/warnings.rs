@@ -314,7 +314,7 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     // The routes correspond, because `settings` is built only if no route was skipped.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
-        let Some(others) = settings.routes.hiding(route) else { continue };
+        let Some(others) = settings.routes.covering_routes(route) else { continue };
         let span = section.selector.path.as_ref().and_then(|path| path.span.clone());
         let names: Vec<_> = others.iter().map(|other| format!("`{}`", other.name)).collect();
         let hint = if names.is_empty() {
