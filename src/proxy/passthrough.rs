@@ -225,11 +225,9 @@ async fn send_tracked(
     };
     let result = connection.send(request).await;
     record(&endpoint, &result);
-    let (error, unsent_request) = match result {
+    let (unsent_request, error) = match result {
         Ok(response) => return Ok(response),
-        Err(SendError { state, request, source }) => {
-            (ForwardError { state, phase: failure_phase(state), source }, request)
-        }
+        Err(mut error) => (error.request.take(), ForwardError::from(error)),
     };
     let retry = match (error.state, unsent_request) {
         (SendState::NeverWritten, Some(request)) => request,

@@ -222,14 +222,15 @@ impl Execution {
         // be written before the head is sent, since the client may act on the head at once.
         let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
             && matches!(self.disposition(&result), Disposition::Complete(_));
-        if !is_recorded {
-            return (result, elapsed, call.permit);
+        if is_recorded && let UpstreamResult::Streaming { head, buffer, .. } = result {
+            let deadline = call.execution_deadline.unwrap_or(started);
+            // A long stream must not hold the request's body or a connection permit.
+            drop(call);
+            let timings = Timings { upstream: elapsed, ..Timings::default() };
+            let recording = Box::pin(recording::record(self, (head, buffer), deadline, recipient, timings));
+            return (recording.await, elapsed, None);
         }
-        let deadline = call.execution_deadline.unwrap_or(started);
-        // A long stream must not hold the request's body or a connection permit.
-        drop(call);
-        let timings = Timings { upstream: elapsed, ..Timings::default() };
-        (Box::pin(recording::record(self, result, deadline, recipient, timings)).await, elapsed, None)
+        (result, elapsed, call.permit)
     }
 
     /// Decides how the claim ends: completed, released or unknown.

@@ -243,11 +243,7 @@ impl AsyncRead for Http1Io {
 
 impl AsyncWrite for Http1Io {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let slices = [IoSlice::new(buf)];
-        if self.0.write_failed.load(Ordering::Acquire) {
-            return Poll::Ready(Ok(buf.len()));
-        }
-        self.0.with_socket(|stream| stream.poll_write(cx, buf)).map(|result| self.0.record_write(result, &slices))
+        self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
     fn poll_write_vectored(

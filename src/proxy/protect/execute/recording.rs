@@ -41,16 +41,14 @@ pub(super) struct Recipient {
     pub(super) sent: usize,
 }
 
-/// Sends the head of a streaming `result` to the client, and records its body until that ends, exceeds a limit or
-/// is still incomplete at `deadline`. Returns any other result unchanged.
+/// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete at `deadline`.
 pub(super) async fn record(
     execution: &Execution,
-    result: UpstreamResult,
+    (head, mut buffer): (Parts, ResponseBuffer<UpstreamBody>),
     deadline: Instant,
     recipient: &mut Recipient,
     timings: Timings,
 ) -> UpstreamResult {
-    let UpstreamResult::Streaming { head, mut buffer, .. } = result else { return result };
     buffer.reserve_for_slow_body();
     let limit = execution.route.policy.max_response_body;
     let max_bytes = buffer.body.size_hint().exact().map_or(limit, |unread| unread + buffer.before_end().len() as u64);
