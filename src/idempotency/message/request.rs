@@ -130,7 +130,7 @@ pub(crate) fn normalize_authority(authority: &str) -> Cow<'_, str> {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use proptest::prelude::*;
 
     use super::{split_unquoted, trim_ows, unquote};

@@ -11,7 +11,7 @@
 
 mod recording;
 mod streaming;
-pub(super) mod upstream_call;
+mod upstream_call;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -52,7 +52,7 @@ use crate::{
 };
 
 /// The result of [`execute`].
-pub(crate) enum Executed {
+pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
     /// The request was not sent, because less than half of the claim's lease remained. The claim was released, and the
@@ -63,7 +63,7 @@ pub(crate) enum Executed {
 type ReplySender = oneshot::Sender<(Result<Executed, ProxyError>, Timings)>;
 
 /// Spawns the execution task and waits for its reply. Dropping this future does not cancel the task.
-pub(crate) async fn execute(
+pub(super) async fn execute(
     operation: &Operation<'_>,
     guard: Box<ClaimGuard>,
     access: &mut AccessLog,

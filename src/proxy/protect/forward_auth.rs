@@ -112,12 +112,12 @@ const MAX_ENTRIES: usize = 10_000;
 pub(crate) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
 
 impl IdentityCache {
-    pub(crate) fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
+    fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
         let entries = self.0.lock();
         entries.get(request).filter(|(_, sent_at)| sent_at.elapsed() < ttl).map(|(identity, _)| *identity)
     }
 
-    pub(crate) fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
+    fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
         let mut entries = self.0.lock();
         // Entries are valid for seconds, so clearing costs at most one early lookup per active caller.
         if entries.len() >= MAX_ENTRIES {
@@ -128,7 +128,7 @@ impl IdentityCache {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
 
     #[test]

@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Returns the stored response, or the authorization endpoint's response if that denies access.
-pub(crate) async fn replay(
+pub(super) async fn replay(
     operation: &Operation<'_>,
     mut stored: StoredResponse,
     access: &mut AccessLog,

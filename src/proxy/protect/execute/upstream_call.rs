@@ -31,7 +31,7 @@ use crate::{
 const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
-pub(crate) struct BufferedRequest {
+pub(super) struct BufferedRequest {
     /// The prepared head, consumed by the first attempt.
     head: Option<Box<request::Parts>>,
     /// The original head, used to rebuild the request for a second attempt.
@@ -43,7 +43,7 @@ pub(crate) struct BufferedRequest {
 
 impl BufferedRequest {
     /// `head` must be the outbound form of `inbound`.
-    pub(crate) fn new(
+    pub(super) fn new(
         head: request::Parts,
         inbound: &Arc<InboundHead>,
         body: &Bytes,
@@ -68,7 +68,7 @@ impl BufferedRequest {
 }
 
 /// How an upstream call ended.
-pub(crate) enum UpstreamResult {
+pub(super) enum UpstreamResult {
     /// The upstream provably did not process the request.
     NotSent(NotSent),
     /// Some or all of the request was sent, but no final response head arrived.
@@ -100,7 +100,7 @@ impl UpstreamResult {
         }
     }
 
-    pub(crate) fn record_on_span(&self, span: &mut UpstreamSpan) {
+    pub(super) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
             Self::Lost(reason) => span.end_with_error(reason.label()),
@@ -110,7 +110,7 @@ impl UpstreamResult {
     }
 
     /// Returns the memory reservation of a fully buffered response.
-    pub(crate) fn reservation(&self) -> Option<Arc<Reservation>> {
+    pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
         match self {
             Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
             Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => None,
@@ -121,7 +121,7 @@ impl UpstreamResult {
 /// Why a request was not sent. The variant's name is the error type on the span.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub(crate) enum NotSent {
+pub(super) enum NotSent {
     /// Connecting failed, or the connection failed before the upstream accepted the request.
     #[strum(serialize = "upstream_unreachable")]
     Unreachable,
@@ -134,24 +134,24 @@ pub(crate) enum NotSent {
 }
 
 /// One upstream call made under a claim.
-pub(crate) struct UpstreamCall<'a> {
-    pub(crate) proxy: &'a Proxy,
-    pub(crate) config: &'a Arc<ConfigSnapshot>,
-    pub(crate) guard: &'a ClaimGuard,
-    pub(crate) outgoing: BufferedRequest,
-    pub(crate) route: &'a RouteName,
-    pub(crate) policy: &'a Policy,
-    pub(crate) span: UpstreamSpan,
+pub(super) struct UpstreamCall<'a> {
+    pub(super) proxy: &'a Proxy,
+    pub(super) config: &'a Arc<ConfigSnapshot>,
+    pub(super) guard: &'a ClaimGuard,
+    pub(super) outgoing: BufferedRequest,
+    pub(super) route: &'a RouteName,
+    pub(super) policy: &'a Policy,
+    pub(super) span: UpstreamSpan,
     /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
-    pub(crate) execution_deadline: Option<Instant>,
+    pub(super) execution_deadline: Option<Instant>,
     /// The `upstream.max_connections` permit, once it has been acquired.
-    pub(crate) permit: Option<UpstreamPermit>,
+    pub(super) permit: Option<UpstreamPermit>,
 }
 
 impl UpstreamCall<'_> {
     /// Sends the request and waits for the response. If no head arrives within `response_timeout`, calls
     /// `on_response_timeout` and keeps waiting.
-    pub(crate) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
+    pub(super) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
         let permit = tokio::select! {
             // Biased, here and below, so that the shutdown future is polled only if the operation has to wait.
             biased;
