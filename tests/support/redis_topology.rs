@@ -336,6 +336,13 @@ impl RedisCluster {
         slots.into_iter().collect()
     }
 
+    /// Waits until `node` has been asked `count` more times for its migrations, as each proxy does once per second.
+    pub fn wait_migration_checks(&self, node: usize, count: usize) {
+        let checks = || self.nodes[node].calls("cluster|nodes");
+        let expected = checks() + count;
+        wait_for("checks of the migrations", || (checks() >= expected).then_some(()));
+    }
+
     /// Waits until all live nodes report full slot coverage and all live replicas are in sync.
     pub fn wait_healthy(&self) {
         wait_for("the cluster to become healthy", || {

@@ -7,7 +7,7 @@ use crate::support::{
     fault_relay::FaultRelay,
     postgres::{self, PostgresServer},
     redis::RedisServer,
-    redis_topology::{RedisCluster, Sentinels, wait_for},
+    redis_topology::{RedisCluster, Sentinels},
 };
 
 /// The servers behind the store. The embedded store has none.
@@ -202,10 +202,7 @@ impl StoreServers {
             cluster.finish_slot_migration(slot, to);
         }
         cluster.wait_healthy();
-        // A failure counts as an interruption until each instance has seen that the migrations have ended. Three
-        // instances ask once per second.
-        let node = &cluster.nodes[cluster.primaries()[0]];
-        let checked = node.calls("cluster|nodes");
-        wait_for("checks of the migrations", || (node.calls("cluster|nodes") >= checked + 12).then_some(()));
+        // A failure counts as an interruption until each of the three instances has seen the migrations end.
+        cluster.wait_migration_checks(cluster.primaries()[0], 12);
     }
 }

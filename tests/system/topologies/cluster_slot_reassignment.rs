@@ -255,9 +255,7 @@ fn failover_after_slot_migration_is_not_data_loss() {
         (offset(0, "master_repl_offset:") == offset(3, "slave_repl_offset:")).then_some(())
     });
     // A failure counts as an interruption until the proxy has seen that the migrations have ended.
-    let checks = || cluster.nodes[2].calls("cluster|nodes");
-    let checked = checks();
-    wait_for("a complete check of the migrations", || (checks() >= checked + 2).then_some(()));
+    cluster.wait_migration_checks(2, 2);
     let before = cluster.primaries();
     cluster.nodes[0].kill();
     cluster.wait_promoted(&before, 0);
