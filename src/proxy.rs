@@ -19,6 +19,8 @@ pub(crate) mod protect;
 pub(crate) mod reply;
 mod report;
 pub(crate) mod request;
+#[cfg(test)]
+mod samples;
 pub(crate) mod service;
 mod shadow;
 mod suspected_duplicates;

@@ -458,4 +458,4 @@ pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), Connec
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

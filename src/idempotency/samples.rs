@@ -61,7 +61,7 @@ pub(super) fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     }
 }
 
-pub(super) fn claim_request(policy: &Policy) -> ClaimRequest {
+pub(crate) fn claim_request(policy: &Policy) -> ClaimRequest {
     ClaimRequest {
         id: RecordId([7; 32]),
         fingerprint: Fingerprint([8; 32]),

@@ -411,6 +411,13 @@ mod tests {
         assert_eq!(preface.try_recv(), Ok(ServerPreface { max_streams: Some(7) }));
     }
 
+    #[tokio::test]
+    async fn handshake_fails_if_the_client_preface_cannot_be_written() {
+        let (socket, _) = UnixStream::pair().unwrap();
+        let error = Http2Connection::handshake(Box::new(socket), "http").await.unwrap_err();
+        assert!(matches!(error, ConnectError::Handshake(_)), "{error}");
+    }
+
     async fn reserved_stream() -> (Http2Stream, UnixStream) {
         let (socket, mut server) = UnixStream::pair().unwrap();
         server.write_all(&frame(SETTINGS_FRAME, &[])).await.unwrap();

@@ -18,7 +18,7 @@ use crate::BoxError;
 /// Fails a hung test. Generous, so that slow machines do not reach it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(super) fn settings(target: Target) -> Settings {
+pub(crate) fn settings(target: Target) -> Settings {
     Settings {
         targets: vec![target],
         http: HttpVersion::Auto,

@@ -382,3 +382,34 @@ impl RecordIo<'_> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        idempotency::{IdempotencyKey, samples},
+        proxy::samples::{Fixture, head},
+    };
+
+    #[tokio::test]
+    async fn nothing_is_executed_or_released_without_a_written_claim() {
+        let fixture = Fixture::new(head()).await;
+        let (context, route) = (&fixture.context, fixture.route());
+        let operation = &Operation {
+            context,
+            route,
+            key: &IdempotencyKey::parse(b"k1", &route.policy.key).unwrap(),
+            claim_request: samples::claim_request(&route.policy),
+            body: bytes::Bytes::new(),
+            body_hash: None,
+            insertion: None,
+            request_hash: None,
+        };
+        let _winner = claim::tests::written(&fixture).await;
+        let mut io = RecordIo { operation, read_started: BootTime::now(), held: None, waiter: None, probe_guard: None };
+        assert!(matches!(io.claim(Expect::Absent, None).await, Ok(Event::Found(Some(_)))));
+        assert_eq!(io.take_claim(&mut KeyQuota::Due).err(), Some(Event::Conflict));
+        assert_eq!(io.release().await, Event::Done);
+        assert!(matches!(io.read().await, Event::Found(Some(_))), "the winner's claim should remain");
+    }
+}

@@ -283,3 +283,48 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
 pub(crate) fn random_pseudonym() -> String {
     format!("oncegate-{}", hex::encode(&random_token().0[..6]))
 }
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::pin::pin;
+
+    use super::*;
+    use crate::{
+        idempotency::{State, samples},
+        proxy::samples::{Fixture, head},
+    };
+
+    /// Returns the guard of a claim that is in the store.
+    pub(in crate::proxy::protect) async fn written(fixture: &Fixture) -> ClaimGuard {
+        let route = fixture.route();
+        let mut guard = ClaimGuard::new(&fixture.context, route, samples::claim(1, &route.policy));
+        assert_eq!(guard.write(Expect::Absent).await, Event::Done);
+        guard
+    }
+
+    async fn state(fixture: &Fixture) -> Option<State> {
+        let id = samples::claim(1, &fixture.route().policy).id;
+        fixture.context.proxy.store.read(&id).await.unwrap().map(|stored| stored.record.state)
+    }
+
+    #[tokio::test]
+    async fn unregistered_claim_is_never_dispatched() {
+        let fixture = Fixture::new(head()).await;
+        let guard = Box::new(written(&fixture).await);
+        assert!(!guard.renew_during(pin!(async { guard.dispatch() })).await);
+        assert_eq!(guard.finish(Disposition::Release, None).await, IdempotencyStatus::Released);
+        assert_eq!(state(&fixture).await, None);
+    }
+
+    #[tokio::test]
+    async fn guard_dropped_outside_a_runtime_leaves_its_claim_to_expire() {
+        for is_dispatched in [false, true] {
+            let fixture = Fixture::new(head()).await;
+            let mut guard = written(&fixture).await;
+            assert!(!is_dispatched || (guard.register(ClaimKind::New) && guard.dispatch()));
+            std::thread::spawn(|| drop(guard)).join().unwrap();
+            assert!(fixture.context.proxy.outcome_tasks.is_empty());
+            assert_eq!(state(&fixture).await, Some(State::Claimed));
+        }
+    }
+}

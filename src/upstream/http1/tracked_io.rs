@@ -399,9 +399,11 @@ mod tests {
 
     #[tokio::test]
     async fn dropping_tracked_io_closes_socket() {
-        let (_tracker, socket, mut peer) = socket_pair();
+        let (tracker, socket, mut peer) = socket_pair();
         drop(socket);
         assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
+        let error = Http1Io(Arc::clone(&tracker)).write_all(b"POST").await.unwrap_err();
+        assert_eq!((error.kind(), tracker.send_state()), (io::ErrorKind::NotConnected, SendState::NeverWritten));
     }
 
     #[tokio::test(start_paused = true)]

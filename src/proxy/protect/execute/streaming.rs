@@ -154,3 +154,29 @@ impl Drop for StreamingBody {
         }));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::proxy::samples::{Fixture, head};
+
+    #[tokio::test]
+    async fn ended_body_yields_no_more_frames_and_is_not_drained() {
+        let fixture = Fixture::new(head()).await;
+        let mut body = StreamingBody {
+            prefix: Bytes::from_static(b"last"),
+            rest: None,
+            reason: NotStored::Streamed,
+            running: None,
+            record_id: RecordId([1; 32]),
+            route: fixture.route().name.clone(),
+            proxy: Arc::clone(&fixture.context.proxy),
+            config: Arc::clone(&fixture.context.config),
+            grace_expired: Box::pin(std::future::pending()),
+        };
+        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "last");
+        assert!(body.frame().await.is_none());
+        drop(body);
+        assert!(fixture.context.proxy.requests.is_empty());
+    }
+}

@@ -376,3 +376,93 @@ enum WaitResult {
     /// The wait was aborted before any byte was written.
     Unwritten(NotSent),
 }
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderName, HeaderValue};
+    use tokio::{io::AsyncReadExt, net::UnixStream};
+
+    use super::*;
+    use crate::proxy::{
+        protect::{claim::tests::written, inflight::ClaimKind},
+        samples::{Fixture, head},
+    };
+
+    /// More than a socket buffers, so that the write blocks unless the upstream reads.
+    const LARGE: usize = 16 << 20;
+
+    async fn registered(fixture: &Fixture) -> ClaimGuard {
+        let mut guard = written(fixture).await;
+        assert!(guard.register(ClaimKind::New));
+        guard
+    }
+
+    fn call<'a>(fixture: &'a Fixture, guard: &'a ClaimGuard, body: Vec<u8>) -> UpstreamCall<'a> {
+        let (context, route) = (&fixture.context, fixture.route());
+        UpstreamCall {
+            proxy: &context.proxy,
+            config: &context.config,
+            guard,
+            outgoing: BufferedRequest::new(head(), &context.inbound, &body.into(), None),
+            route: &route.name,
+            policy: &route.policy,
+            span: UpstreamSpan::default(),
+            execution_deadline: None,
+            permit: None,
+        }
+    }
+
+    async fn accept(fixture: &Fixture) -> UnixStream {
+        fixture.upstream.accept().await.unwrap().0
+    }
+
+    /// Returns how many bytes arrive before the proxy closes the connection.
+    async fn received(mut peer: UnixStream) -> usize {
+        peer.read_to_end(&mut Vec::new()).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn shutdown_during_a_blocked_write_is_an_unknown_outcome() {
+        let fixture = Fixture::new(head()).await;
+        let guard = registered(&fixture).await;
+        let mut call = call(&fixture, &guard, vec![0; LARGE]);
+        let (result, peer) = tokio::join!(call.run(|| {}), async {
+            let mut peer = accept(&fixture).await;
+            peer.read_u8().await.unwrap();
+            fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
+            peer
+        });
+        assert!(matches!(result, UpstreamResult::Lost(UnknownReason::Shutdown)));
+        assert!(received(peer).await < LARGE, "the write should have been blocked");
+    }
+
+    #[tokio::test]
+    async fn shutdown_before_the_first_write_leaves_the_request_unsent() {
+        let fixture = Fixture::new(head()).await;
+        let guard = registered(&fixture).await;
+        let mut call = call(&fixture, &guard, Vec::new());
+        let connection = call.config.upstream.checkout(Freshness::New, Purpose::Protected).await.unwrap();
+        let request = call.take_request().unwrap();
+        // The runtime has one thread, so the request is queued and cancelled before the connection's task can run.
+        call.proxy.shutdown.advance(Phase::GraceExpired);
+        let waited = call.send_and_wait(connection, request, &mut Some(|| {})).await;
+        assert!(matches!(waited, WaitResult::Unwritten(NotSent::Draining)));
+        assert_eq!(received(accept(&fixture).await).await, 0);
+    }
+
+    #[tokio::test]
+    async fn request_without_room_for_added_headers_is_not_sent() {
+        let mut full = head();
+        let mut names = (0..).map(|index| HeaderName::try_from(format!("x-{index}")).unwrap());
+        while full.headers.try_insert(names.next().unwrap(), HeaderValue::from(1)).is_ok() {}
+        // A first attempt adds only the record ID. A second one rebuilds the head, and adds `Via` too.
+        for prepared in [Some(Box::new(full.clone())), None] {
+            let fixture = Fixture::new(full.clone()).await;
+            let guard = registered(&fixture).await;
+            let mut call = call(&fixture, &guard, Vec::new());
+            call.outgoing.head = prepared;
+            assert!(matches!(call.run(|| {}).await, UpstreamResult::NotSent(NotSent::Unreachable)));
+            assert_eq!(received(accept(&fixture).await).await, 0);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! A request context for unit tests, with a memory store and an upstream socket that the test controls.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use http::{Request, request::Parts};
+use tempfile::TempDir;
+use tokio::net::UnixListener;
+
+use super::{
+    ConfigSnapshot, ListenAddress, Proxy, Settings,
+    reply::cors,
+    request::{
+        RequestContext,
+        client::{ClientConnection, HalfCloseGrace},
+        validate::validate_head,
+    },
+};
+use crate::{
+    idempotency::{HashKey, RouteName, identity::caller::CertificateName, samples},
+    routes::{Matcher, OwnFields, Route, RouteTable},
+    runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
+    store,
+    telemetry::{metrics::Metrics, otlp::Tracer},
+    upstream::{self, Target, Upstream},
+};
+
+/// Long enough for no test to reach it.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A request on the `[defaults]` route, and the listener of its upstream.
+pub(super) struct Fixture {
+    pub(super) context: RequestContext,
+    pub(super) upstream: UnixListener,
+    _directory: TempDir,
+}
+
+impl Fixture {
+    pub(super) async fn new(head: Parts) -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("api.sock");
+        let listener = UnixListener::bind(&path).unwrap();
+        let upstream = upstream::Settings { max_execution: TIMEOUT, ..upstream::tests::settings(Target::Unix(path)) };
+        let defaults = Route {
+            name: RouteName::DEFAULTS.into(),
+            matcher: Matcher::any(),
+            policy: samples::policy(),
+            index: 0,
+            own_fields: OwnFields::default(),
+        };
+        let routes = RouteTable { routes: Vec::new(), defaults: Arc::new(defaults), authority: upstream.authority() };
+        let (upstream, metrics) = (Arc::new(Upstream::new(upstream)), Metrics::new());
+        let config = ConfigSnapshot::new(settings(), routes, upstream, None, Tracer::default(), &metrics);
+        let store = store::open(&store::tests::settings()).await.unwrap();
+        let proxy = Proxy::new(config, store, HashKey::PLAIN, Shutdown::default(), metrics, MemoryBudget::new(0));
+        let (config, validated) = (proxy.config.load_full(), validate_head(&head, &proxy.pseudonym).unwrap());
+        let context = RequestContext::new(proxy, config, Arc::new(ConnectedClient), head, validated);
+        Self { context, upstream: listener, _directory: directory }
+    }
+
+    pub(super) fn route(&self) -> &Arc<Route> {
+        &self.context.config.routes.defaults
+    }
+}
+
+/// Returns the head of a payment request.
+pub(super) fn head() -> Parts {
+    Request::post("/payments").header("host", "api.test").body(()).unwrap().into_parts().0
+}
+
+fn settings() -> Settings {
+    Settings {
+        listen: ListenAddress::Tcp("127.0.0.1:0".to_owned()),
+        tls: None,
+        trusted_proxies: Vec::new(),
+        trusted_headers: Vec::new(),
+        key_headers: Vec::new(),
+        key_and_scope_headers: Arc::default(),
+        lookup_services: [].into(),
+        max_connections: 1,
+        max_header_bytes: 8 << 10,
+        header_timeout: TIMEOUT,
+        body_timeout: TIMEOUT,
+        idle_timeout: TIMEOUT,
+        shutdown_delay: TIMEOUT,
+        shutdown_grace: TIMEOUT,
+        problem_base: String::new(),
+        cors: cors::Settings { allow_origins: Vec::new(), allow_credentials: false, key_headers: Vec::new() },
+        log_path: false,
+        namespace: "test".to_owned(),
+        body_memory: 1 << 20,
+        waiters: 1,
+        waiters_per_key: 1,
+        new_keys_per_caller: 0,
+        store_timeout: TIMEOUT,
+    }
+}
+
+/// A client on a Unix socket that never disconnects.
+struct ConnectedClient;
+
+impl ClientConnection for ConnectedClient {
+    fn peer(&self) -> Option<IpAddr> {
+        None
+    }
+
+    fn is_encrypted(&self) -> bool {
+        false
+    }
+
+    fn certificate(&self) -> Option<&CertificateName> {
+        None
+    }
+
+    fn disconnected(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    fn disconnected_during_response(self: Arc<Self>, _: HalfCloseGrace, _: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+}
