@@ -13,8 +13,8 @@ use oncegate::internal::idempotency::{
 use super::{
     Mutant, Protocol, RequestKind,
     state::{
-        Age, Command, EXPIRED, Event, Invariant, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, Precondition, SETTLE,
-        StoreOp, Token, UpstreamState, World,
+        Age, Command, EXPIRED, Event, Invariant, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Precondition, RequestPhase,
+        SETTLE, StoreOp, Token, UpstreamState, World,
     },
     store::{response_for, response_token, seconds},
 };
@@ -80,12 +80,12 @@ impl Protocol {
             acquire::Step::Claim { expect, previous } => {
                 Self::send_claim(world, attempt, to_precondition(expect), previous.map(|record| record.token.0[0]));
             }
-            acquire::Step::Read => world.set_phase(attempt, Phase::Reading),
+            acquire::Step::Read => world.set_phase(attempt, RequestPhase::Reading),
             // No scenario has both local executions and data loss, so there is no record to recreate.
             acquire::Step::Renew => self.report(world, attempt, acquire::Event::Done),
-            acquire::Step::Wait(_) => world.set_phase(attempt, Phase::Waiting),
+            acquire::Step::Wait(_) => world.set_phase(attempt, RequestPhase::Waiting),
             acquire::Step::MarkExpired(record) => {
-                world.set_phase(attempt, Phase::MarkingUnknown);
+                world.set_phase(attempt, RequestPhase::MarkingUnknown);
                 world.send(Command {
                     token,
                     op: StoreOp::MarkLeaseExpired { holder: record.token.0[0] },
@@ -94,18 +94,18 @@ impl Protocol {
             }
             acquire::Step::Probe(_) => {
                 let holder = holder.expect("a probe follows a read");
-                world.set_phase(attempt, Phase::Probing { holder, age: 0 });
+                world.set_phase(attempt, RequestPhase::Probing { holder, age: 0 });
             }
             acquire::Step::Resolve(record, response) => {
                 let holder = record.token.0[0];
                 assert_eq!(response, response_for(holder), "the stored response must be the probe's");
-                world.set_phase(attempt, Phase::Resolving);
+                world.set_phase(attempt, RequestPhase::Resolving);
                 world.send(Command { token, op: StoreOp::Resolve { holder }, awaited: true });
             }
             acquire::Step::Execute => {
                 // If the state machine executes without having claimed, proceed so that the properties detect it.
-                let age = if let Phase::Claiming { age } = world.phase(attempt) { age } else { 0 };
-                world.set_phase(attempt, Phase::Claimed { age });
+                let age = if let RequestPhase::Claiming { age } = world.phase(attempt) { age } else { 0 };
+                world.set_phase(attempt, RequestPhase::Claimed { age });
             }
             // The release may be delayed, and is then repeated in the background.
             acquire::Step::Release => {
@@ -119,9 +119,9 @@ impl Protocol {
                     && world.upstream_state(response).may_have_executed()
                     && self.kind(response) == self.kind(token);
                 world.event = if is_correct { Event::Replayed } else { Event::Violated(Invariant::CorrectReplay) };
-                world.set_phase(attempt, Phase::Done);
+                world.set_phase(attempt, RequestPhase::Done);
             }
-            acquire::Step::Reject(_) => world.set_phase(attempt, Phase::Done),
+            acquire::Step::Reject(_) => world.set_phase(attempt, RequestPhase::Done),
             acquire::Step::Bypass => panic!("no modelled configuration allows {step:?}"),
         }
     }
@@ -133,10 +133,10 @@ impl Protocol {
         }
         let is_local = |other: &u8| *other != attempt && self.instance_of(*other) == self.instance_of(attempt);
         self.attempts().filter(is_local).map(|other| world.phase(other)).find_map(|phase| {
-            if matches!(phase, Phase::Claimed { .. } | Phase::Executing { .. }) {
+            if matches!(phase, RequestPhase::Claimed { .. } | RequestPhase::Executing { .. }) {
                 Some(LocalExecution::Executing)
             } else {
-                (phase == Phase::Finishing).then_some(LocalExecution::Persisting)
+                (phase == RequestPhase::Finishing).then_some(LocalExecution::Persisting)
             }
         })
     }
@@ -144,14 +144,14 @@ impl Protocol {
     /// Sends a claim with the attempt's next token.
     fn send_claim(world: &mut World, attempt: u8, expect: Precondition, previous: Option<Token>) {
         let state = &mut world.attempts[usize::from(attempt)];
-        if state.phase != Phase::Idle {
+        if state.phase != RequestPhase::Idle {
             state.claim_index += 1;
         }
         if state.claim_index == MAX_CLAIMS {
             // The model's bound is lower than the state machine's own retry limit.
-            return world.set_phase(attempt, Phase::Done);
+            return world.set_phase(attempt, RequestPhase::Done);
         }
-        world.set_phase(attempt, Phase::Claiming { age: 0 });
+        world.set_phase(attempt, RequestPhase::Claiming { age: 0 });
         let token = world.token(attempt);
         world.previous[usize::from(token)] = previous;
         world.send(Command { token, op: StoreOp::Claim { expect }, awaited: true });
@@ -176,13 +176,13 @@ impl Protocol {
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => acquire::Event::Conflict,
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
             StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {
-                return world.set_phase(attempt, Phase::Done);
+                return world.set_phase(attempt, RequestPhase::Done);
             }
         };
         if is_missing {
             world.event = Event::RecordDisappeared;
             if self.mutant == Some(Mutant::RunsUnclaimed) {
-                return world.set_phase(attempt, Phase::Claimed { age: 0 });
+                return world.set_phase(attempt, RequestPhase::Claimed { age: 0 });
             }
         } else if is_conflict && event == acquire::Event::Done {
             world.event = Event::ClaimRecovered;
@@ -211,8 +211,8 @@ impl Protocol {
         world.send(Command { awaited: false, ..command });
         match command.op {
             StoreOp::Claim { expect } => {
-                if let Phase::Claiming { age } = world.phase(command.token / MAX_CLAIMS) {
-                    world.set_phase(command.token / MAX_CLAIMS, Phase::ClaimTimedOut { expect, age });
+                if let RequestPhase::Claiming { age } = world.phase(command.token / MAX_CLAIMS) {
+                    world.set_phase(command.token / MAX_CLAIMS, RequestPhase::ClaimTimedOut { expect, age });
                 }
             }
             // Outcome writes are retried for as long as the process runs.
@@ -226,9 +226,9 @@ impl Protocol {
 
     /// Resends a timed-out claim with the same token.
     pub(super) fn resend_claim(&self, world: &mut World, attempt: u8) {
-        let Phase::ClaimTimedOut { expect, age } = world.phase(attempt) else { return };
+        let RequestPhase::ClaimTimedOut { expect, age } = world.phase(attempt) else { return };
         let age = if self.mutant == Some(Mutant::ResendResetsLeaseAge) { 0 } else { age };
-        world.set_phase(attempt, Phase::Claiming { age });
+        world.set_phase(attempt, RequestPhase::Claiming { age });
         world.send(Command { token: world.token(attempt), op: StoreOp::Claim { expect }, awaited: true });
     }
 
@@ -251,7 +251,7 @@ impl Protocol {
     }
 
     pub(super) fn probe_executed(&self, world: &mut World, attempt: u8) {
-        let Phase::Probing { holder, .. } = world.phase(attempt) else { return };
+        let RequestPhase::Probing { holder, .. } = world.phase(attempt) else { return };
         if let Some(period) = world.upstream_state(holder).period() {
             world.set_upstream_state(holder, UpstreamState::Executed { period });
         }
@@ -260,7 +260,7 @@ impl Protocol {
 
     /// Handles a "not executed" result. It is true now, but final only once the request is older than `SETTLE`.
     pub(super) fn probe_not_executed(&self, world: &mut World, attempt: u8) {
-        let Phase::Probing { holder, age } = world.phase(attempt) else { return };
+        let RequestPhase::Probing { holder, age } = world.phase(attempt) else { return };
         match world.upstream_state(holder) {
             UpstreamState::Sent { age, .. } if age >= SETTLE => world.set_upstream_state(holder, UpstreamState::Unsent),
             UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {}
@@ -272,9 +272,9 @@ impl Protocol {
         world.budget.response_timeouts -= 1;
         if self.mutant == Some(Mutant::ReleaseOnTimeout) {
             world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
-            world.set_phase(attempt, Phase::Finishing);
+            world.set_phase(attempt, RequestPhase::Finishing);
         } else {
-            world.set_phase(attempt, Phase::Executing { timed_out: true });
+            world.set_phase(attempt, RequestPhase::Executing { timed_out: true });
         }
     }
 
@@ -282,7 +282,7 @@ impl Protocol {
         // Only probes depend on the request's age. Using a constant otherwise reduces the state space.
         let age = if matches!(self.unknown, OnUnknown::Probe(_)) { 0 } else { EXPIRED };
         world.set_upstream_state(world.token(attempt), UpstreamState::Sent { period: world.period, age });
-        world.set_phase(attempt, Phase::Executing { timed_out: false });
+        world.set_phase(attempt, RequestPhase::Executing { timed_out: false });
     }
 
     /// Sends the write that stores the outcome of an upstream call.
@@ -304,7 +304,7 @@ impl Protocol {
             Disposition::Release => StoreOp::Release,
             Disposition::Unknown { .. } => StoreOp::MarkUnknown,
         };
-        world.set_phase(attempt, Phase::Finishing);
+        world.set_phase(attempt, RequestPhase::Finishing);
         world.send(Command { token: world.token(attempt), op, awaited: true });
     }
 
@@ -319,10 +319,10 @@ impl Protocol {
         let (StoreOp::Renew { age: sent }, SwapResult::Applied | SwapResult::Recreated) = (command.op, result) else {
             return;
         };
-        if let Phase::Claimed { age } = world.phase(attempt)
+        if let RequestPhase::Claimed { age } = world.phase(attempt)
             && world.token(attempt) == command.token
         {
-            world.set_phase(attempt, Phase::Claimed { age: age.min(sent) });
+            world.set_phase(attempt, RequestPhase::Claimed { age: age.min(sent) });
         }
     }
 }

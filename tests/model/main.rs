@@ -33,7 +33,7 @@ use stateright::{Model, Property};
 use self::{
     mutants::Mutant,
     state::{
-        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Phase, RETENTION, SETTLE,
+        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, RETENTION, RequestPhase, SETTLE,
         StoreOp, Suspension, Token, UpstreamState, World,
     },
 };
@@ -123,7 +123,7 @@ impl Protocol {
     fn may_arrive(&self, world: &World, attempt: u8) -> bool {
         let this_client = self.clients[usize::from(attempt)];
         let mut earlier = self.clients.iter().zip(&world.attempts).take(usize::from(attempt));
-        !earlier.any(|(client, other)| *client == this_client && other.phase == Phase::Idle)
+        !earlier.any(|(client, other)| *client == this_client && other.phase == RequestPhase::Idle)
     }
 }
 
@@ -184,7 +184,7 @@ impl Model for Protocol {
             tombstones: 0,
             suspension: None,
             attempts: vec![
-                Attempt { claim_index: 0, phase: Phase::Idle, machine: Acquire::default() };
+                Attempt { claim_index: 0, phase: RequestPhase::Idle, machine: Acquire::default() };
                 self.clients.len()
             ],
             network: Vec::new(),
@@ -318,10 +318,10 @@ impl Protocol {
     fn attempt_steps(&self, world: &World, attempt: u8, steps: &mut Vec<Step>) {
         let renewable = world.budget.renewals > 0;
         match world.phase(attempt) {
-            Phase::Idle if self.may_arrive(world, attempt) => steps.push(Step::Arrive(attempt)),
-            Phase::ClaimTimedOut { .. } => steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)]),
-            Phase::Reading => steps.push(Step::Read(attempt)),
-            Phase::Waiting => {
+            RequestPhase::Idle if self.may_arrive(world, attempt) => steps.push(Step::Arrive(attempt)),
+            RequestPhase::ClaimTimedOut { .. } => steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)]),
+            RequestPhase::Reading => steps.push(Step::Read(attempt)),
+            RequestPhase::Waiting => {
                 if world.budget.wakes > 0 {
                     steps.push(Step::Wake(attempt));
                 }
@@ -329,7 +329,7 @@ impl Protocol {
                     steps.push(Step::WaitTimeout(attempt));
                 }
             }
-            Phase::Probing { holder, .. } => {
+            RequestPhase::Probing { holder, .. } => {
                 steps.push(Step::ProbeFails(attempt));
                 if world.upstream_state(holder).may_have_executed() {
                     steps.push(Step::ProbeExecuted(attempt));
@@ -338,13 +338,13 @@ impl Protocol {
                     steps.push(Step::ProbeNotExecuted(attempt));
                 }
             }
-            Phase::Claimed { age } => {
+            RequestPhase::Claimed { age } => {
                 steps.push(if self.may_send(age) { Step::Send(attempt) } else { Step::Reclaim(attempt) });
                 if renewable {
                     steps.push(Step::Renew(attempt));
                 }
             }
-            Phase::Executing { timed_out } => {
+            RequestPhase::Executing { timed_out } => {
                 steps.push(Step::LoseResponse(attempt));
                 // The response must be consistent with earlier probe results.
                 match world.upstream_state(world.token(attempt)) {
@@ -362,12 +362,12 @@ impl Protocol {
                     steps.push(Step::Renew(attempt));
                 }
             }
-            Phase::Idle
-            | Phase::Claiming { .. }
-            | Phase::MarkingUnknown
-            | Phase::Resolving
-            | Phase::Finishing
-            | Phase::Done => {}
+            RequestPhase::Idle
+            | RequestPhase::Claiming { .. }
+            | RequestPhase::MarkingUnknown
+            | RequestPhase::Resolving
+            | RequestPhase::Finishing
+            | RequestPhase::Done => {}
         }
     }
 
@@ -425,13 +425,14 @@ impl Protocol {
     /// instance is waiting for one.
     fn may_be_proved_unsent(&self, world: &World, token: Token) -> bool {
         let attempt = token / MAX_CLAIMS;
-        let is_executing = matches!(world.phase(attempt), Phase::Executing { .. }) && world.token(attempt) == token;
+        let is_executing =
+            matches!(world.phase(attempt), RequestPhase::Executing { .. }) && world.token(attempt) == token;
         let has_response = world.network.iter().any(|other| other.token == token && other.op == StoreOp::Complete);
         !is_executing && !has_response
     }
 
     fn is_active(world: &World, attempt: u8) -> bool {
-        !matches!(world.phase(attempt), Phase::Idle | Phase::Done)
+        !matches!(world.phase(attempt), RequestPhase::Idle | RequestPhase::Done)
     }
 
     /// Ends all attempts on `instance`. Its store commands may still be applied, and its requests may still execute.
@@ -439,10 +440,10 @@ impl Protocol {
         world.budget.crashes -= 1;
         for attempt in self.attempts().filter(|attempt| self.instance_of(*attempt) == instance) {
             if Self::is_active(world, attempt) {
-                if matches!(world.phase(attempt), Phase::Executing { .. }) {
+                if matches!(world.phase(attempt), RequestPhase::Executing { .. }) {
                     world.event = Event::CrashedInFlight;
                 }
-                world.set_phase(attempt, Phase::Done);
+                world.set_phase(attempt, RequestPhase::Done);
             }
         }
         for command in &mut world.network {

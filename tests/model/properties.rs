@@ -7,7 +7,7 @@ use stateright::Property;
 
 use super::{
     Protocol, RequestKind, Step,
-    state::{Event, Invariant, Phase, Suspension, World},
+    state::{Event, Invariant, RequestPhase, Suspension, World},
 };
 
 pub(super) const AT_MOST_ONCE: &str = "hold, probe: at most one execution per retention period";
@@ -38,7 +38,7 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
         Property::always(MISMATCH, |_, world: &World| !violates(world, Invariant::Mismatch)),
         Property::always(NO_DEADLOCK, no_deadlock),
         Property::eventually(ALL_ATTEMPTS_FINISH, |_, world: &World| {
-            world.attempts.iter().all(|attempt| attempt.phase == Phase::Done)
+            world.attempts.iter().all(|attempt| attempt.phase == RequestPhase::Done)
         }),
         Property::sometimes("a client gets a replay", |_, world: &World| world.event == Event::Replayed),
     ];
@@ -161,13 +161,13 @@ fn reachable_with_clients(protocol: &Protocol) -> Vec<Property<Protocol>> {
     if protocol.tracks_local_executions {
         all.push(Property::sometimes(
             "a duplicate of a local execution reads instead of claiming",
-            |_, world: &World| world.attempts.iter().any(|attempt| attempt.phase == Phase::Reading),
+            |_, world: &World| world.attempts.iter().any(|attempt| attempt.phase == RequestPhase::Reading),
         ));
     }
     match protocol.policy.in_flight {
         InFlight::Reject => {}
         InFlight::Wait { .. } => all.push(Property::sometimes("a duplicate waits", |_, world: &World| {
-            world.attempts.iter().any(|attempt| attempt.phase == Phase::Waiting)
+            world.attempts.iter().any(|attempt| attempt.phase == RequestPhase::Waiting)
         })),
     }
     all
@@ -183,19 +183,22 @@ fn execution_has_record(protocol: &Protocol, world: &World) -> bool {
 fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
     let mut steps = Vec::new();
     protocol.attempts().all(|attempt| match world.phase(attempt) {
-        Phase::Done => true,
-        Phase::Idle => {
-            protocol.attempts().any(|other| world.phase(other) == Phase::Idle && protocol.may_arrive(world, other))
-        }
-        Phase::Claiming { .. } | Phase::MarkingUnknown | Phase::Resolving | Phase::Finishing => {
+        RequestPhase::Done => true,
+        RequestPhase::Idle => protocol
+            .attempts()
+            .any(|other| world.phase(other) == RequestPhase::Idle && protocol.may_arrive(world, other)),
+        RequestPhase::Claiming { .. }
+        | RequestPhase::MarkingUnknown
+        | RequestPhase::Resolving
+        | RequestPhase::Finishing => {
             world.network.iter().any(|command| command.awaited && command.token == world.token(attempt))
         }
-        Phase::ClaimTimedOut { .. }
-        | Phase::Reading
-        | Phase::Probing { .. }
-        | Phase::Claimed { .. }
-        | Phase::Executing { .. }
-        | Phase::Waiting => {
+        RequestPhase::ClaimTimedOut { .. }
+        | RequestPhase::Reading
+        | RequestPhase::Probing { .. }
+        | RequestPhase::Claimed { .. }
+        | RequestPhase::Executing { .. }
+        | RequestPhase::Waiting => {
             steps.clear();
             protocol.attempt_steps(world, attempt, &mut steps);
             steps.iter().any(|step| {

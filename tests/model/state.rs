@@ -88,12 +88,12 @@ pub(super) enum RecordState {
 pub(super) struct Attempt {
     /// The number of tokens already used.
     pub(super) claim_index: u8,
-    pub(super) phase: Phase,
+    pub(super) phase: RequestPhase,
     pub(super) machine: Acquire,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Phase {
+pub(super) enum RequestPhase {
     /// The client has not sent the request yet.
     Idle,
     /// Waiting for the reply to a claim that was first sent `age` ago.
@@ -262,20 +262,20 @@ impl World {
         }
         for Attempt { phase, .. } in &mut self.attempts {
             match phase {
-                Phase::Claiming { age }
-                | Phase::ClaimTimedOut { age, .. }
-                | Phase::Claimed { age }
-                | Phase::Probing { age, .. } => {
+                RequestPhase::Claiming { age }
+                | RequestPhase::ClaimTimedOut { age, .. }
+                | RequestPhase::Claimed { age }
+                | RequestPhase::Probing { age, .. } => {
                     *age = add_age(*age, time, EXPIRED);
                 }
-                Phase::Idle
-                | Phase::Reading
-                | Phase::MarkingUnknown
-                | Phase::Resolving
-                | Phase::Waiting
-                | Phase::Executing { .. }
-                | Phase::Finishing
-                | Phase::Done => {}
+                RequestPhase::Idle
+                | RequestPhase::Reading
+                | RequestPhase::MarkingUnknown
+                | RequestPhase::Resolving
+                | RequestPhase::Waiting
+                | RequestPhase::Executing { .. }
+                | RequestPhase::Finishing
+                | RequestPhase::Done => {}
             }
         }
         for command in &mut self.network {
@@ -297,17 +297,17 @@ impl World {
         self.upstream.iter().filter(|upstream_state| upstream_state.period() == Some(period)).count()
     }
 
-    pub(super) fn phase(&self, attempt: u8) -> Phase {
+    pub(super) fn phase(&self, attempt: u8) -> RequestPhase {
         self.attempts[usize::from(attempt)].phase
     }
 
-    pub(super) fn set_phase(&mut self, attempt: u8, phase: Phase) {
+    pub(super) fn set_phase(&mut self, attempt: u8, phase: RequestPhase) {
         self.attempts[usize::from(attempt)].phase = phase;
-        if phase == Phase::Done {
+        if phase == RequestPhase::Done {
             self.attempts[usize::from(attempt)].claim_index = 0;
         }
         // The state machine is not used again. Resetting it merges states that differ only in its history.
-        if matches!(phase, Phase::Executing { .. } | Phase::Done) {
+        if matches!(phase, RequestPhase::Executing { .. } | RequestPhase::Done) {
             *self.machine(attempt) = Acquire::default();
         }
     }

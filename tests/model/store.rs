@@ -12,8 +12,8 @@ use oncegate::internal::idempotency::{
 use super::{
     Mutant, Protocol, RequestKind,
     state::{
-        Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Phase, Precondition, RecordState, StoreOp, Token,
-        World,
+        Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Precondition, RecordState, RequestPhase, StoreOp,
+        Token, World,
     },
 };
 
@@ -199,7 +199,7 @@ impl Protocol {
         let was_marked_unknown = before.is_some_and(|before| matches!(before.record.state, State::Unknown { .. }));
         let was_outcome_unknown = before.is_some_and(StoredRecord::is_outcome_unknown);
         let released = !command.awaited
-            && world.phase(command.token / MAX_CLAIMS) == Phase::Done
+            && world.phase(command.token / MAX_CLAIMS) == RequestPhase::Done
             && !world.network.iter().any(|other| other.token == command.token && other.op == StoreOp::Release);
         let applied = *result == SwapResult::Applied;
         match command.op {

@@ -467,7 +467,7 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
     }
 
     #[test]
-    fn rejections_and_bypasses_include_reason() {
+    fn rejections_and_passthroughs_include_reason() {
         let key = "Idempotency-Key: k";
         let cases: [(&str, &[&str], Option<&str>, &str); 7] = [
             (

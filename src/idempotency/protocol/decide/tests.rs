@@ -65,7 +65,7 @@ fn key_is_read_from_configured_header() {
 }
 
 #[test]
-fn missing_key_bypasses_unless_required() {
+fn missing_key_passes_through_unless_required() {
     let none = headers(&[("authorization", b"Bearer a")]);
     assert_eq!(admit(&samples::policy(), &Method::POST, &none), Admission::Passthrough(PassthroughReason::NoKey));
     assert_eq!(admit(&key_required(), &Method::POST, &none), Admission::Reject(Rejection::KeyMissing));
@@ -91,7 +91,7 @@ fn invalid_key_is_rejected_even_if_optional() {
 }
 
 #[test]
-fn mode_off_bypasses_everything() {
+fn mode_off_passes_everything_through() {
     let policy = Policy { mode: Mode::Off, ..key_required() };
     let cases: [&[(&'static str, &[u8])]; 5] = [
         &[],
@@ -110,7 +110,7 @@ fn mode_off_bypasses_everything() {
 }
 
 #[test]
-fn unlisted_method_is_bypassed() {
+fn unlisted_method_passes_through() {
     for method in [Method::GET, Method::HEAD, Method::OPTIONS, Method::PUT, Method::DELETE] {
         for lines in [&[][..], &[KEY], &[KEY, KEY]] {
             assert_eq!(
@@ -129,7 +129,7 @@ fn unlisted_method_is_bypassed() {
 }
 
 #[test]
-fn cors_preflight_is_bypassed() {
+fn cors_preflight_passes_through() {
     const ORIGIN: (&str, &[u8]) = ("origin", b"https://shop.example");
     const REQUEST_METHOD: (&str, &[u8]) = ("access-control-request-method", b"POST");
     let policy = Policy { methods: vec![Method::OPTIONS, Method::POST], ..key_required() };
@@ -148,7 +148,7 @@ fn cors_preflight_is_bypassed() {
 }
 
 #[test]
-fn grpc_is_bypassed_unless_key_is_required() {
+fn grpc_passes_through_unless_key_is_required() {
     for (content_type, grpc) in [
         (&b"application/grpc"[..], true),
         (b"application/grpc+proto", true),

@@ -468,12 +468,12 @@ fn renewal_restarts_lease_and_retention() {
 
 #[test]
 fn state_change_restarts_retention() {
-    let settled = after(RETENTION - TICK);
+    let finished = after(RETENTION - TICK);
     for write in [complete(MINE), mark_unknown(MINE)] {
         let mut slot = claimed(MINE);
-        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, settled), SwapResult::Applied);
-        assert!(slot.get(StoreTime(settled.0 + RETENTION - TICK)).is_some());
-        assert_eq!(slot.get(StoreTime(settled.0 + RETENTION)), None);
+        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, finished), SwapResult::Applied);
+        assert!(slot.get(StoreTime(finished.0 + RETENTION - TICK)).is_some());
+        assert_eq!(slot.get(StoreTime(finished.0 + RETENTION)), None);
     }
 }
 
