@@ -640,6 +640,14 @@ pub(crate) mod tests {
         (store, faults)
     }
 
+    #[tokio::test]
+    async fn health_check_works_without_metrics() {
+        let (store, faults) = stub();
+        faults.lock().health = Some(Health { data_losses: 2, ..Health::default() });
+        store.check_health(&mut HealthTracker::default()).await;
+        assert_eq!(store.data_loss_count(), 2);
+    }
+
     async fn reason_after(seconds: u64, store: &Store) -> Option<SuspendReason> {
         tokio::time::sleep(Duration::from_millis(seconds * 1000 + 100)).await;
         store.suspensions.reason()
@@ -719,6 +727,8 @@ pub(crate) mod tests {
             let is_hidden = reason == SuspendReason::ConfigUnverified;
             let expected = if is_hidden { StoreFailure::Refused } else { StoreFailure::Unreadable };
             assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}");
+            faults.lock().next_reads.push_back(Err(StoreError::NotLoaded(LoadError::MemoryLimit)));
+            assert_eq!(is_suspended(&try_claim(&store, 1, 1).await, reason), is_hidden, "{reason:?}");
         }
     }
 

@@ -438,7 +438,7 @@ mod tests {
         for (others, lingers) in [(MAX_IDLE_CONNECTIONS - 1, true), (MAX_IDLE_CONNECTIONS, false)] {
             let uploads = Arc::<Uploads>::default();
             let _others: Vec<_> = (0..others).map(|_| uploads.lingering.token()).collect();
-            let (socket, _peer) = UnixStream::pair().unwrap();
+            let (socket, peer) = UnixStream::pair().unwrap();
             let mut connection = Http1Connection::handshake(Box::new(socket), &uploads).await.unwrap();
             connection.tracker.mark_body_ended();
             let body = TrackedBody::new(RequestBody::default(), None, NominatedHeaders::default());
@@ -452,6 +452,11 @@ mod tests {
             let mut finishing = Box::pin(connection.finish_upload(uploads.pending.token()));
             assert_eq!(finishing.as_mut().now_or_never().is_none(), lingers);
             assert_eq!((uploads.pending.len(), uploads.lingering.len()), (0, MAX_IDLE_CONNECTIONS));
+            if lingers {
+                drop(peer);
+                timeout(Duration::from_secs(20), finishing).await.unwrap();
+                assert_eq!(uploads.lingering.len(), others);
+            }
         }
     }
 }

@@ -413,7 +413,8 @@ mod tests {
 
     #[tokio::test]
     async fn handshake_fails_if_the_client_preface_cannot_be_written() {
-        let (socket, _) = UnixStream::pair().unwrap();
+        let (mut socket, _server) = UnixStream::pair().unwrap();
+        socket.shutdown().await.unwrap();
         let error = Http2Connection::handshake(Box::new(socket), "http").await.unwrap_err();
         assert!(matches!(error, ConnectError::Handshake(_)), "{error}");
     }

@@ -387,12 +387,12 @@ impl RecordIo<'_> {
 mod tests {
     use super::*;
     use crate::{
-        idempotency::{IdempotencyKey, samples},
+        idempotency::{IdempotencyKey, State, samples},
         proxy::samples::{Fixture, head},
     };
 
     #[tokio::test]
-    async fn nothing_is_executed_or_released_without_a_written_claim() {
+    async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {
         let fixture = Fixture::new(head()).await;
         let (context, route) = (&fixture.context, fixture.route());
         let operation = &Operation {
@@ -405,11 +405,14 @@ mod tests {
             insertion: None,
             request_hash: None,
         };
-        let _winner = claim::tests::written(&fixture).await;
+        let winner = claim::tests::written(&fixture).await;
         let mut io = RecordIo { operation, read_started: BootTime::now(), held: None, waiter: None, probe_guard: None };
         assert!(matches!(io.claim(Expect::Absent, None).await, Ok(Event::Found(Some(_)))));
         assert_eq!(io.take_claim(&mut KeyQuota::Due).err(), Some(Event::Conflict));
         assert_eq!(io.release().await, Event::Done);
-        assert!(matches!(io.read().await, Event::Found(Some(_))), "the winner's claim should remain");
+        assert_eq!(io.renew_local_claim().await, Event::Done);
+        let running = winner.claim().record(State::Claimed);
+        assert_eq!(io.mark_expired(&running).await, Event::Conflict);
+        assert!(matches!(io.read().await, Event::Found(Some(found)) if found.record == running));
     }
 }

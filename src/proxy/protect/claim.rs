@@ -302,6 +302,13 @@ pub(super) mod tests {
         guard
     }
 
+    /// Returns the guard of a claim that is ready to be dispatched.
+    pub(in crate::proxy::protect) async fn registered(fixture: &Fixture) -> ClaimGuard {
+        let mut guard = written(fixture).await;
+        assert!(guard.register(ClaimKind::New));
+        guard
+    }
+
     async fn state(fixture: &Fixture) -> Option<State> {
         let id = samples::claim(1, &fixture.route().policy).id;
         fixture.context.proxy.store.read(&id).await.unwrap().map(|stored| stored.record.state)

@@ -341,3 +341,45 @@ impl Execution {
         Ok(Executed::Reply(Box::new(Reply { response, status, outcome: metrics::RequestOutcome::Executed })))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::proxy::{
+        protect::claim::tests::registered,
+        samples::{Fixture, head},
+    };
+
+    #[tokio::test]
+    async fn call_without_a_recipient_continues_after_the_response_timeout() {
+        let fixture = Fixture::new(head()).await;
+        let (context, guard) = (&fixture.context, registered(&fixture).await);
+        let mut route = Route::clone(fixture.route());
+        route.policy.response_timeout = Duration::ZERO;
+        let execution = Execution {
+            proxy: Arc::clone(&context.proxy),
+            config: Arc::clone(&context.config),
+            route: Arc::new(route),
+            record_id: guard.claim().id,
+            parent_span: SpanParent::default(),
+            wants_trailers: false,
+            inbound: Arc::clone(&context.inbound),
+            body_hash: None,
+            request_hash: None,
+            probe_check: None,
+        };
+        let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);
+        let mut recipient = Recipient { reply: None, tail: None, sent: 0 };
+        let ((result, elapsed, _), _peer) =
+            tokio::join!(execution.call_upstream(&guard, request, &mut recipient), async {
+                let (peer, _) = fixture.upstream.accept().await.unwrap();
+                peer.readable().await.unwrap();
+                tokio::time::pause();
+                peer
+            });
+        assert!(matches!(result, UpstreamResult::Lost(UnknownReason::UpstreamTimeout)));
+        assert!(elapsed >= context.config.upstream.settings().max_execution);
+    }
+}

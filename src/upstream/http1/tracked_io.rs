@@ -289,6 +289,7 @@ impl Drop for Http1Io {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt, BufWriter},
         net::UnixStream,
@@ -438,5 +439,18 @@ mod tests {
         assert_eq!(socket.write_vectored(&[IoSlice::new(b"body")]).await.unwrap(), 4);
         assert_eq!(tracker.written.load(Ordering::Acquire), 19, "discarded bytes should not be counted");
         assert!(tracker.record_write_error(io::ErrorKind::TimedOut.into()).is_err(), "only a close is hidden");
+    }
+
+    #[tokio::test]
+    async fn request_is_not_sent_while_its_flush_is_blocked_or_after_it_failed() {
+        let (local, _peer) = UnixStream::pair().unwrap();
+        let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::with_capacity(32 << 20, local)));
+        tracker.mark_body_ended();
+        socket.write_all(&vec![0; 16 << 20]).await.unwrap();
+        assert!(socket.flush().now_or_never().is_none());
+        assert!(!tracker.is_sent());
+        tracker.socket.lock().take();
+        assert_eq!(socket.flush().await.unwrap_err().kind(), io::ErrorKind::NotConnected);
+        assert!(!tracker.is_sent());
     }
 }

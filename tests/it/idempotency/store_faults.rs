@@ -281,6 +281,22 @@ fn failed_release_is_repeated() {
 }
 
 #[test]
+fn shutdown_cancels_the_retry_of_a_release() {
+    let upstream = busy_once();
+    let (sender, retry) = mpsc::channel();
+    let endless = Fault::delay(WriteKind::Release, async move {
+        sender.send(()).unwrap();
+        std::future::pending::<()>().await;
+    });
+    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Release, unreachable()), endless]);
+    setup.pay().expect(429, "", "unrecorded");
+    retry.recv_timeout(DEADLINE).unwrap();
+    setup.proxy.shutdown.advance(Phase::GraceExpired);
+    assert_eq!(retry.recv_timeout(DEADLINE), Err(mpsc::RecvTimeoutError::Disconnected));
+    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 1));
+}
+
+#[test]
 fn release_is_not_retried_on_a_frozen_store() {
     let upstream = busy_once();
     let faults = (0..100).map(|_| Fault::reply(WriteKind::Release, Err(StoreError::Frozen("a test".to_owned()))));

@@ -221,7 +221,30 @@ impl PendingRelease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::idempotency::{UnknownReason, samples::record};
+    use crate::{
+        idempotency::{Disposition, UnknownReason, samples, samples::record},
+        proxy::samples::{Fixture, head},
+    };
+
+    #[tokio::test(start_paused = true)]
+    async fn retried_write_ends_and_leaves_the_record_of_a_restored_or_other_claim() {
+        let unknown = || Disposition::Unknown { reason: UnknownReason::InternalError, response: None };
+        for is_restored in [true, false] {
+            let fixture = Fixture::new(head()).await;
+            let (proxy, policy) = (&fixture.context.proxy, &fixture.route().policy);
+            let other = samples::claim(2, policy);
+            let stored = other.finish(unknown());
+            proxy.store.swap(&other.id, Expect::HeldBy(other.token), &stored).await.unwrap();
+            let previous = stored.record().filter(|_| is_restored).cloned().map(Box::new);
+            let claim = Claim { previous, ..samples::claim(1, policy) };
+            for write in [claim.finish(unknown()), Write::Delete] {
+                retry_in_background(proxy, claim.clone(), write, ());
+            }
+            proxy.outcome_tasks.close();
+            tokio::time::timeout(claim.lease, proxy.outcome_tasks.wait()).await.unwrap();
+            assert_eq!(proxy.store.read(&other.id).await.unwrap().map(|found| found.record).as_ref(), stored.record());
+        }
+    }
 
     #[test]
     fn records_without_an_outcome_are_described() {

@@ -379,23 +379,18 @@ enum WaitResult {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use http::{HeaderName, HeaderValue};
     use tokio::{io::AsyncReadExt, net::UnixStream};
 
     use super::*;
     use crate::proxy::{
-        protect::{claim::tests::written, inflight::ClaimKind},
+        protect::claim::tests::registered,
         samples::{Fixture, head},
     };
 
     /// More than a socket buffers, so that the write blocks unless the upstream reads.
     const LARGE: usize = 16 << 20;
-
-    async fn registered(fixture: &Fixture) -> ClaimGuard {
-        let mut guard = written(fixture).await;
-        assert!(guard.register(ClaimKind::New));
-        guard
-    }
 
     fn call<'a>(fixture: &'a Fixture, guard: &'a ClaimGuard, body: Vec<u8>) -> UpstreamCall<'a> {
         let (context, route) = (&fixture.context, fixture.route());
@@ -437,6 +432,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn shutdown_while_connecting_leaves_the_request_unsent() {
+        let fixture = Fixture::new(head()).await;
+        let guard = registered(&fixture).await;
+        let mut call = call(&fixture, &guard, Vec::new());
+        let mut running = Box::pin(call.run(|| {}));
+        assert!(running.as_mut().now_or_never().is_none(), "the connection should not be ready yet");
+        fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
+        assert!(matches!(running.now_or_never(), Some(UpstreamResult::NotSent(NotSent::Draining))));
+        assert_eq!(received(accept(&fixture).await).await, 0);
+    }
+
+    #[tokio::test]
     async fn shutdown_before_the_first_write_leaves_the_request_unsent() {
         let fixture = Fixture::new(head()).await;
         let guard = registered(&fixture).await;
@@ -452,7 +459,9 @@ mod tests {
 
     #[tokio::test]
     async fn request_without_room_for_added_headers_is_not_sent() {
+        // A GET needs no framing header, whose insertion would fail too.
         let mut full = head();
+        full.method = Method::GET;
         let mut names = (0..).map(|index| HeaderName::try_from(format!("x-{index}")).unwrap());
         while full.headers.try_insert(names.next().unwrap(), HeaderValue::from(1)).is_ok() {}
         // A first attempt adds only the record ID. A second one rebuilds the head, and adds `Via` too.
