@@ -25,7 +25,7 @@ use crate::{
     upstream::{self, Target, Upstream},
 };
 
-/// Long enough for no test to reach it.
+/// Long enough that only a test with a paused clock reaches it.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A request on the `[defaults]` route, and the listener of its upstream.

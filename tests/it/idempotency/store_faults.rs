@@ -47,6 +47,16 @@ impl Fault {
         Self { kind, delay: delay.boxed(), is_applied: true, reply: None }
     }
 
+    /// Blocks a write forever. The channel gets a message when the write starts, and closes when it is cancelled.
+    fn endless(kind: WriteKind) -> (Self, mpsc::Receiver<()>) {
+        let (sender, receiver) = mpsc::channel();
+        let delay = async move {
+            sender.send(()).unwrap();
+            std::future::pending::<()>().await;
+        };
+        (Self::delay(kind, delay), receiver)
+    }
+
     fn applied(self) -> Self {
         Self { is_applied: true, ..self }
     }
@@ -217,16 +227,11 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
 #[test]
 fn shutdown_cancels_the_retry_of_an_outcome_write() {
     let upstream = Upstream::payments();
-    let (sender, retry) = mpsc::channel();
-    let endless = Fault::delay(WriteKind::Completion, async move {
-        sender.send(()).unwrap();
-        std::future::pending::<()>().await;
-    });
+    let (endless, retry) = Fault::endless(WriteKind::Completion);
     let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Completion, unreachable()), endless]);
     setup.pay().expect(201, "", "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
-    // Cancelling the write drops `sender`.
     assert_eq!(retry.recv_timeout(DEADLINE), Err(mpsc::RecvTimeoutError::Disconnected));
     assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (1, 1));
 }
@@ -283,11 +288,7 @@ fn failed_release_is_repeated() {
 #[test]
 fn shutdown_cancels_the_retry_of_a_release() {
     let upstream = busy_once();
-    let (sender, retry) = mpsc::channel();
-    let endless = Fault::delay(WriteKind::Release, async move {
-        sender.send(()).unwrap();
-        std::future::pending::<()>().await;
-    });
+    let (endless, retry) = Fault::endless(WriteKind::Release);
     let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Release, unreachable()), endless]);
     setup.pay().expect(429, "", "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
