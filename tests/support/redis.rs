@@ -2,6 +2,7 @@
 //! replicated, Sentinel and cluster setups. `ONCEGATE_TEST_REDIS_SERVER` selects another binary, such as Valkey.
 
 use std::{
+    fs::File,
     io::{self, Read, Write},
     net::{Ipv4Addr, SocketAddr, TcpStream},
     process::{Child, Command, Stdio},
@@ -75,7 +76,7 @@ impl RedisServer {
         }
         let child = spawn(role, port.address.port(), &dir, &args);
         let mut server = Self { child, port, dir, args, role, password: None };
-        assert!(server.wait_until_up(), "redis-server failed to start with {:?}", server.args);
+        server.wait_until_up();
         server
     }
 
@@ -106,7 +107,7 @@ impl RedisServer {
     pub fn restart(&mut self) {
         self.kill();
         self.child = spawn(self.role, self.port(), &self.dir, &self.args);
-        assert!(self.wait_until_up(), "redis-server failed to restart");
+        self.wait_until_up();
     }
 
     /// Restarts the server on the same port with an empty database.
@@ -201,22 +202,23 @@ impl RedisServer {
         kill_process(Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap(), signal).unwrap();
     }
 
-    /// Waits until the server replies. Returns false if it exits or the deadline passes.
-    fn wait_until_up(&mut self) -> bool {
+    /// Waits until the server replies. Panics with its log if it exits or the deadline passes.
+    fn wait_until_up(&mut self) {
         let deadline = Instant::now() + DEADLINE;
-        while Instant::now() < deadline {
-            if self.child.try_wait().unwrap().is_some() {
-                return false;
-            }
+        while Instant::now() < deadline && self.child.try_wait().unwrap().is_none() {
             // NOAUTH also shows that the server is up.
             if let Some(reply) = self.try_command(&["PING"])
                 && ["PONG", "NOAUTH"].iter().any(|marker| reply.contains(marker))
             {
-                return true;
+                return;
             }
             thread::sleep(Duration::from_millis(5));
         }
-        false
+        let exit = self.child.try_wait().unwrap();
+        let failure =
+            exit.map_or(format!("was not ready within {DEADLINE:?}"), |status| format!("ended with {status}"));
+        let log = std::fs::read(self.dir.path().join(LOG_FILE)).unwrap();
+        panic!("redis-server {:?} {failure}:\n{}", self.args, String::from_utf8_lossy(&log));
     }
 }
 
@@ -233,6 +235,7 @@ fn encode_command(args: &[&str]) -> String {
 }
 
 const SENTINEL_FILE: &str = "sentinel.conf";
+const LOG_FILE: &str = "log";
 
 fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
     let program = std::env::var("ONCEGATE_TEST_REDIS_SERVER").ok().filter(|program| !program.is_empty());
@@ -245,10 +248,11 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
             .args(args),
         Role::Sentinel => command.arg(dir.path().join(SENTINEL_FILE)).arg("--sentinel"),
     };
+    let log = File::create(dir.path().join(LOG_FILE)).unwrap();
     command
         .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
+        .stdout(log.try_clone().unwrap())
+        .stderr(log)
         .spawn()
         .unwrap_or_else(|error| panic!("cannot run {program}: {error}; install it or use tests/run --install"))
 }
