@@ -272,6 +272,20 @@ mod tests {
         }
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn full_pool_drops_its_oldest_connection() {
+        let (pool, start) = (pool("127.0.0.1:80"), Instant::now());
+        pool.assume_evidence();
+        let times: Vec<_> = (0..=MAX_IDLE_CONNECTIONS).map(|n| start + Duration::from_micros(n as u64)).collect();
+        for &now in &times {
+            // Closing each one keeps the test within the open file limit. No sweep runs, so its entry stays.
+            drop(put(&pool, now).await);
+            sleep(Duration::from_millis(1)).await;
+        }
+        let kept: Vec<_> = pool.state.lock().idle.iter().map(|entry| entry.since).collect();
+        assert_eq!(kept, times[1..]);
+    }
+
     #[test]
     fn pause_doubles_while_closes_recur() {
         let (pool, mut now) = (pool("127.0.0.1:80"), Instant::now());

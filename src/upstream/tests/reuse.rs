@@ -290,3 +290,13 @@ async fn dropping_upstream_closes_connections() {
     assert_eq!(body_text(response.unwrap()).await, "ok", "the in-flight request should complete");
     busy_peer.wait_closed().await;
 }
+
+#[tokio::test]
+async fn no_address_is_tried_after_the_connect_timeout() {
+    let fixture = TcpFixture::new().await;
+    let _peer = fixture.add_pooled_connection().await;
+    let started = Instant::now() - fixture.upstream.settings.connect_timeout;
+    let result = fixture.upstream.connect(None, Purpose::Streamed, started, Some(http1::IDLE_TIMEOUT)).await;
+    assert!(matches!(result, Err(ConnectError::ConnectTimeout)));
+    assert_eq!(pool(&fixture.upstream).len(), 1);
+}
