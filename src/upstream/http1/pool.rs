@@ -278,7 +278,8 @@ mod tests {
         pool.assume_evidence();
         let times: Vec<_> = (0..=MAX_IDLE_CONNECTIONS).map(|n| start + Duration::from_micros(n as u64)).collect();
         for &now in &times {
-            // Closing each one keeps the test within the open file limit. No sweep runs, so its entry stays.
+            // To stay within the open file limit, close the upstream's end and let the connection task notice.
+            // The closed connection stays in the pool, because no sweep runs.
             drop(put(&pool, now).await);
             sleep(Duration::from_millis(1)).await;
         }
