@@ -1,6 +1,7 @@
 //! The process lifecycle: startup, configuration reload and graceful shutdown.
 //!
-//! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to signals.
+//! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to
+//! signals.
 
 mod certificates;
 mod changes;
@@ -30,7 +31,10 @@ use self::{
 };
 use crate::{
     admin::{Admin, ReloadRequest, api_types::Reloaded},
-    config::{ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Revision, Settings, Severity, min_lease},
+    config::{
+        ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Revision, Settings, Severity,
+        min_lease,
+    },
     failpoint,
     jwt::Verifier,
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
@@ -40,7 +44,9 @@ use crate::{
         shutdown::{Phase, Shutdown},
     },
     server::{Server, listener::Listener},
-    store::{self, Location, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved},
+    store::{
+        self, Location, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved,
+    },
     telemetry::{
         log::{Log, with_sources},
         metrics::Metrics,
@@ -55,8 +61,9 @@ pub(crate) use crate::{
 };
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
-/// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the store. The rest of
-/// [`EXIT_MARGIN`] is needed to stop the admin API, close the store and flush the log.
+/// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the
+/// store. The rest of [`EXIT_MARGIN`] is needed to stop the admin API, close the store and flush
+/// the log.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(450);
 
 /// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
@@ -75,7 +82,8 @@ pub struct App {
     admin: Arc<Admin>,
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
-    /// Cancelled after the proxy has stopped, so that health checks and metrics stay available while draining.
+    /// Cancelled after the proxy has stopped, so that health checks and metrics stay available
+    /// while draining.
     stop_admin: CancellationToken,
     proxy_task: JoinHandle<()>,
     admin_task: Option<JoinHandle<()>>,
@@ -84,20 +92,30 @@ pub struct App {
 }
 
 impl App {
-    /// Opens the store, binds the listeners and starts serving with one worker. Unlike [`run`], this checks the
-    /// settings that determine record IDs only once, so no key is claimed if the store is unreachable at that time.
+    /// Opens the store, binds the listeners and starts serving with one worker. Unlike [`run`],
+    /// this checks the settings that determine record IDs only once, so no key is claimed if the
+    /// store is unreachable at that time.
     ///
     /// # Errors
-    /// Fails if the store cannot be used or a listener cannot be bound. Resources opened so far are released.
+    /// Fails if the store cannot be used or a listener cannot be bound. Resources opened so far are
+    /// released.
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
-        let workers =
-            Workers::start(1).map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
+        let workers = Workers::start(1)
+            .map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
         let (reloads, _) = mpsc::channel(1);
-        Self::start_on(settings, ConfigChange::RollbackOnly, reloads, &Arc::new(workers)).await.map(|(app, _)| app)
+        Self::start_on(
+            settings,
+            ConfigChange::RollbackOnly,
+            reloads,
+            &Arc::new(workers),
+        )
+        .await
+        .map(|(app, _)| app)
     }
 
-    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change` states whether the ID
-    /// settings may differ from the store's. If the store is unreachable, the returned [`IdCheck`] compares them later.
+    /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change`
+    /// states whether the ID settings may differ from the store's. If the store is unreachable, the
+    /// returned [`IdCheck`] compares them later.
     async fn start_on(
         settings: Settings,
         change: ConfigChange,
@@ -108,20 +126,35 @@ impl App {
         certificates::publish_expiry(&settings, &metrics);
         let memory = MemoryBudget::new(settings.proxy.body_memory);
         let store = open_store(&settings, &memory, workers).await?;
-        let bind_error = |key, address: String| move |source| AppError::Bind { key, address, source };
+        let bind_error = |key, address: String| {
+            move |source| AppError::Bind {
+                key,
+                address,
+                source,
+            }
+        };
         let address = match &settings.proxy.listen {
             ListenAddress::Tcp(address) => address.clone(),
             ListenAddress::Unix(path) => format!("unix:{}", path.display()),
         };
-        let proxy_listener =
-            Listener::bind(&settings.proxy.listen).await.map_err(bind_error("server.listen", address))?;
+        let proxy_listener = Listener::bind(&settings.proxy.listen)
+            .await
+            .map_err(bind_error("server.listen", address))?;
         let admin_listener = match settings.admin.listen.clone() {
-            Some(address) => Some(TcpListener::bind(&address).await.map_err(bind_error("admin.listen", address))?),
+            Some(address) => Some(
+                TcpListener::bind(&address)
+                    .await
+                    .map_err(bind_error("admin.listen", address))?,
+            ),
             None => None,
         };
-        let admin_address = admin_listener.as_ref().and_then(|listener| listener.local_addr().ok());
+        let admin_address = admin_listener
+            .as_ref()
+            .and_then(|listener| listener.local_addr().ok());
 
-        store.start_health_checks(metrics.register_store(settings.store.location.kind())).await;
+        store
+            .start_health_checks(metrics.register_store(settings.store.location.kind()))
+            .await;
         let id_check = IdCheck::start(Arc::clone(&store), settings.id_settings(), change)
             .await
             .map_err(AppError::ConfigChanged)?;
@@ -133,8 +166,14 @@ impl App {
         let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
-        let snapshot =
-            ConfigSnapshot::new(settings.proxy.clone(), routes, pool, verifier.clone(), tracer.clone(), &metrics);
+        let snapshot = ConfigSnapshot::new(
+            settings.proxy.clone(),
+            routes,
+            pool,
+            verifier.clone(),
+            tracer.clone(),
+            &metrics,
+        );
         let proxy = Proxy::new(
             snapshot,
             Arc::clone(&store),
@@ -145,16 +184,24 @@ impl App {
         );
         let server = Server::new(Arc::clone(&proxy));
         let report = Box::new(move || proxy.report());
-        let admin = Admin::new(Arc::clone(&store), shutdown.clone(), reloads, Arc::clone(&metrics), report);
+        let admin = Admin::new(
+            Arc::clone(&store),
+            shutdown.clone(),
+            reloads,
+            Arc::clone(&metrics),
+            report,
+        );
         admin.set_token(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
         scrape_metrics::server(&metrics, &server);
         unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 
         let address = proxy_listener.local_address().to_owned();
-        let proxy_task = tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
+        let proxy_task =
+            tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
         let stopped = stop_admin.clone().cancelled_owned();
-        let admin_task = admin_listener.map(|listener| tokio::spawn(Arc::clone(&admin).serve(listener, stopped)));
+        let admin_task = admin_listener
+            .map(|listener| tokio::spawn(Arc::clone(&admin).serve(listener, stopped)));
         let app = Self {
             settings,
             revision: Revision::default(),
@@ -175,7 +222,8 @@ impl App {
         Ok((app, id_check))
     }
 
-    /// Logs the store and listener addresses, and logs "ready" once the store and JWT keys are available.
+    /// Logs the store and listener addresses, and logs "ready" once the store and JWT keys are
+    /// available.
     fn log_startup(&self) {
         let location = &self.settings.store.location;
         let (kind, address) = (location.kind(), location.address());
@@ -183,10 +231,14 @@ impl App {
         tracing::info!(address = self.address, "listening");
         match self.admin_address {
             Some(address) => tracing::info!(%address, "admin listening"),
-            None => tracing::info!("admin API disabled: health checks, metrics and `oncegate drain` are unavailable"),
+            None => tracing::info!(
+                "admin API disabled: health checks, metrics and `oncegate drain` are unavailable"
+            ),
         }
         if self.settings.admin.listen.is_some() && self.settings.admin.token.is_none() {
-            tracing::info!("admin.token is not set: the admin API serves only health checks and /metrics");
+            tracing::info!(
+                "admin.token is not set: the admin API serves only health checks and /metrics"
+            );
         } else if let Some(address) = self.admin_address {
             tracing::info!(
                 url = format!("http://{address}/ui/"),
@@ -198,7 +250,12 @@ impl App {
             tracing::info!(routes, "ready: no routes are protected");
             return;
         }
-        log_when_ready(Arc::clone(&self.store), self.verifier.clone(), self.shutdown.clone(), routes);
+        log_when_ready(
+            Arc::clone(&self.store),
+            self.verifier.clone(),
+            self.shutdown.clone(),
+            routes,
+        );
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -211,7 +268,8 @@ impl App {
         self.admin_address
     }
 
-    /// Shuts down, skipping `server.shutdown_delay`. Executions still running after `grace` are recorded as unknown.
+    /// Shuts down, skipping `server.shutdown_delay`. Executions still running after `grace` are
+    /// recorded as unknown.
     ///
     /// # Errors
     /// Fails if the proxy task panicked or stopped unexpectedly.
@@ -219,13 +277,15 @@ impl App {
         self.begin_shutdown(Duration::ZERO, grace);
         let started = Instant::now();
         let result = self.wait_for_proxy().await;
-        self.tracer.flush(trace_flush_timeout(grace.saturating_sub(started.elapsed()))).await;
+        self.tracer
+            .flush(trace_flush_timeout(grace.saturating_sub(started.elapsed())))
+            .await;
         self.shut_down_admin().await;
         result
     }
 
-    /// Reloads `source`, and reports the result in the log and metrics and to the `request`, if there is one. The new
-    /// file is fully validated before any setting is applied.
+    /// Reloads `source`, and reports the result in the log and metrics and to the `request`, if
+    /// there is one. The new file is fully validated before any setting is applied.
     async fn reload(
         &mut self,
         source: &ConfigSource,
@@ -237,9 +297,16 @@ impl App {
         let result = self.try_reload(source, log, id_check).await;
         self.metrics.record_reload(result.is_ok());
         match &result {
-            Ok(Reloaded { file_changed, changes, .. }) => {
+            Ok(Reloaded {
+                file_changed,
+                changes,
+                ..
+            }) => {
                 if !file_changed && source.file.is_some() {
-                    tracing::info!(file, "the file is unchanged; secrets and certificates were read again");
+                    tracing::info!(
+                        file,
+                        "the file is unchanged; secrets and certificates were read again"
+                    );
                 }
                 let (routes, changes) = (self.settings.routes.routes.len(), changes.join("; "));
                 tracing::info!(file, routes, file_changed, changes, "reloaded");
@@ -259,74 +326,116 @@ impl App {
         id_check: &mut IdCheck,
     ) -> Result<Reloaded, ReloadError> {
         let loaded = load_config(source.clone()).await?;
-        source.check_store_is_set(loaded.has_store_url).map_err(ReloadError::NoStore)?;
-        // The file was validated against its own `store.timeout`, but that value only takes effect after a restart.
+        source
+            .check_store_is_set(loaded.has_store_url)
+            .map_err(ReloadError::NoStore)?;
+        // The file was validated against its own `store.timeout`, but that value only takes effect
+        // after a restart.
         let timeout = self.settings.store.timeout;
-        if let Some(route) = loaded.settings.routes.enforcing().find(|route| route.policy.lease < min_lease(timeout)) {
+        if let Some(route) = loaded
+            .settings
+            .routes
+            .enforcing()
+            .find(|route| route.policy.lease < min_lease(timeout))
+        {
             return Err(ReloadError::Refused(format!(
-                "`lease` of route `{}` must be at least four times `store.timeout`, which stays {timeout:?} until a \
-                 restart",
+                "`lease` of route `{}` must be at least four times `store.timeout`, which stays \
+                 {timeout:?} until a restart",
                 route.name
             )));
         }
         log_diagnostics(&loaded.warnings);
         let verifier = self.verifier_for(&loaded.settings).await?;
-        // A reload applies only the credentials of the new `[store]`. Open connections stay authenticated, so a wrong
-        // password would go unnoticed until a reconnect.
+        // A reload applies only the credentials of the new `[store]`. Open connections stay
+        // authenticated, so a wrong password would go unnoticed until a reconnect.
         let store = &self.settings.store;
         if let Some(changed) = store.with_credentials_of(&loaded.settings.store) {
-            let rejected = |error| format!("cannot log in to the store with the new credentials: {error}");
-            check_credentials(changed).await.map_err(rejected).map_err(ReloadError::Refused)?;
+            let rejected =
+                |error| format!("cannot log in to the store with the new credentials: {error}");
+            check_credentials(changed)
+                .await
+                .map_err(rejected)
+                .map_err(ReloadError::Refused)?;
             tracing::info!("the store accepts the new credentials");
         }
-        // The rest of `[store]` applies only after a restart, but refuse now what that restart would refuse.
+        // The rest of `[store]` applies only after a restart, but refuse now what that restart
+        // would refuse.
         let after_restart = id_settings_after_restart(store, &loaded.settings);
-        let id_settings = IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
-        id_check.reload(id_settings, &after_restart).await.map_err(ReloadError::Refused)?;
+        let id_settings =
+            IdSettings::new(&loaded.settings.routes, &store.namespace, &store.hash_key);
+        id_check
+            .reload(id_settings, &after_restart)
+            .await
+            .map_err(ReloadError::Refused)?;
         // Nothing below fails or awaits, so the reload is applied completely or not at all.
         self.verifier = verifier;
-        let (old_settings, old_revision) =
-            (self.settings.clone(), std::mem::replace(&mut self.revision, loaded.revision));
+        let (old_settings, old_revision) = (
+            self.settings.clone(),
+            std::mem::replace(&mut self.revision, loaded.revision),
+        );
         let needs_restart = self.apply_settings(loaded.settings);
         log.reload(self.settings.log);
         if !needs_restart.is_empty() {
             let keys = needs_restart.join(", ");
-            tracing::warn!(keys, "changes to these settings require a restart; keeping their previous values");
+            tracing::warn!(
+                keys,
+                "changes to these settings require a restart; keeping their previous values"
+            );
         }
-        let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
+        let warnings = loaded
+            .warnings
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == Severity::Warning);
         Ok(Reloaded {
             file: source.file.is_some().then(|| source.name()),
             file_changed: !self.revision.has_same_file(&old_revision),
-            changes: changes::describe(&old_settings, &self.settings, old_revision.changed_keys(&self.revision)),
+            changes: changes::describe(
+                &old_settings,
+                &self.settings,
+                old_revision.changed_keys(&self.revision),
+            ),
             needs_restart: needs_restart.into_iter().map(str::to_owned).collect(),
             warnings: warnings.map(ToString::to_string).collect(),
         })
     }
 
-    /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they cannot be loaded,
-    /// because a verifier without keys would reject every token.
+    /// Builds the JWT verifier for `new`, if it has one, and waits for its keys. Fails if they
+    /// cannot be loaded, because a verifier without keys would reject every token.
     async fn verifier_for(&self, new: &Settings) -> Result<Option<Arc<Verifier>>, ReloadError> {
-        let Some(new) = new.jwt.clone() else { return Ok(None) };
+        let Some(new) = new.jwt.clone() else {
+            return Ok(None);
+        };
         let verifier = match &self.verifier {
             None => Verifier::new(new),
             Some(old) => old.reconfigure(new),
         };
         let has_keys = verifier.wait_for_keys().await;
         // If the old verifier has no keys either, the reload cannot make things worse.
-        let old_has_no_keys = || self.verifier.as_ref().is_some_and(|old| old.readiness().is_err());
-        let no_keys = || ReloadError::Refused("cannot load signing keys from the new `jwt.jwks`".to_owned());
-        if has_keys || old_has_no_keys() { Ok(Some(verifier)) } else { Err(no_keys()) }
+        let old_has_no_keys = || {
+            self.verifier
+                .as_ref()
+                .is_some_and(|old| old.readiness().is_err())
+        };
+        let no_keys =
+            || ReloadError::Refused("cannot load signing keys from the new `jwt.jwks`".to_owned());
+        if has_keys || old_has_no_keys() {
+            Ok(Some(verifier))
+        } else {
+            Err(no_keys())
+        }
     }
 
-    /// Applies `new`, except for settings that require a restart. Returns the names of the changed settings that were
-    /// not applied.
+    /// Applies `new`, except for settings that require a restart. Returns the names of the changed
+    /// settings that were not applied.
     fn apply_settings(&mut self, mut new: Settings) -> Vec<&'static str> {
         self.settings.store.reload_credentials(&new.store);
         let needs_restart = self.settings.needs_restart(&new);
-        // Keep the other `[store]` settings, including those copied into `proxy`. A new namespace would change the
-        // IDs of existing records.
+        // Keep the other `[store]` settings, including those copied into `proxy`. A new namespace
+        // would change the IDs of existing records.
         new.store = self.settings.store.clone();
-        new.proxy.namespace.clone_from(&self.settings.proxy.namespace);
+        new.proxy
+            .namespace
+            .clone_from(&self.settings.proxy.namespace);
         new.proxy.store_timeout = self.settings.proxy.store_timeout;
         new.proxy.listen = self.settings.proxy.listen.clone();
         new.admin.listen = self.settings.admin.listen.clone();
@@ -342,7 +451,11 @@ impl App {
         self.settings = new;
         self.publish_settings();
         self.admin.set_token(&self.settings.admin);
-        self.admin.configure(&self.settings.store, &self.settings.routes, self.verifier.clone());
+        self.admin.configure(
+            &self.settings.store,
+            &self.settings.routes,
+            self.verifier.clone(),
+        );
         needs_restart
     }
 
@@ -357,8 +470,19 @@ impl App {
     /// Makes the proxy use the current settings for new connections and requests.
     fn publish_settings(&self) {
         let (proxy, routes) = (self.settings.proxy.clone(), self.settings.routes.clone());
-        let (upstream, verifier, tracer) = (Arc::clone(&self.upstream), self.verifier.clone(), self.tracer.clone());
-        self.server.reload(ConfigSnapshot::new(proxy, routes, upstream, verifier, tracer, &self.metrics));
+        let (upstream, verifier, tracer) = (
+            Arc::clone(&self.upstream),
+            self.verifier.clone(),
+            self.tracer.clone(),
+        );
+        self.server.reload(ConfigSnapshot::new(
+            proxy,
+            routes,
+            upstream,
+            verifier,
+            tracer,
+            &self.metrics,
+        ));
         certificates::publish_expiry(&self.settings, &self.metrics);
     }
 
@@ -368,8 +492,8 @@ impl App {
         tokio::spawn(async move { shutdown.run(delay, grace).await });
     }
 
-    /// Waits for the proxy task to finish, giving up [`FINAL_WRITE_TIMEOUT`] after the grace period ends. Cancel-safe,
-    /// but must not be called again after it has returned.
+    /// Waits for the proxy task to finish, giving up [`FINAL_WRITE_TIMEOUT`] after the grace period
+    /// ends. Cancel-safe, but must not be called again after it has returned.
     async fn wait_for_proxy(&mut self) -> Result<(), AppError> {
         let shutdown = self.shutdown.clone();
         let overdue = async {
@@ -385,8 +509,11 @@ impl App {
                 result => result.map_err(|error| AppError::Internal(format!("the proxy task failed: {error}"))),
             },
             () = overdue => {
-                // The proxy logs failed outcome writes itself. This branch covers a proxy task that hangs.
-                tracing::error!("proxy did not stop in time; unsaved outcomes become unknown when their leases expire");
+                // The proxy logs failed outcome writes itself. This branch covers a proxy task that
+                // hangs.
+                tracing::error!(
+                    "proxy did not stop in time; unsaved outcomes become unknown when their leases \
+                     expire");
                 Ok(())
             }
         }
@@ -402,11 +529,12 @@ impl App {
     }
 }
 
-/// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers` afterwards.
+/// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers`
+/// afterwards.
 ///
 /// # Errors
-/// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at startup turns out to
-/// have other settings for record IDs.
+/// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at
+/// startup turns out to have other settings for record IDs.
 pub(crate) async fn run(
     source: ConfigSource,
     mut loaded: LoadedConfig,
@@ -414,15 +542,19 @@ pub(crate) async fn run(
     workers: &Arc<Workers>,
     log: Log,
 ) -> Result<(), AppError> {
-    let mut signals =
-        Signals::install().map_err(|error| AppError::Internal(format!("cannot install signal handlers: {error}")))?;
-    tracing::info!(version = env!("CARGO_PKG_VERSION"), pid = std::process::id(), "oncegate starting");
+    let mut signals = Signals::install()
+        .map_err(|error| AppError::Internal(format!("cannot install signal handlers: {error}")))?;
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        pid = std::process::id(),
+        "oncegate starting"
+    );
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
     if source.is_quick_start() {
         tracing::info!(
-            "no configuration file, using anonymous = \"share\": requests with no credentials or cookies count as \
-             one caller"
+            "no configuration file, using anonymous = \"share\": requests with no credentials or \
+             cookies count as one caller"
         );
     }
     loaded.settings.admin.load_token_file();
@@ -444,7 +576,8 @@ pub(crate) async fn run(
     // How long the drain may take, once it has started.
     let mut drain_budget = Duration::ZERO;
     let mut has_stop_signal = false;
-    // Set if the store's ID settings turn out to differ. The process then drains and exits with an error.
+    // Set if the store's ID settings turn out to differ. The process then drains and exits with an
+    // error.
     let mut mismatch = None;
     let mut certificates = CertificateWatcher::new();
     // A signal that interrupted a reload, to be handled in the next iteration.
@@ -473,25 +606,34 @@ pub(crate) async fn run(
             },
         };
         match event {
-            ControlEvent::Reload if drain_started.is_some() => tracing::warn!("not reloaded: shutdown is in progress"),
+            ControlEvent::Reload if drain_started.is_some() => {
+                tracing::warn!("not reloaded: shutdown is in progress")
+            }
             ControlEvent::Reload => {
                 systemd.reloading();
                 tokio::select! {
                     () = app.reload(&source, &log, &mut id_check, reload_request) => systemd.ready(&app.address),
-                    // A reload can be slow. Cancelling it is safe because it changes nothing before its last await.
+                    // A reload can be slow. Cancelling it is safe because it changes nothing before
+                    // its last await.
                     event = signals.next() => pending_event = Some(event),
                 }
             }
-            // A second stop signal ends the grace period immediately. `POST /drain` does not count as a signal, because
-            // orchestrators call it from a preStop hook and then send SIGTERM.
+            // A second stop signal ends the grace period immediately. `POST /drain` does not count
+            // as a signal, because orchestrators call it from a preStop hook and then send SIGTERM.
             ControlEvent::Stop if has_stop_signal => {
-                tracing::warn!("second signal received, stopping now; running executions are recorded as unknown");
+                tracing::warn!(
+                    "second signal received, stopping now; running executions are recorded as \
+                     unknown"
+                );
                 app.shutdown.advance(Phase::GraceExpired);
             }
             ControlEvent::Stop | ControlEvent::Drain => {
                 has_stop_signal |= event == ControlEvent::Stop;
                 if drain_started.is_none() {
-                    let (delay, grace) = (app.settings.proxy.shutdown_delay, app.settings.proxy.shutdown_grace);
+                    let (delay, grace) = (
+                        app.settings.proxy.shutdown_delay,
+                        app.settings.proxy.shutdown_grace,
+                    );
                     drain_started = Some(Instant::now());
                     drain_budget = delay.saturating_add(grace);
                     tracing::info!(
@@ -505,18 +647,28 @@ pub(crate) async fn run(
             }
         }
     };
-    let remaining = drain_started.map_or(Duration::ZERO, |since| drain_budget.saturating_sub(since.elapsed()));
+    let remaining = drain_started.map_or(Duration::ZERO, |since| {
+        drain_budget.saturating_sub(since.elapsed())
+    });
     tokio::select! {
         () = app.tracer.flush(trace_flush_timeout(remaining)) => {}
         () = wait_for_stop_signal(&mut signals) => {}
     }
     app.shut_down_admin().await;
-    tracing::info!(drain_seconds = drain_started.map(|since| since.elapsed().as_secs_f64()), "oncegate stopped");
+    tracing::info!(
+        drain_seconds = drain_started.map(|since| since.elapsed().as_secs_f64()),
+        "oncegate stopped"
+    );
     mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }
 
-/// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must not stop traffic.
-async fn open_store(settings: &Settings, memory: &MemoryBudget, workers: &Workers) -> Result<Arc<Store>, OpenError> {
+/// Opens the store. An unusable one is fatal only if a route enforces idempotency: shadow mode must
+/// not stop traffic.
+async fn open_store(
+    settings: &Settings,
+    memory: &MemoryBudget,
+    workers: &Workers,
+) -> Result<Arc<Store>, OpenError> {
     let is_required = settings.routes.enforcing().next().is_some();
     if is_required {
         store::open_with_budget(&settings.store, memory, &workers.runtimes()).await
@@ -525,12 +677,21 @@ async fn open_store(settings: &Settings, memory: &MemoryBudget, workers: &Worker
     }
 }
 
-/// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup does not wait for
-/// them.
-fn log_when_ready(store: Arc<Store>, verifier: Option<Arc<Verifier>>, shutdown: Shutdown, routes: usize) {
+/// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup
+/// does not wait for them.
+fn log_when_ready(
+    store: Arc<Store>,
+    verifier: Option<Arc<Verifier>>,
+    shutdown: Shutdown,
+    routes: usize,
+) {
     tokio::spawn(async move {
         let mut warned = false;
-        let has_keys = || verifier.as_ref().is_none_or(|verifier| verifier.readiness().is_ok());
+        let has_keys = || {
+            verifier
+                .as_ref()
+                .is_none_or(|verifier| verifier.readiness().is_ok())
+        };
         while shutdown.phase() == Phase::Running {
             match store.ping().await {
                 // The JWKS refresh task has already logged its error.
@@ -542,11 +703,18 @@ fn log_when_ready(store: Arc<Store>, verifier: Option<Arc<Verifier>>, shutdown: 
                 Err(error) if !warned => {
                     warned = true;
                     let error = with_sources(&error);
-                    tracing::warn!(error, "not ready: requests with a key get 503 until this store error is resolved");
+                    tracing::warn!(
+                        error,
+                        "not ready: requests with a key get 503 until this store error is resolved"
+                    );
                 }
                 Err(_) => {}
             }
-            let _ = tokio::time::timeout(Duration::from_millis(500), shutdown.reached(Phase::NotReady)).await;
+            let _ = tokio::time::timeout(
+                Duration::from_millis(500),
+                shutdown.reached(Phase::NotReady),
+            )
+            .await;
         }
     });
 }
@@ -554,7 +722,8 @@ fn log_when_ready(store: Arc<Store>, verifier: Option<Arc<Verifier>>, shutdown: 
 /// Limits how long a reload waits for a hung file system.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Loads the configuration on the blocking thread pool, and logs the diagnostics of an invalid file.
+/// Loads the configuration on the blocking thread pool, and logs the diagnostics of an invalid
+/// file.
 async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> {
     let task = tokio::task::spawn_blocking(move || {
         let mut loaded = source.load()?;
@@ -562,25 +731,38 @@ async fn load_config(source: ConfigSource) -> Result<LoadedConfig, ReloadError> 
         Ok(loaded)
     });
     match tokio::time::timeout(LOAD_TIMEOUT, task).await {
-        Ok(Ok(loaded)) => {
-            loaded.inspect_err(|errors: &Diagnostics| log_diagnostics(&errors.0)).map_err(ReloadError::Invalid)
-        }
-        Ok(Err(_)) => Err(ReloadError::Refused("the task reading the file failed".to_owned())),
-        Err(_) => Err(ReloadError::Refused("reading the file timed out".to_owned())),
+        Ok(Ok(loaded)) => loaded
+            .inspect_err(|errors: &Diagnostics| log_diagnostics(&errors.0))
+            .map_err(ReloadError::Invalid),
+        Ok(Err(_)) => Err(ReloadError::Refused(
+            "the task reading the file failed".to_owned(),
+        )),
+        Err(_) => Err(ReloadError::Refused(
+            "reading the file timed out".to_owned(),
+        )),
     }
 }
 
-/// Returns the ID settings that a restart with `new` would compare with those in the `current` store.
+/// Returns the ID settings that a restart with `new` would compare with those in the `current`
+/// store.
 fn id_settings_after_restart(current: &store::Settings, new: &Settings) -> IdSettings {
-    // On a server, another namespace is a separate store. A memory store starts empty, so nothing can differ from it.
-    let namespace =
-        if matches!(current.location, Location::File(_)) { &new.store.namespace } else { &current.namespace };
-    let hash_key = if current.location == Location::Memory { &current.hash_key } else { &new.store.hash_key };
+    // On a server, another namespace is a separate store. A memory store starts empty, so nothing
+    // can differ from it.
+    let namespace = if matches!(current.location, Location::File(_)) {
+        &new.store.namespace
+    } else {
+        &current.namespace
+    };
+    let hash_key = if current.location == Location::Memory {
+        &current.hash_key
+    } else {
+        &new.store.hash_key
+    };
     IdSettings::new(&new.routes, namespace, hash_key)
 }
 
-/// Returns the timeout for the final span export, given the remaining grace period. It is capped so that an unreachable
-/// collector cannot delay the exit for long.
+/// Returns the timeout for the final span export, given the remaining grace period. It is capped so
+/// that an unreachable collector cannot delay the exit for long.
 fn trace_flush_timeout(remaining: Duration) -> Duration {
     const MIN: Duration = Duration::from_millis(250);
     const MAX: Duration = Duration::from_secs(2);
@@ -617,7 +799,9 @@ mod tests {
             "[server]\nlisten = \"127.0.0.1:0\"\n[admin]\nlisten = \"127.0.0.1:0\"\n[upstream]\n\
              url = \"http://127.0.0.1:9\"\n[store]\nurl = \"memory:\"\n{extra_toml}"
         );
-        config::parse(&text, "test.toml", Path::new(""), &|_| None).expect("a valid configuration").settings
+        config::parse(&text, "test.toml", Path::new(""), &|_| None)
+            .expect("a valid configuration")
+            .settings
     }
 
     async fn is_open(address: &str) -> bool {
@@ -631,7 +815,9 @@ mod tests {
         let admin = app.admin_address().expect("an admin listener").to_string();
         assert!(is_open(&address).await);
         assert!(is_open(&admin).await);
-        app.stop(Duration::from_secs(5)).await.expect("clean shutdown");
+        app.stop(Duration::from_secs(5))
+            .await
+            .expect("clean shutdown");
         assert!(!is_open(&address).await);
         assert!(!is_open(&admin).await);
     }
@@ -645,12 +831,19 @@ mod tests {
         let mut admin = settings("");
         admin.admin.listen = Some(address.clone());
         for (settings, key) in [(proxy, "server.listen"), (admin, "admin.listen")] {
-            let failure = App::start(settings).await.err().expect("the address is taken").to_string();
-            assert!(failure.starts_with(&format!("cannot listen on {address} ({key}): ")), "{failure}");
+            let failure = App::start(settings)
+                .await
+                .err()
+                .expect("the address is taken")
+                .to_string();
+            assert!(
+                failure.starts_with(&format!("cannot listen on {address} ({key}): ")),
+                "{failure}"
+            );
             assert!(
                 failure.ends_with(
-                    ". Stop the process that is using this address, or choose another address in the configuration file \
-                     or with --listen or --admin"
+                    ". Stop the process that is using this address, or choose another address in \
+                     the configuration file or with --listen or --admin"
                 ),
                 "{failure}"
             );
@@ -660,15 +853,22 @@ mod tests {
     #[tokio::test]
     async fn reload_skips_and_reports_restart_only_settings() {
         let mut app = App::start(settings("")).await.expect("app starts");
-        let mut new = settings("namespace = \"other\"\ntimeout = \"100ms\"\n[defaults]\nretention = \"48h\"");
+        let mut new =
+            settings("namespace = \"other\"\ntimeout = \"100ms\"\n[defaults]\nretention = \"48h\"");
         new.proxy.listen = ListenAddress::Tcp("127.0.0.1:1".to_owned());
         new.admin.listen = None;
         let old = app.settings.clone();
-        assert_eq!(app.apply_settings(new), ["server.listen", "admin.listen", "[store]"]);
+        assert_eq!(
+            app.apply_settings(new),
+            ["server.listen", "admin.listen", "[store]"]
+        );
         assert_eq!(app.settings.store, old.store);
         assert_eq!(app.settings.proxy, old.proxy);
         assert_eq!(app.settings.admin, old.admin);
-        assert_eq!(app.settings.routes.defaults.policy.retention, Duration::from_secs(48 * 3600));
+        assert_eq!(
+            app.settings.routes.defaults.policy.retention,
+            Duration::from_secs(48 * 3600)
+        );
         app.stop(Duration::ZERO).await.expect("clean shutdown");
     }
 
@@ -676,7 +876,10 @@ mod tests {
     async fn reload_keeps_pool_if_upstream_is_unchanged() {
         let mut app = App::start(settings("")).await.expect("app starts");
         let pool = Arc::clone(&app.upstream);
-        assert!(app.apply_settings(settings("[defaults]\nretention = \"48h\"")).is_empty());
+        assert!(
+            app.apply_settings(settings("[defaults]\nretention = \"48h\""))
+                .is_empty()
+        );
         assert!(Arc::ptr_eq(&pool, &app.upstream));
         let mut new = settings("");
         new.upstream.idle_reuse = Duration::from_secs(9);

@@ -1,7 +1,7 @@
 //! The command-line interface, with a module for each subcommand that has options of its own.
 //!
-//! Doc comments on the clap types become `--help` and the man page. An option's help should state its default and its
-//! configuration key.
+//! Doc comments on the clap types become `--help` and the man page. An option's help should state
+//! its default and its configuration key.
 
 mod admin_client;
 mod check;
@@ -31,8 +31,8 @@ use crate::{config, failpoint::VERSION};
 
 /// A reverse proxy that adds Idempotency-Key support to any HTTP API
 ///
-/// Run oncegate in front of your API, with no changes to the API. It forwards the first request for each caller and
-/// Idempotency-Key, stores the response, and replays that response to retries.
+/// Run oncegate in front of your API, with no changes to the API. It forwards the first request for
+/// each caller and Idempotency-Key, stores the response, and replays that response to retries.
 #[derive(Parser)]
 #[command(name = "oncegate", version = VERSION, max_term_width = 100, after_long_help = AFTER_HELP)]
 pub struct Cli {
@@ -90,20 +90,22 @@ enum Command {
     Token(token::Args),
     /// Reload the configuration of a running instance
     ///
-    /// Works like SIGHUP, through the admin API, and prints what changed or the instance's errors. Secrets and
-    /// certificates are read again even if the file is unchanged. Requires the admin token that the instance has now.
+    /// Works like SIGHUP, through the admin API, and prints what changed or the instance's errors.
+    /// Secrets and certificates are read again even if the file is unchanged. Requires the admin
+    /// token that the instance has now.
     ///
-    /// Exits with 0 if the instance has reloaded, 78 if it keeps its previous configuration, and 69 if the admin API is
-    /// unreachable or rejects the token.
+    /// Exits with 0 if the instance has reloaded, 78 if it keeps its previous configuration, and 69
+    /// if the admin API is unreachable or rejects the token.
     Reload(AdminArgs),
     /// Gracefully shut down a running instance
     ///
-    /// Works like SIGTERM, through the admin API. The instance reports not ready and keeps serving for
-    /// server.shutdown_delay. It then stops accepting connections and gives running requests server.shutdown_grace to
-    /// finish. Requires the admin token.
+    /// Works like SIGTERM, through the admin API. The instance reports not ready and keeps serving
+    /// for server.shutdown_delay. It then stops accepting connections and gives running requests
+    /// server.shutdown_grace to finish. Requires the admin token.
     ///
-    /// Exits with 0 once draining starts, and 69 if the admin API is unreachable or rejects the token. Errors in the
-    /// configuration file do not stop it, so it suits a Kubernetes preStop hook.
+    /// Exits with 0 once draining starts, and 69 if the admin API is unreachable or rejects the
+    /// token. Errors in the configuration file do not stop it, so it suits a Kubernetes preStop
+    /// hook.
     Drain(AdminArgs),
     Doctor(doctor::Args),
     Migrate(migrate::Args),
@@ -111,8 +113,8 @@ enum Command {
     Openapi(openapi::Args),
     /// Print the JSON Schema of the configuration file
     ///
-    /// For completion and inline help in your editor, save the output as oncegate.schema.json and add `#:schema
-    /// ./oncegate.schema.json` as the first line of your configuration.
+    /// For completion and inline help in your editor, save the output as oncegate.schema.json and
+    /// add `#:schema ./oncegate.schema.json` as the first line of your configuration.
     Schema,
     /// Print a shell completion script
     ///
@@ -141,7 +143,8 @@ impl Cli {
         }
     }
 
-    /// Runs the command. A command that has already reported its own failure returns `Ok` with the exit code.
+    /// Runs the command. A command that has already reported its own failure returns `Ok` with the
+    /// exit code.
     fn execute(self) -> Result<Exit, CliError> {
         match self.command {
             Command::Run(args) => run::execute(args),
@@ -184,7 +187,12 @@ mod tests {
             for sub in command.get_subcommands() {
                 assert!(sub.get_about().is_some(), "{}", sub.get_name());
                 for argument in sub.get_arguments() {
-                    assert!(argument.get_help().is_some(), "{} {}", sub.get_name(), argument.get_id());
+                    assert!(
+                        argument.get_help().is_some(),
+                        "{} {}",
+                        sub.get_name(),
+                        argument.get_id()
+                    );
                 }
                 check(sub);
             }
@@ -194,10 +202,19 @@ mod tests {
 
     #[test]
     fn help_lists_all_exit_codes() {
-        let codes =
-            [Exit::Ok, Exit::Failed, Exit::Usage, Exit::Unavailable, Exit::CannotBind, Exit::StoreFile, Exit::Config];
-        let listed: Vec<u8> =
-            AFTER_HELP.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
+        let codes = [
+            Exit::Ok,
+            Exit::Failed,
+            Exit::Usage,
+            Exit::Unavailable,
+            Exit::CannotBind,
+            Exit::StoreFile,
+            Exit::Config,
+        ];
+        let listed: Vec<u8> = AFTER_HELP
+            .lines()
+            .filter_map(|line| line.split_whitespace().next()?.parse().ok())
+            .collect();
         assert_eq!(listed, codes.map(|code| code as u8));
     }
 }

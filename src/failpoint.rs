@@ -1,7 +1,7 @@
 //! Injects crashes, panics and deliberate bugs for the crash tests.
 //!
-//! Failpoints exist only with the `failpoints` cargo feature and in unit tests. In other builds these functions compile
-//! to nothing. Three environment variables control them:
+//! Failpoints exist only with the `failpoints` cargo feature and in unit tests. In other builds
+//! these functions compile to nothing. Three environment variables control them:
 //!
 //! - `ONCEGATE_CRASH_AT`: the [`Point`] at which the process kills itself with SIGKILL.
 //! - `ONCEGATE_PANIC_AT`: the [`Point`] at which the current task panics.
@@ -11,7 +11,8 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumIter, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub(crate) enum Point {
-    /// After checking that the claim's lease is still valid, and before anything is written to the upstream.
+    /// After checking that the claim's lease is still valid, and before anything is written to the
+    /// upstream.
     Dispatch,
     /// After the first request bytes are written to the upstream socket.
     Dispatched,

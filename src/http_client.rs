@@ -1,7 +1,8 @@
-//! The HTTP/1.1 client for JWKS downloads, trace export and the CLI. Proxied requests use [`crate::upstream`] instead.
+//! The HTTP/1.1 client for JWKS downloads, trace export and the CLI. Proxied requests use
+//! [`crate::upstream`] instead.
 //!
-//! The client does not follow redirects and never sends a request twice. If a pooled connection turns out to be closed,
-//! the request moves to a new connection only if none of it was written.
+//! The client does not follow redirects and never sends a request twice. If a pooled connection
+//! turns out to be closed, the request moves to a new connection only if none of it was written.
 
 use std::{error::Error, iter, sync::Arc, time::Duration};
 
@@ -65,55 +66,86 @@ pub(crate) struct HttpClient {
 }
 
 impl HttpClient {
-    /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://` URLs.
+    /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://`
+    /// URLs.
     pub(crate) fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
         let config = tls.map_or_else(
-            || Arc::new(ClientConfig::builder().with_root_certificates(RootCertStore::empty()).with_no_client_auth()),
+            || {
+                Arc::new(
+                    ClientConfig::builder()
+                        .with_root_certificates(RootCertStore::empty())
+                        .with_no_client_auth(),
+                )
+            },
             tls::Client::config,
         );
         let mut tcp = HttpConnector::new();
         tcp.enforce_http(false); // Also accept `https://` URLs.
-        Self { client: Client::builder(TokioExecutor::new()).build(HttpsConnector::from((tcp, config))), limits }
+        Self {
+            client: Client::builder(TokioExecutor::new())
+                .build(HttpsConnector::from((tcp, config))),
+            limits,
+        }
     }
 
-    /// Sends a request with an absolute URL and returns the response, whatever its status. Dropping the future closes
-    /// the connection.
+    /// Sends a request with an absolute URL and returns the response, whatever its status. Dropping
+    /// the future closes the connection.
     ///
     /// # Errors
     /// Fails unless a complete response arrives within the client's [`Limits`].
-    pub(crate) async fn send(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
+    pub(crate) async fn send(
+        &self,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<Bytes>, RequestError> {
         let agent = HeaderValue::from_static(concat!("oncegate/", env!("CARGO_PKG_VERSION")));
-        request.headers_mut().entry(header::USER_AGENT).or_insert(agent);
-        // The metadata is set once a connection exists, which tells a response timeout from a connect timeout.
+        request
+            .headers_mut()
+            .entry(header::USER_AGENT)
+            .or_insert(agent);
+        // The metadata is set once a connection exists, which tells a response timeout from a
+        // connect timeout.
         let connection = capture_connection(&mut request);
         match tokio::time::timeout(self.limits.timeout, self.exchange(request)).await {
             Ok(result) => result,
-            Err(_) if connection.connection_metadata().is_some() => Err(RequestError::Timeout(self.limits.timeout)),
+            Err(_) if connection.connection_metadata().is_some() => {
+                Err(RequestError::Timeout(self.limits.timeout))
+            }
             Err(_) => Err(RequestError::Connect("connection timed out".to_owned())),
         }
     }
 
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
-        let response = self.client.request(request.map(Full::new)).await.map_err(|error| {
-            match (error.is_connect(), tls::find_tls_error(&error)) {
-                (true, Some(cause)) => RequestError::Tls(cause.clone()),
-                (true, None) => RequestError::Connect(root_cause(&error)),
-                (false, _) => RequestError::Response(root_cause(&error)),
-            }
-        })?;
+        let response =
+            self.client
+                .request(request.map(Full::new))
+                .await
+                .map_err(
+                    |error| match (error.is_connect(), tls::find_tls_error(&error)) {
+                        (true, Some(cause)) => RequestError::Tls(cause.clone()),
+                        (true, None) => RequestError::Connect(root_cause(&error)),
+                        (false, _) => RequestError::Response(root_cause(&error)),
+                    },
+                )?;
         let (head, body) = response.into_parts();
         let limit = self.limits.max_body_bytes;
         match Limited::new(body, limit).collect().await {
             Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),
-            Err(error) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge { status: head.status, limit }),
+            Err(error) if error.is::<LengthLimitError>() => Err(RequestError::TooLarge {
+                status: head.status,
+                limit,
+            }),
             Err(error) => Err(RequestError::Response(root_cause(&*error))),
         }
     }
 }
 
-/// Returns the message of the innermost error. The outer ones are generic, such as `client error (Connect)`.
+/// Returns the message of the innermost error. The outer ones are generic, such as
+/// `client error (Connect)`.
 fn root_cause(error: &(dyn Error + 'static)) -> String {
-    iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error).to_string()
+    iter::successors(Some(error), |&error| error.source())
+        .last()
+        .unwrap_or(error)
+        .to_string()
 }
 
 #[cfg(test)]
@@ -127,7 +159,10 @@ mod tests {
 
     use super::*;
 
-    const LIMITS: Limits = Limits { timeout: Duration::from_secs(60), max_body_bytes: 1024 };
+    const LIMITS: Limits = Limits {
+        timeout: Duration::from_secs(60),
+        max_body_bytes: 1024,
+    };
 
     async fn listen() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -152,19 +187,35 @@ mod tests {
 
     /// Returns the length of the response body, or the error message.
     async fn post(client: &HttpClient, url: &str) -> Result<usize, String> {
-        let result = client.send(Request::post(url).body(Bytes::new()).unwrap()).await;
-        result.map(|response| response.body().len()).map_err(|error| error.to_string())
+        let result = client
+            .send(Request::post(url).body(Bytes::new()).unwrap())
+            .await;
+        result
+            .map(|response| response.body().len())
+            .map_err(|error| error.to_string())
     }
 
     #[tokio::test]
     async fn post_is_not_resent_when_a_reused_connection_closes() {
         let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-        let (first, mut stream) =
-            tokio::join!(post(&client, &url), respond(&listener, "HTTP/1.1 204 No Content\r\n\r\n"));
+        let (first, mut stream) = tokio::join!(
+            post(&client, &url),
+            respond(&listener, "HTTP/1.1 204 No Content\r\n\r\n")
+        );
         assert_eq!(first, Ok(0));
-        let (second, ()) = tokio::join!(post(&client, &url), async move { read_head(&mut stream).await });
-        assert_eq!(second.unwrap_err(), "connection closed before message completed");
-        assert!(listener.into_std().unwrap().accept().is_err(), "the client opened another connection");
+        let (second, ()) =
+            tokio::join!(
+                post(&client, &url),
+                async move { read_head(&mut stream).await }
+            );
+        assert_eq!(
+            second.unwrap_err(),
+            "connection closed before message completed"
+        );
+        assert!(
+            listener.into_std().unwrap().accept().is_err(),
+            "the client opened another connection"
+        );
     }
 
     #[tokio::test]
@@ -172,12 +223,20 @@ mod tests {
         let with_body = |length| format!("HTTP/1.1 404 Not Found\r\n\r\n{}", "x".repeat(length));
         for (response, expected) in [
             (with_body(1024).as_str(), Ok(1024)),
-            (with_body(1025).as_str(), Err("the response (404 Not Found) is larger than 1 KiB")),
-            ("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx", Err("end of file before message length reached")),
+            (
+                with_body(1025).as_str(),
+                Err("the response (404 Not Found) is larger than 1 KiB"),
+            ),
+            (
+                "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx",
+                Err("end of file before message length reached"),
+            ),
             ("SSH-2.0-hello\r\n", Err("invalid HTTP version parsed")),
         ] {
             let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-            let (result, ()) = tokio::join!(post(&client, &url), async { drop(respond(&listener, response).await) });
+            let (result, ()) = tokio::join!(post(&client, &url), async {
+                drop(respond(&listener, response).await)
+            });
             assert_eq!(result, expected.map_err(str::to_owned));
         }
     }
@@ -188,15 +247,22 @@ mod tests {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}/", socket.local_addr().unwrap());
-        let error = post(&HttpClient::new(None, LIMITS), &url).await.unwrap_err();
-        assert!(error.starts_with("cannot connect: Connection refused"), "{error}");
+        let error = post(&HttpClient::new(None, LIMITS), &url)
+            .await
+            .unwrap_err();
+        assert!(
+            error.starts_with("cannot connect: Connection refused"),
+            "{error}"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn timeout_covers_the_tls_handshake() {
         let (client, (_listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
         assert_eq!(
-            post(&client, &url.replace("http", "https")).await.unwrap_err(),
+            post(&client, &url.replace("http", "https"))
+                .await
+                .unwrap_err(),
             "cannot connect: connection timed out"
         );
     }
@@ -205,7 +271,8 @@ mod tests {
     async fn timeout_covers_the_body_and_closes_the_connection() {
         let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
         let (result, ()) = tokio::join!(post(&client, &url), async {
-            let mut stream = respond(&listener, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx").await;
+            let mut stream =
+                respond(&listener, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx").await;
             tokio::time::pause();
             assert!(stream.read_u8().await.is_err());
         });

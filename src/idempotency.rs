@@ -1,11 +1,11 @@
 //! The idempotency rules, as pure data types and functions.
 //!
-//! This module does no I/O and has no access to clocks or randomness. Callers pass in the current time and random claim
-//! tokens, which lets the model checker run the same rules as the proxy.
+//! This module does no I/O and has no access to clocks or randomness. Callers pass in the current
+//! time and random claim tokens, which lets the model checker run the same rules as the proxy.
 //!
-//! Each module imports only those before it: [`message`] reads HTTP messages, [`policy`] holds a route's settings,
-//! [`identity`] identifies an operation, [`record`] is what is stored about it, and [`protocol`] changes that record.
-//! [`probe`] and [`shadow`] build on them.
+//! Each module imports only those before it: [`message`] reads HTTP messages, [`policy`] holds a
+//! route's settings, [`identity`] identifies an operation, [`record`] is what is stored about it,
+//! and [`protocol`] changes that record. [`probe`] and [`shadow`] build on them.
 
 pub(crate) mod identity;
 pub(crate) mod message;
@@ -43,8 +43,8 @@ pub use self::{
         swap::{Expect, RecordSlot, SwapResult, Write},
     },
     record::{
-        ClaimToken, Record, RecordSummary, RouteName, State, StateKind, StoreTime, StoredRecord, UnknownReason,
-        WallMillis,
+        ClaimToken, Record, RecordSummary, RouteName, State, StateKind, StoreTime, StoredRecord,
+        UnknownReason, WallMillis,
         response::{NotStored, StoredBody, StoredResponse},
     },
 };

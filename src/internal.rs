@@ -17,13 +17,16 @@ pub mod failpoint {
 
 pub mod idempotency {
     pub use crate::idempotency::{
-        CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Disposition, Expect, Fingerprint, HashKey,
-        IdempotencyKey, Keyring, NotStored, Outcome, Policy, ProbePlan, Record, RecordId, RecordSlot, RecordSummary,
-        Rejection, RequestHead, RouteName, State, StateKind, StoreFailure, StoreKey, StoreTime, StoredBody,
-        StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
+        CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Disposition, Expect, Fingerprint,
+        HashKey, IdempotencyKey, Keyring, NotStored, Outcome, Policy, ProbePlan, Record, RecordId,
+        RecordSlot, RecordSummary, Rejection, RequestHead, RouteName, State, StateKind,
+        StoreFailure, StoreKey, StoreTime, StoredBody, StoredRecord, StoredResponse, SwapResult,
+        UnknownReason, WallMillis, Write,
         identity::stamp::{Insertion, Stamp},
         message::{FieldSource, Message},
-        policy::{BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown, probe_plan::ProbePath},
+        policy::{
+            BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown, probe_plan::ProbePath,
+        },
         probe::verdict::{ProbeResponse, Verdict},
         protocol::swap::WriteKind,
         record::{
@@ -32,10 +35,14 @@ pub mod idempotency {
         },
     };
     pub mod acquire {
-        pub use crate::idempotency::protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step};
+        pub use crate::idempotency::protocol::acquire::{
+            Acquire, Conditions, Event, ProbeOutcome, Step,
+        };
     }
     pub mod codec {
-        pub use crate::idempotency::record::codec::{DecodeError, HEADER_LEN, decode, encode, response_offset};
+        pub use crate::idempotency::record::codec::{
+            DecodeError, HEADER_LEN, decode, encode, response_offset,
+        };
     }
     pub mod decide {
         pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, on_outcome};
@@ -59,8 +66,9 @@ pub mod server {
 
 pub mod store {
     pub use crate::store::{
-        Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord, LoadError, Location,
-        OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings, Store, StoreError,
+        Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord,
+        LoadError, Location, OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings,
+        Store, StoreError,
         backend::{Change, Part, Row, RowPage, Selection, When, Written},
         memory::MemoryBackend,
         open, open_with_budget,

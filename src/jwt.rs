@@ -1,10 +1,12 @@
 //! Verifies JWT Bearer tokens for routes with `scope = ["jwt:CLAIM"]`.
 //!
-//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period. `key_set` parses
-//! the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token against them.
-//! [`crate::idempotency::identity::caller`] derives the caller from the verified claims.
+//! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period.
+//! `key_set` parses the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token
+//! against them. [`crate::idempotency::identity::caller`] derives the caller from the verified
+//! claims.
 //!
-//! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate without any check.
+//! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate
+//! without any check.
 
 mod key_set;
 mod refresh;
@@ -23,8 +25,8 @@ use crate::{
     tls,
 };
 
-/// Returns the URI or subject that identifies the caller in the first certificate of `pem`, or `None` if it has
-/// neither. Does not verify the certificate.
+/// Returns the URI or subject that identifies the caller in the first certificate of `pem`, or
+/// `None` if it has neither. Does not verify the certificate.
 ///
 /// # Errors
 /// Fails if `pem` contains no certificate.
@@ -94,14 +96,17 @@ impl Verifier {
         Arc::new(Self { settings, cache })
     }
 
-    /// Returns a verifier for reloaded settings. If the JWKS location is unchanged, it shares this verifier's cache and
-    /// triggers a refresh.
+    /// Returns a verifier for reloaded settings. If the JWKS location is unchanged, it shares this
+    /// verifier's cache and triggers a refresh.
     pub fn reconfigure(&self, settings: Settings) -> Arc<Self> {
         if settings.jwks != self.settings.jwks {
             return Self::new(settings);
         }
         self.cache.refresh_now();
-        Arc::new(Self { settings, cache: Arc::clone(&self.cache) })
+        Arc::new(Self {
+            settings,
+            cache: Arc::clone(&self.cache),
+        })
     }
 
     /// Returns whether the last JWKS refresh failed.
@@ -111,20 +116,24 @@ impl Verifier {
 
     /// Verifies `token` and returns its claims.
     ///
-    /// An unknown signing key triggers a JWKS refresh, which can take [`FETCH_TIMEOUT`]. These refreshes are limited to
-    /// one per 30 seconds across all callers.
+    /// An unknown signing key triggers a JWKS refresh, which can take [`FETCH_TIMEOUT`]. These
+    /// refreshes are limited to one per 30 seconds across all callers.
     ///
     /// # Errors
     /// Fails if the token is invalid or the keys are unavailable.
     pub async fn verify(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
-        let Some(cached) = self.cache.cached() else { return Err(VerifyError::KeysUnavailable) };
+        let Some(cached) = self.cache.cached() else {
+            return Err(VerifyError::KeysUnavailable);
+        };
         match self.verify_with(token, &cached) {
             Err(rejection) if rejection.needs_key_refresh() => {}
             result => return result.map_err(VerifyError::Rejected),
         }
         // Verify again with the current keys, whether or not the refresh succeeded.
         let _ = self.cache.refresh_on_demand(&cached).await;
-        let Some(cached) = self.cache.cached() else { return Err(VerifyError::KeysUnavailable) };
+        let Some(cached) = self.cache.cached() else {
+            return Err(VerifyError::KeysUnavailable);
+        };
         match self.verify_with(token, &cached) {
             // The token may be signed by a new key that could not be fetched.
             Err(rejection) if rejection.needs_key_refresh() && self.cache.is_failing() => {
@@ -134,7 +143,8 @@ impl Verifier {
         }
     }
 
-    /// Like [`Verifier::verify`], but never waits. An unknown signing key triggers a background refresh.
+    /// Like [`Verifier::verify`], but never waits. An unknown signing key triggers a background
+    /// refresh.
     ///
     /// # Errors
     /// Fails if the token is invalid under the cached keys, or no keys are cached.

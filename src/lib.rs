@@ -1,22 +1,30 @@
 //! A reverse proxy that adds `Idempotency-Key` support to an unmodified HTTP API.
 //!
-//! When a request has an idempotency key, oncegate *claims* a record for that caller and key, forwards the request,
-//! stores the response, and replays it to every retry. If the response is lost or the process crashes, the outcome is
-//! *unknown*, and by default the request is not sent again.
+//! When a request has an idempotency key, oncegate *claims* a record for that caller and key,
+//! forwards the request, stores the response, and replays it to every retry. If the response is
+//! lost or the process crashes, the outcome is *unknown*, and by default the request is not sent
+//! again.
 //!
-//! This library is the implementation of the `oncegate` binary, which uses only [`Cli`]. Its modules are private,
-//! so read them with `cargo doc --document-private-items`.
+//! This library is the implementation of the `oncegate` binary, which uses only [`Cli`]. Its
+//! modules are private, so read them with `cargo doc --document-private-items`.
 //!
 //! # Where to start
 //!
-//! - [`idempotency`] defines records, their state transitions, and all decisions about them. It performs no I/O.
-//! - [`store`] holds the records. Every change to a record is a compare-and-swap, [`store::Store::swap`].
-//! - [`server`] accepts connections, [`proxy`] handles each request, and [`upstream`] sends it to the API.
+//! - [`idempotency`] defines records, their state transitions, and all decisions about them. It
+//!   performs no I/O.
+//! - [`store`] holds the records. Every change to a record is a compare-and-swap,
+//!   [`store::Store::swap`].
+//! - [`server`] accepts connections, [`proxy`] handles each request, and [`upstream`] sends it to
+//!   the API.
 //! - [`cli`] loads the [`config`], and [`app`] starts, reloads and stops the other components.
 //!
-//! `docs/architecture.md` has the full module map, the request flow, the record state diagram and the invariants.
+//! `docs/architecture.md` has the full module map, the request flow, the record state diagram and
+//! the invariants.
 
-#![allow(rustdoc::private_intra_doc_links, reason = "the documentation is built with the private items")]
+#![allow(
+    rustdoc::private_intra_doc_links,
+    reason = "the documentation is built with the private items"
+)]
 
 // `idempotency` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
 #[deny(clippy::disallowed_methods, clippy::disallowed_types)]
@@ -50,5 +58,9 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Formats `host:port`, with an IPv6 address in brackets.
 fn format_host_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }
 }

@@ -1,14 +1,17 @@
 //! Handles requests: validates them, applies idempotency, and calls the upstream.
 //!
-//! `service` validates and routes each request. Unprotected requests go to `passthrough`, or to `shadow` in shadow
-//! mode. A protected request, one with an idempotency key on an enforcing route, takes three steps in `protect`:
+//! `service` validates and routes each request. Unprotected requests go to `passthrough`, or to
+//! `shadow` in shadow mode. A protected request, one with an idempotency key on an enforcing route,
+//! takes three steps in `protect`:
 //!
-//! 1. `identify` determines the caller, and `operation` buffers the body and computes the fingerprint.
+//! 1. `identify` determines the caller, and `operation` buffers the body and computes the
+//!    fingerprint.
 //! 2. `acquire` claims the record, or finds that the request must be replayed or rejected.
 //! 3. `execute` calls the upstream and stores the outcome, in a task that the client cannot cancel.
 //!
-//! `request` holds what the client sent, and `reply` builds what it receives. This file defines what requests
-//! share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload replaces.
+//! `request` holds what the client sent, and `reply` builds what it receives. This file defines
+//! what requests share: the long-lived [`Proxy`], and the [`ConfigSnapshot`] that a reload
+//! replaces.
 
 pub(crate) mod access_log;
 pub(crate) mod body;
@@ -59,12 +62,13 @@ pub struct Settings {
     pub tls: Option<tls::server::Server>,
     /// Networks whose forwarding headers are trusted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
-    /// Headers listed as `trusted-header:NAME` in any route's `scope`. They are removed unless the peer is a trusted
-    /// proxy.
+    /// Headers listed as `trusted-header:NAME` in any route's `scope`. They are removed unless the
+    /// peer is a trusted proxy.
     pub trusted_headers: Vec<http::HeaderName>,
     /// Headers that carry the key on any route.
     pub key_headers: Vec<http::HeaderName>,
-    /// Headers that carry the key or identify the caller on any route. They are removed from request trailers.
+    /// Headers that carry the key or identify the caller on any route. They are removed from
+    /// request trailers.
     pub key_and_scope_headers: Arc<[http::HeaderName]>,
     /// The client settings for each lookup service, by the URL in `probe.upstream`.
     pub lookup_services: BTreeMap<String, upstream::Settings>,
@@ -74,7 +78,8 @@ pub struct Settings {
     pub max_header_bytes: usize,
     /// Time allowed to receive a request head, from its first byte.
     pub header_timeout: Duration,
-    /// Time for which the body of a protected request may stall, or fall behind 1 KiB per second, before it gets 408.
+    /// Time for which the body of a protected request may stall, or fall behind 1 KiB per second,
+    /// before it gets 408.
     pub body_timeout: Duration,
     /// How long a keep-alive connection may stay idle.
     pub idle_timeout: Duration,
@@ -111,7 +116,8 @@ pub enum ListenAddress {
     Unix(PathBuf),
 }
 
-/// The reloadable configuration. A reload replaces it atomically, and each request keeps the snapshot it started with.
+/// The reloadable configuration. A reload replaces it atomically, and each request keeps the
+/// snapshot it started with.
 #[derive(Debug)]
 pub struct ConfigSnapshot {
     /// `[server]` and `[limits]`
@@ -130,13 +136,14 @@ pub struct ConfigSnapshot {
     route_metrics: Vec<Arc<RouteMetrics>>,
     /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
-    /// The warning about forwarding headers from an untrusted peer. It is logged again after a reload.
+    /// The warning about forwarding headers from an untrusted peer. It is logged again after a
+    /// reload.
     untrusted_peer_warning: Once,
 }
 
 impl ConfigSnapshot {
-    /// Creates a snapshot and registers metrics for its routes. Routes that existed before a reload keep their
-    /// counters.
+    /// Creates a snapshot and registers metrics for its routes. Routes that existed before a reload
+    /// keep their counters.
     pub fn new(
         settings: Settings,
         routes: RouteTable,
@@ -146,10 +153,14 @@ impl ConfigSnapshot {
         metrics: &Metrics,
     ) -> Self {
         let all = routes.routes.iter().chain([&routes.defaults]);
-        let route_metrics = all.map(|route| metrics.route(&route.name, route.policy.mode)).collect();
+        let route_metrics = all
+            .map(|route| metrics.route(&route.name, route.policy.mode))
+            .collect();
         let services = settings.lookup_services.iter();
         Self {
-            lookup_services: services.map(|(url, service)| (url.clone(), Upstream::new(service.clone()))).collect(),
+            lookup_services: services
+                .map(|(url, service)| (url.clone(), Upstream::new(service.clone())))
+                .collect(),
             settings,
             routes,
             upstream,
@@ -164,10 +175,12 @@ impl ConfigSnapshot {
     /// Returns the client for the probes of `route`: that of its lookup service, or else the API's.
     fn probe_upstream(&self, route: &Route) -> &Upstream {
         let url = route.policy.probe().and_then(|plan| plan.upstream.as_ref());
-        url.and_then(|url| self.lookup_services.get(url)).unwrap_or(&self.upstream)
+        url.and_then(|url| self.lookup_services.get(url))
+            .unwrap_or(&self.upstream)
     }
 
-    /// Returns the argument for [`Upstream::acquire_permit`]. Without a `[[route]]`, no other route needs permits.
+    /// Returns the argument for [`Upstream::acquire_permit`]. Without a `[[route]]`, no other route
+    /// needs permits.
     fn permit_share<'r>(&self, route: &'r RouteName) -> Option<&'r RouteName> {
         (!self.routes.routes.is_empty()).then_some(route)
     }
@@ -193,7 +206,8 @@ pub struct Proxy {
     probe_checks: protect::probe::check::ProbeChecks,
     recent_executions: suspected_duplicates::RecentExecutions,
     executions: Arc<limits::ExecutionLimiter>,
-    /// Counts each route's waiting duplicates, in the same way as `executions` counts its running executions.
+    /// Counts each route's waiting duplicates, in the same way as `executions` counts its running
+    /// executions.
     waiting: Arc<limits::ExecutionLimiter>,
     abandoned: limits::AbandonedLimiter,
     new_keys: limits::NewKeyLimiter,
@@ -201,10 +215,11 @@ pub struct Proxy {
     shadow: shadow::ShadowState,
     /// Running requests and tunnels. Shutdown waits for them until the grace period expires.
     pub(crate) requests: TaskTracker,
-    /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short time beyond the grace
-    /// period.
+    /// Tasks that still have to store an outcome or release a claim. Shutdown gives them a short
+    /// time beyond the grace period.
     pub(crate) outcome_tasks: TaskTracker,
-    /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken for a loop.
+    /// This process's name in `Via`. It is random so that a chain of two instances is not mistaken
+    /// for a loop.
     pseudonym: String,
 }
 
@@ -256,19 +271,39 @@ impl Proxy {
         let config = self.config.load();
         let gauge = |name, help, value: u64| Sample::gauge(name, help, value as f64);
         let mut samples = vec![
-            gauge("oncegate_body_memory_bytes", "Memory counted against limits.body_memory", used),
-            gauge("oncegate_body_memory_limit_bytes", "Memory limit for buffered bodies (limits.body_memory)", limit),
+            gauge(
+                "oncegate_body_memory_bytes",
+                "Memory counted against limits.body_memory",
+                used,
+            ),
+            gauge(
+                "oncegate_body_memory_limit_bytes",
+                "Memory limit for buffered bodies (limits.body_memory)",
+                limit,
+            ),
             gauge(
                 "oncegate_waiters_limit",
                 "Maximum number of waiting duplicate requests (limits.waiters)",
                 u64::try_from(config.settings.waiters).unwrap_or(u64::MAX),
             ),
         ];
-        let is_failing = config.verifier.as_ref().is_some_and(|verifier| verifier.is_failing());
+        let is_failing = config
+            .verifier
+            .as_ref()
+            .is_some_and(|verifier| verifier.is_failing());
         let help = "1 if refreshing the JWT verification keys (jwt.jwks) is failing, otherwise 0";
-        samples.push(gauge("oncegate_jwks_refresh_failing", help, is_failing.into()));
+        samples.push(gauge(
+            "oncegate_jwks_refresh_failing",
+            help,
+            is_failing.into(),
+        ));
         samples.extend(config.tracer.samples());
-        samples.extend(self.metrics.shadow_routes().iter().flat_map(|route| self.shadow.report.samples(route)));
+        samples.extend(
+            self.metrics
+                .shadow_routes()
+                .iter()
+                .flat_map(|route| self.shadow.report.samples(route)),
+        );
         samples
     }
 }

@@ -1,13 +1,14 @@
 //! Selects the route for a request by method, host and path, and then by its [`when`] conditions.
 //!
-//! Among the routes that match all three, the most specific path template wins, and ties go to those with `when`, and
-//! then to the first in the file. The host pattern does not affect precedence. If no route matches, `[defaults]`
-//! applies.
+//! Among the routes that match all three, the most specific path template wins, and ties go to
+//! those with `when`, and then to the first in the file. The host pattern does not affect
+//! precedence. If no route matches, `[defaults]` applies.
 //!
-//! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass a route. The
-//! upstream still receives the path exactly as the client sent it.
+//! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass
+//! a route. The upstream still receives the path exactly as the client sent it.
 //!
-//! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds unreachable routes.
+//! The table also keeps `%2F` and method override headers from bypassing `key.required`, and finds
+//! unreachable routes.
 
 mod host;
 pub(crate) mod id_settings;
@@ -23,7 +24,8 @@ pub(crate) use path::{PathTemplate, canonical};
 use when::FailedCondition;
 
 use crate::idempotency::{
-    Admission, IdempotencyKey, InvalidRequest, PassthroughReason, Policy, Rejection, RequestHead, RouteName,
+    Admission, IdempotencyKey, InvalidRequest, PassthroughReason, Policy, Rejection, RequestHead,
+    RouteName,
     identity::fingerprint::overriding_methods,
     policy::{Mode, condition::Condition},
     protocol::decide,
@@ -44,8 +46,9 @@ pub struct Route {
     pub own_fields: OwnFields,
 }
 
-/// The `reference` and `stamp` that are set on a route itself, in configuration syntax. Its requests are expected to
-/// supply them, whereas those in `[defaults]` may be meant for other routes.
+/// The `reference` and `stamp` that are set on a route itself, in configuration syntax. Its
+/// requests are expected to supply them, whereas those in `[defaults]` may be meant for other
+/// routes.
 #[derive(Clone, Debug, Default)]
 pub struct OwnFields {
     /// The entries of `reference`.
@@ -69,30 +72,45 @@ pub struct Matcher {
 
 impl Matcher {
     fn case(&self) -> path::Case {
-        if self.ignore_case { path::Case::Ignored } else { path::Case::Sensitive }
+        if self.ignore_case {
+            path::Case::Ignored
+        } else {
+            path::Case::Sensitive
+        }
     }
 
     /// Returns a matcher for every path on every host.
     pub fn any() -> Self {
-        Self { path: PathTemplate::any(), host: None, ignore_case: false, when: Vec::new() }
+        Self {
+            path: PathTemplate::any(),
+            host: None,
+            ignore_case: false,
+            when: Vec::new(),
+        }
     }
 
-    /// Returns whether `self` matches every request that `other` does, with an equally specific template.
+    /// Returns whether `self` matches every request that `other` does, with an equally specific
+    /// template.
     fn covers(&self, other: &Self) -> bool {
         let host = match (&self.host, &other.host) {
             (None, _) => true,
             (Some(_), None) => false,
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
-        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other` matches.
+        // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
+        // matches.
         host && (self.ignore_case || !other.ignore_case)
             && self.path.is_equivalent(&other.path, self.case())
-            && self.when.iter().all(|ours| other.when.iter().any(|theirs| theirs.implies(ours)))
+            && self
+                .when
+                .iter()
+                .all(|ours| other.when.iter().any(|theirs| theirs.implies(ours)))
     }
 }
 
 impl Route {
-    /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no client data.
+    /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no
+    /// client data.
     pub fn template(&self) -> Option<&str> {
         (&*self.name.0 != RouteName::DEFAULTS).then(|| self.matcher.path.as_str())
     }
@@ -102,18 +120,23 @@ impl Route {
         self.policy.mode == Mode::Enforce && !self.policy.methods.is_empty()
     }
 
-    /// Decides whether a request on this route is protected, like [`decide::admit`], and applies `key.per_path`.
+    /// Decides whether a request on this route is protected, like [`decide::admit`], and applies
+    /// `key.per_path`.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-        const AMBIGUOUS: Rejection =
-            Rejection::RequestInvalid(InvalidRequest::Http("the path must not contain a dot segment or %2F"));
+        const AMBIGUOUS: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
+            "the path must not contain a dot segment or %2F",
+        ));
         let admission = decide::admit(&self.policy, head, body);
         if !self.policy.key.per_path {
             return admission;
         }
         match admission {
-            Admission::Passthrough(reason) if reason != PassthroughReason::NoKey => Admission::Passthrough(reason),
-            // The upstream may give an ambiguous path to another handler, whose response would then be stored under the
-            // key of the canonical path. Such a path is rejected even if the request has no key.
+            Admission::Passthrough(reason) if reason != PassthroughReason::NoKey => {
+                Admission::Passthrough(reason)
+            }
+            // The upstream may give an ambiguous path to another handler, whose response would then
+            // be stored under the key of the canonical path. Such a path is rejected even if the
+            // request has no key.
             _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
                 Admission::Shadow(Err(AMBIGUOUS))
             }
@@ -130,14 +153,19 @@ impl Route {
     /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.
     pub fn key_on_path(&self, key: IdempotencyKey, path: &str) -> IdempotencyKey {
         let path = canonical(path);
-        key.on_path(if self.matcher.ignore_case { path::fold_case(&path) } else { path.into_owned() })
+        key.on_path(if self.matcher.ignore_case {
+            path::fold_case(&path)
+        } else {
+            path.into_owned()
+        })
     }
 
     /// Returns whether this route is tried before `other`.
     fn precedes(&self, other: &Self) -> bool {
         let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
         let rank = |route: &Self| (route.matcher.when.is_empty(), route.index);
-        ours.is_more_specific_than(theirs) || (rank(self) < rank(other) && !theirs.is_more_specific_than(ours))
+        ours.is_more_specific_than(theirs)
+            || (rank(self) < rank(other) && !theirs.is_more_specific_than(ours))
     }
 
     /// Returns whether this route is selected for some requests that also match `other`.
@@ -149,8 +177,15 @@ impl Route {
         let (ours, theirs) = (&self.matcher, &other.matcher);
         hosts
             && ours.path.overlaps(&theirs.path)
-            && !ours.when.iter().any(|ours| theirs.when.iter().any(|theirs| ours.contradicts(theirs)))
-            && self.policy.methods.iter().any(|method| other.policy.methods.contains(method))
+            && !ours
+                .when
+                .iter()
+                .any(|ours| theirs.when.iter().any(|theirs| ours.contradicts(theirs)))
+            && self
+                .policy
+                .methods
+                .iter()
+                .any(|method| other.policy.methods.contains(method))
             && self.precedes(other)
     }
 }
@@ -162,8 +197,8 @@ pub struct RouteTable {
     pub routes: Vec<Arc<Route>>,
     /// The fallback for requests that match no route.
     pub defaults: Arc<Route>,
-    /// The host and port sent upstream for a request without `Host`. Such a request is also matched against this value,
-    /// so that a client cannot bypass a route by omitting `Host`.
+    /// The host and port sent upstream for a request without `Host`. Such a request is also matched
+    /// against this value, so that a client cannot bypass a route by omitting `Host`.
     pub authority: String,
 }
 
@@ -174,7 +209,8 @@ pub struct Routed<'t> {
     pub route: &'t Arc<Route>,
     /// How to handle the request.
     pub admission: Admission,
-    /// Set if `when` needs the body. Admit the request again with its body, unless that has more than this many bytes.
+    /// Set if `when` needs the body. Admit the request again with its body, unless that has more
+    /// than this many bytes.
     pub body_limit: Option<u64>,
     /// Why each route with `when` that was tried has not been selected.
     pub failed: Vec<FailedCondition<'t>>,
@@ -183,7 +219,10 @@ pub struct Routed<'t> {
 impl RouteTable {
     /// Returns the routes in file order, with `[defaults]` last.
     pub fn all(&self) -> impl Iterator<Item = &Route> {
-        self.routes.iter().chain([&self.defaults]).map(AsRef::as_ref)
+        self.routes
+            .iter()
+            .chain([&self.defaults])
+            .map(AsRef::as_ref)
     }
 
     /// Returns the routes that enforce idempotency, in file order, with `[defaults]` last.
@@ -191,42 +230,57 @@ impl RouteTable {
         self.all().filter(|route| route.is_enforcing())
     }
 
-    /// Returns the routes that a request may get, in the order in which they are tried. All but the last have `when`.
-    /// The last is the defaults (for any method) if no other route matches.
+    /// Returns the routes that a request may get, in the order in which they are tried. All but the
+    /// last have `when`. The last is the defaults (for any method) if no other route matches.
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
-    /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function first treats it as a
-    /// separator. If no resulting route requires an idempotency key but one for the other interpretation does, those
-    /// are returned. A client therefore cannot use `%2F` to bypass `key.required`.
+    /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function
+    /// first treats it as a separator. If no resulting route requires an idempotency key but one
+    /// for the other interpretation does, those are returned. A client therefore cannot use `%2F`
+    /// to bypass `key.required`.
     pub fn candidates(&self, method: &Method, authority: &str, path: &str) -> Vec<&Route> {
         let find = |path: &str| -> Vec<&Route> {
             let (conditional, fallback) = self.find_canonical(method, authority, path);
-            conditional.into_iter().chain([fallback]).map(AsRef::as_ref).collect()
+            conditional
+                .into_iter()
+                .chain([fallback])
+                .map(AsRef::as_ref)
+                .collect()
         };
-        let any_requires_key = |routes: &Vec<&Route>| routes.iter().any(|route| requires_key(route, method));
+        let any_requires_key =
+            |routes: &Vec<&Route>| routes.iter().any(|route| requires_key(route, method));
         let routes = find(&canonical(path));
         let alternates = path::canonical_with_encoded_slashes(path).map(|path| find(&path));
-        alternates.filter(|others| any_requires_key(others) && !any_requires_key(&routes)).unwrap_or(routes)
+        alternates
+            .filter(|others| any_requires_key(others) && !any_requires_key(&routes))
+            .unwrap_or(routes)
     }
 
-    /// Returns the route for a request and the decision to protect, reject or only forward the request.
+    /// Returns the route for a request and the decision to protect, reject or only forward the
+    /// request.
     ///
-    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of as a separator, only
-    /// if the request would otherwise be unprotected. The record ID of a protected request must not depend on another
-    /// route's `key.required`.
+    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of
+    /// as a separator, only if the request would otherwise be unprotected. The record ID of a
+    /// protected request must not depend on another route's `key.required`.
     ///
-    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and [`Routed::body_limit`].
+    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and
+    /// [`Routed::body_limit`].
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
         let admit_on = |path: &str| match self.find_canonical(head.method, head.authority, path) {
-            (conditional, route) if conditional.is_empty() => {
-                Routed { route, admission: route.admit(head, body), body_limit: None, failed: Vec::new() }
-            }
+            (conditional, route) if conditional.is_empty() => Routed {
+                route,
+                admission: route.admit(head, body),
+                body_limit: None,
+                failed: Vec::new(),
+            },
             (conditional, fallback) => when::select(&conditional, fallback, head, body),
         };
         let routed = admit_on(&canonical(head.target));
-        if (routed.route.policy.mode != Mode::Enforce || matches!(routed.admission, Admission::Passthrough(_)))
-            && let Some(other) = path::canonical_with_encoded_slashes(head.target).map(|path| admit_on(&path))
+        if (routed.route.policy.mode != Mode::Enforce
+            || matches!(routed.admission, Admission::Passthrough(_)))
+            && let Some(other) =
+                path::canonical_with_encoded_slashes(head.target).map(|path| admit_on(&path))
             && requires_key(other.route, head.method)
         {
             return other;
@@ -234,20 +288,39 @@ impl RouteTable {
         routed
     }
 
-    /// Returns the matching routes with `when`, in the order in which they are tried, and the route that follows them.
-    fn find_canonical(&self, method: &Method, authority: &str, path: &str) -> (Vec<&Arc<Route>>, &Arc<Route>) {
-        let authority = if authority.is_empty() { &self.authority } else { authority };
+    /// Returns the matching routes with `when`, in the order in which they are tried, and the route
+    /// that follows them.
+    fn find_canonical(
+        &self,
+        method: &Method,
+        authority: &str,
+        path: &str,
+    ) -> (Vec<&Arc<Route>>, &Arc<Route>) {
+        let authority = if authority.is_empty() {
+            &self.authority
+        } else {
+            authority
+        };
         // The path is case-folded only if a route needs that.
         let (host, folded) = (host::from_authority(authority), OnceCell::new());
         let matches = |matcher: &Matcher| {
-            let path = if matcher.ignore_case { folded.get_or_init(|| path::fold_case(path)).as_str() } else { path };
-            matcher.path.matches(path, matcher.case()) && matcher.host.as_ref().is_none_or(|own| own.matches(host))
+            let path = if matcher.ignore_case {
+                folded.get_or_init(|| path::fold_case(path)).as_str()
+            } else {
+                path
+            };
+            matcher.path.matches(path, matcher.case())
+                && matcher.host.as_ref().is_none_or(|own| own.matches(host))
         };
         let (mut conditional, mut best) = (Vec::new(), None::<&Arc<Route>>);
         for route in &self.routes {
             let better = || best.is_none_or(|best| route.precedes(best));
             if route.policy.has_method(method) && better() && matches(&route.matcher) {
-                if route.matcher.when.is_empty() { best = Some(route) } else { conditional.push(route) }
+                if route.matcher.when.is_empty() {
+                    best = Some(route)
+                } else {
+                    conditional.push(route)
+                }
             }
         }
         if !conditional.is_empty() {
@@ -257,29 +330,46 @@ impl RouteTable {
         (conditional, best.unwrap_or(&self.defaults))
     }
 
-    /// Rejects a request whose method override header would bypass `key.required`, whether or not the request is
-    /// protected. An earlier rejection takes precedence. Call this with the final result of [`admit`](Self::admit).
+    /// Rejects a request whose method override header would bypass `key.required`, whether or not
+    /// the request is protected. An earlier rejection takes precedence. Call this with the final
+    /// result of [`admit`](Self::admit).
     pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
-        let bypasses_key =
-            |overridden| self.override_bypasses_key(head.method, head.authority, head.target, &overridden);
-        if !matches!(admission, Admission::Reject(_)) && overriding_methods(head.headers).any(bypasses_key) {
+        let bypasses_key = |overridden| {
+            self.override_bypasses_key(head.method, head.authority, head.target, &overridden)
+        };
+        if !matches!(admission, Admission::Reject(_))
+            && overriding_methods(head.headers).any(bypasses_key)
+        {
             return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
         }
         admission
     }
 
-    /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route that requires an
-    /// idempotency key for the `overridden` method.
+    /// Returns whether a method override, such as `X-HTTP-Method-Override`, would bypass a route
+    /// that requires an idempotency key for the `overridden` method.
     ///
-    /// The proxy selects a route by the actual method, whereas the upstream may act on the override.
-    fn override_bypasses_key(&self, method: &Method, authority: &str, path: &str, overridden: &Method) -> bool {
-        let [actual, routes] = [method, overridden].map(|method| self.candidates(method, authority, path));
-        let are_same = actual.iter().map(|route| route.index).eq(routes.iter().map(|route| route.index));
-        routes.iter().any(|route| requires_key(route, overridden) && !(are_same && requires_key(route, method)))
+    /// The proxy selects a route by the actual method, whereas the upstream may act on the
+    /// override.
+    fn override_bypasses_key(
+        &self,
+        method: &Method,
+        authority: &str,
+        path: &str,
+        overridden: &Method,
+    ) -> bool {
+        let [actual, routes] =
+            [method, overridden].map(|method| self.candidates(method, authority, path));
+        let are_same = actual
+            .iter()
+            .map(|route| route.index)
+            .eq(routes.iter().map(|route| route.index));
+        routes.iter().any(|route| {
+            requires_key(route, overridden) && !(are_same && requires_key(route, method))
+        })
     }
 
-    /// Returns the preceding routes that together match every request of `route`, or `None` if `route` can be selected.
-    /// The list is empty if `route` has no methods.
+    /// Returns the preceding routes that together match every request of `route`, or `None` if
+    /// `route` can be selected. The list is empty if `route` has no methods.
     pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
         let methods = &route.policy.methods;
         let covers = |other: &&Route| {
@@ -287,8 +377,17 @@ impl RouteTable {
                 && other.matcher.covers(&route.matcher)
                 && other.policy.methods.iter().any(|one| methods.contains(one))
         };
-        let others: Vec<&Route> = self.routes.iter().map(AsRef::as_ref).filter(covers).collect();
-        let is_covered = |method| others.iter().any(|other| other.policy.methods.contains(method));
+        let others: Vec<&Route> = self
+            .routes
+            .iter()
+            .map(AsRef::as_ref)
+            .filter(covers)
+            .collect();
+        let is_covered = |method| {
+            others
+                .iter()
+                .any(|other| other.policy.methods.contains(method))
+        };
         methods.iter().all(is_covered).then_some(others)
     }
 }
@@ -308,8 +407,8 @@ mod tests {
     use crate::idempotency::{
         HashKey,
         policy::{
-            BodyFormat, FingerprintRules, InFlight, KeyRules, OnStoreDown, OnUnknown, ReplayRules, ScopeRules,
-            StatusClasses,
+            BodyFormat, FingerprintRules, InFlight, KeyRules, OnStoreDown, OnUnknown, ReplayRules,
+            ScopeRules, StatusClasses,
         },
     };
 
@@ -317,9 +416,16 @@ mod tests {
         Policy {
             mode: Mode::Enforce,
             methods: methods.to_vec(),
-            key: KeyRules { required, ..KeyRules::default() },
+            key: KeyRules {
+                required,
+                ..KeyRules::default()
+            },
             scope: ScopeRules::default(),
-            fingerprint: FingerprintRules { body: BodyFormat::Raw, ignore: Vec::new(), headers: Vec::new() },
+            fingerprint: FingerprintRules {
+                body: BodyFormat::Raw,
+                ignore: Vec::new(),
+                headers: Vec::new(),
+            },
             in_flight: InFlight::Reject,
             lease: Duration::from_secs(30),
             retention: Duration::from_secs(60),
@@ -341,8 +447,17 @@ mod tests {
     }
 
     fn route(name: &str, path: &str, methods: &[Method]) -> Route {
-        let matcher = Matcher { path: PathTemplate::parse(path).unwrap(), ..Matcher::any() };
-        Route { name: name.into(), matcher, policy: policy(methods, false), index: 0, own_fields: OwnFields::default() }
+        let matcher = Matcher {
+            path: PathTemplate::parse(path).unwrap(),
+            ..Matcher::any()
+        };
+        Route {
+            name: name.into(),
+            matcher,
+            policy: policy(methods, false),
+            index: 0,
+            own_fields: OwnFields::default(),
+        }
     }
 
     impl Route {
@@ -377,8 +492,16 @@ mod tests {
             index: routes.len(),
             own_fields: OwnFields::default(),
         };
-        let routes = routes.into_iter().enumerate().map(|(index, route)| Arc::new(Route { index, ..route })).collect();
-        RouteTable { routes, defaults: Arc::new(defaults), authority: "own.example:9000".to_owned() }
+        let routes = routes
+            .into_iter()
+            .enumerate()
+            .map(|(index, route)| Arc::new(Route { index, ..route }))
+            .collect();
+        RouteTable {
+            routes,
+            defaults: Arc::new(defaults),
+            authority: "own.example:9000".to_owned(),
+        }
     }
 
     fn route_name(table: &RouteTable, method: &Method, host: &str, path: &str) -> String {
@@ -399,11 +522,23 @@ mod tests {
         let mut reversed = routes();
         reversed.reverse();
         for table in [table(routes()), table(reversed)] {
-            assert_eq!(route_name(&table, &Method::POST, "a", "/payments/refunds"), "text");
-            assert_eq!(route_name(&table, &Method::POST, "a", "/payments/42"), "any");
-            assert_eq!(route_name(&table, &Method::POST, "a", "/payments/42/lines"), "rest");
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", "/payments/refunds"),
+                "text"
+            );
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", "/payments/42"),
+                "any"
+            );
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", "/payments/42/lines"),
+                "rest"
+            );
             assert_eq!(route_name(&table, &Method::POST, "a", "/payments"), "rest");
-            assert_eq!(route_name(&table, &Method::POST, "a", "/payment"), "_defaults");
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", "/payment"),
+                "_defaults"
+            );
         }
     }
 
@@ -414,17 +549,31 @@ mod tests {
             route("second", "/a/{y}", POST).host("api.example.com"),
             route("third", "/a/{z}", POST),
         ]);
-        assert_eq!(route_name(&table, &Method::POST, "api.example.com", "/a/1"), "first");
-        assert_eq!(route_name(&table, &Method::POST, "example.org", "/a/1"), "third");
+        assert_eq!(
+            route_name(&table, &Method::POST, "api.example.com", "/a/1"),
+            "first"
+        );
+        assert_eq!(
+            route_name(&table, &Method::POST, "example.org", "/a/1"),
+            "third"
+        );
     }
 
     #[test]
     fn unlisted_method_does_not_match() {
-        let table =
-            table(vec![route("post", "/payments/{id}", POST), route("put", "/payments/{*rest}", &[Method::PUT])]);
+        let table = table(vec![
+            route("post", "/payments/{id}", POST),
+            route("put", "/payments/{*rest}", &[Method::PUT]),
+        ]);
         assert_eq!(route_name(&table, &Method::PUT, "a", "/payments/1"), "put");
-        assert_eq!(route_name(&table, &Method::POST, "a", "/payments/1"), "post");
-        assert_eq!(route_name(&table, &Method::DELETE, "a", "/payments/1"), "_defaults");
+        assert_eq!(
+            route_name(&table, &Method::POST, "a", "/payments/1"),
+            "post"
+        );
+        assert_eq!(
+            route_name(&table, &Method::DELETE, "a", "/payments/1"),
+            "_defaults"
+        );
     }
 
     #[test]
@@ -439,10 +588,23 @@ mod tests {
             "/z/../api/./payments",
             "/api/payments?x",
         ] {
-            assert_eq!(route_name(&table, &Method::POST, "a", path), "pay", "{path}");
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", path),
+                "pay",
+                "{path}"
+            );
         }
-        for path in ["/API/payments", "/api/payments.json", "/api/payments%20", "/api/%2570ayments"] {
-            assert_eq!(route_name(&table, &Method::POST, "a", path), "_defaults", "{path}");
+        for path in [
+            "/API/payments",
+            "/api/payments.json",
+            "/api/payments%20",
+            "/api/%2570ayments",
+        ] {
+            assert_eq!(
+                route_name(&table, &Method::POST, "a", path),
+                "_defaults",
+                "{path}"
+            );
         }
     }
 
@@ -452,7 +614,9 @@ mod tests {
         off.policy.mode = Mode::Off;
         let table = table(vec![
             route("transfer", "/acc/{id}/transfers", POST).required(),
-            route("loose", "/Loose/{id}/x", POST).required().ignore_case(),
+            route("loose", "/Loose/{id}/x", POST)
+                .required()
+                .ignore_case(),
             route("files", "/files/{*rest}", POST),
             route("file", "/files/{name}", POST).required(),
             route("free", "/free/{id}/x", POST),
@@ -482,24 +646,41 @@ mod tests {
                 "{path}"
             );
         }
-        assert_eq!(route_name(&table, &Method::PUT, "a", "/acc/1%2fx/transfers"), "_defaults");
-        assert!(!override_bypasses_key(&table, "/acc/1%2fx/transfers", &Method::PUT));
+        assert_eq!(
+            route_name(&table, &Method::PUT, "a", "/acc/1%2fx/transfers"),
+            "_defaults"
+        );
+        assert!(!override_bypasses_key(
+            &table,
+            "/acc/1%2fx/transfers",
+            &Method::PUT
+        ));
     }
 
     #[test]
     fn key_required_does_not_change_route_of_keyed_request() {
-        let key = HeaderMap::from_iter([(HeaderName::from_static("idempotency-key"), HeaderValue::from_static("k1"))]);
+        let key = HeaderMap::from_iter([(
+            HeaderName::from_static("idempotency-key"),
+            HeaderValue::from_static("k1"),
+        )]);
         for required in [false, true] {
             let mut order = route("order", "/orders/{id}", POST);
             order.policy.key.required = required;
             let table = table(vec![order]);
             let admitted = |headers| {
                 table.admit(
-                    &RequestHead { method: &Method::POST, authority: "a", target: "/orders/2024%2f113", headers },
+                    &RequestHead {
+                        method: &Method::POST,
+                        authority: "a",
+                        target: "/orders/2024%2f113",
+                        headers,
+                    },
                     None,
                 )
             };
-            let Routed { route, admission, .. } = admitted(&key);
+            let Routed {
+                route, admission, ..
+            } = admitted(&key);
             assert!(matches!(admission, Admission::Protect(_)));
             assert_eq!(&*route.name.0, "_defaults");
             let is_rejected = matches!(admitted(&HeaderMap::new()).admission, Admission::Reject(_));
@@ -510,15 +691,27 @@ mod tests {
     #[test]
     fn encoded_slash_cannot_bypass_defaults_requiring_key() {
         let mut table = table(vec![route("hooks", "/hooks/{*rest}", POST)]);
-        table.defaults = Arc::new(Route { policy: policy(POST, true), ..route("_defaults", "/", POST) });
+        table.defaults = Arc::new(Route {
+            policy: policy(POST, true),
+            ..route("_defaults", "/", POST)
+        });
         assert_eq!(route_name(&table, &Method::POST, "a", "/hooks/1"), "hooks");
-        assert_eq!(route_name(&table, &Method::POST, "a", "/hooks/1%2f2"), "hooks");
-        assert_eq!(route_name(&table, &Method::POST, "a", "/hooks%2f1"), "_defaults");
+        assert_eq!(
+            route_name(&table, &Method::POST, "a", "/hooks/1%2f2"),
+            "hooks"
+        );
+        assert_eq!(
+            route_name(&table, &Method::POST, "a", "/hooks%2f1"),
+            "_defaults"
+        );
     }
 
     #[test]
     fn ignore_case_is_per_route() {
-        let table = table(vec![route("exact", "/pay", POST), route("loose", "/PAY", POST).ignore_case()]);
+        let table = table(vec![
+            route("exact", "/pay", POST),
+            route("loose", "/PAY", POST).ignore_case(),
+        ]);
         assert_eq!(route_name(&table, &Method::POST, "a", "/pay"), "exact");
         assert_eq!(route_name(&table, &Method::POST, "a", "/Pay"), "loose");
     }
@@ -526,8 +719,14 @@ mod tests {
     #[test]
     fn host_must_match() {
         let table = table(vec![route("api", "/pay", POST).host("api.example.com")]);
-        assert_eq!(route_name(&table, &Method::POST, "API.example.com:8080", "/pay"), "api");
-        assert_eq!(route_name(&table, &Method::POST, "example.com", "/pay"), "_defaults");
+        assert_eq!(
+            route_name(&table, &Method::POST, "API.example.com:8080", "/pay"),
+            "api"
+        );
+        assert_eq!(
+            route_name(&table, &Method::POST, "example.com", "/pay"),
+            "_defaults"
+        );
         assert_eq!(route_name(&table, &Method::POST, "", "/pay"), "_defaults");
         let own = self::table(vec![route("own", "/pay", POST).host("own.example")]);
         assert_eq!(
@@ -562,7 +761,10 @@ mod tests {
         assert!(override_bypasses_key(&table, "/pay", &Method::POST));
         assert!(override_bypasses_key(&table, "/%70ay/", &Method::POST));
         assert!(override_bypasses_key(&table, "/pay/other", &Method::POST));
-        assert!(!override_bypasses_key(&table, "/pay/free", &Method::POST), "a plain POST needs no key there");
+        assert!(
+            !override_bypasses_key(&table, "/pay/free", &Method::POST),
+            "a plain POST needs no key there"
+        );
         assert!(!override_bypasses_key(&table, "/pay", &Method::PUT));
         assert!(!override_bypasses_key(&table, "/off", &Method::POST));
         assert!(!override_bypasses_key(&table, "/elsewhere", &Method::POST));
@@ -571,7 +773,10 @@ mod tests {
     #[test]
     fn method_override_is_checked_against_defaults() {
         let mut table = table(vec![]);
-        table.defaults = Arc::new(Route { policy: policy(&[Method::POST], true), ..route("_defaults", "/", POST) });
+        table.defaults = Arc::new(Route {
+            policy: policy(&[Method::POST], true),
+            ..route("_defaults", "/", POST)
+        });
         assert!(override_bypasses_key(&table, "/anything", &Method::POST));
         assert!(!override_bypasses_key(&table, "/anything", &Method::PATCH));
     }
@@ -592,11 +797,18 @@ mod tests {
             route("exact", "/w", POST).host("a.example"),
         ]);
         let describe = |route: &Arc<Route>| {
-            let others: Vec<_> = table.covering_routes(route)?.iter().map(|other| other.index).collect();
+            let others: Vec<_> = table
+                .covering_routes(route)?
+                .iter()
+                .map(|other| other.index)
+                .collect();
             Some(format!("{} {others:?}", route.name))
         };
         let unreachable: Vec<_> = table.routes.iter().filter_map(describe).collect();
-        assert_eq!(unreachable, ["both [0, 1]", "host [0, 2, 3]", "none []", "exact [8]"]);
+        assert_eq!(
+            unreachable,
+            ["both [0, 1]", "host [0, 2, 3]", "none []", "exact [8]"]
+        );
     }
 
     /// Returns a route whose key header differs from the defaults.
@@ -618,7 +830,11 @@ mod tests {
             route("orders", "/partners/orders", &[Method::PATCH]),
             route("orders", "/{a}/{b}/c", &[Method::PUT]),
         ] {
-            assert_eq!(id_settings(vec![disjoint.clone(), partners("/partners/{*rest}", POST)]), alone, "{disjoint:?}");
+            assert_eq!(
+                id_settings(vec![disjoint.clone(), partners("/partners/{*rest}", POST)]),
+                alone,
+                "{disjoint:?}"
+            );
         }
         assert_eq!(
             id_settings(vec![route("a", "/a", POST)]),
@@ -632,7 +848,10 @@ mod tests {
             route("orders", "/partners/{any}", &[Method::PATCH, Method::POST]),
         ] {
             assert_ne!(
-                id_settings(vec![overlapping.clone(), partners("/partners/{*rest}", POST)]),
+                id_settings(vec![
+                    overlapping.clone(),
+                    partners("/partners/{*rest}", POST)
+                ]),
                 alone,
                 "{overlapping:?}"
             );
@@ -642,9 +861,18 @@ mod tests {
     #[test]
     fn custom_route_matcher_and_tie_order_affect_id_settings() {
         let one = id_settings(vec![partners("/partners/{id}", POST)]);
-        assert_ne!(id_settings(vec![partners("/partners/{id}", &[Method::PATCH])]), one);
-        assert_ne!(id_settings(vec![partners("/partners/{id}", POST).ignore_case()]), one);
-        assert_ne!(id_settings(vec![partners("/partners/{id}", POST).host("h")]), one);
+        assert_ne!(
+            id_settings(vec![partners("/partners/{id}", &[Method::PATCH])]),
+            one
+        );
+        assert_ne!(
+            id_settings(vec![partners("/partners/{id}", POST).ignore_case()]),
+            one
+        );
+        assert_ne!(
+            id_settings(vec![partners("/partners/{id}", POST).host("h")]),
+            one
+        );
 
         let other = || route("plain", "/partners/{name}", POST);
         let partners = || partners("/partners/{id}", POST);
@@ -653,8 +881,15 @@ mod tests {
             id_settings(vec![other(), partners()]),
             "order matters for tied routes"
         );
-        let a = || Route { name: "a".into(), ..self::partners("/a", POST) };
+        let a = || Route {
+            name: "a".into(),
+            ..self::partners("/a", POST)
+        };
         let b = || self::partners("/b", POST);
-        assert_eq!(id_settings(vec![a(), b()]), id_settings(vec![b(), a()]), "order is ignored for disjoint routes");
+        assert_eq!(
+            id_settings(vec![a(), b()]),
+            id_settings(vec![b(), a()]),
+            "order is ignored for disjoint routes"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Process-wide infrastructure: worker threads, graceful shutdown, the body memory budget and clocks.
+//! Process-wide infrastructure: worker threads, graceful shutdown, the body memory budget and
+//! clocks.
 
 pub(crate) mod atomic_instant;
 pub(crate) mod blocking;

@@ -1,8 +1,9 @@
 //! The HTTP server that clients connect to.
 //!
-//! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each request to the
-//! [`Proxy`]. The other modules handle sockets, timeouts and safe connection closing. This file holds the state that
-//! they share, and *drains* the server at shutdown: it waits for running requests, then for their connections.
+//! `listener` accepts connections, `connection` drives hyper on each one, and `request` passes each
+//! request to the [`Proxy`]. The other modules handle sockets, timeouts and safe connection
+//! closing. This file holds the state that they share, and *drains* the server at shutdown: it
+//! waits for running requests, then for their connections.
 
 mod backlog;
 mod client;
@@ -26,16 +27,18 @@ use crate::{
     telemetry::metrics::Sample,
 };
 
-/// Time allowed for storing unknown outcomes once the shutdown grace period has expired. It is short because the
-/// process must then exit within one second.
+/// Time allowed for storing unknown outcomes once the shutdown grace period has expired. It is
+/// short because the process must then exit within one second.
 const FINAL_WRITES_TIMEOUT: Duration = Duration::from_millis(300);
-/// Time allowed at the end of shutdown for sending error responses to the requests that were aborted.
+/// Time allowed at the end of shutdown for sending error responses to the requests that were
+/// aborted.
 const FINAL_RESPONSES_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Serves a [`Proxy`] to clients and tracks their connections.
 pub struct Server {
     proxy: Arc<Proxy>,
-    /// Open client connections, for `server.max_connections`. Shutdown waits for them to flush their last responses.
+    /// Open client connections, for `server.max_connections`. Shutdown waits for them to flush
+    /// their last responses.
     connections: TaskTracker,
     /// Wakes the accept loop after a connection closes or the limit changes.
     capacity_changed: Notify,
@@ -47,7 +50,12 @@ impl Server {
     /// Creates a server for `proxy`. Call [`serve`](Self::serve) to start accepting connections.
     pub fn new(proxy: Arc<Proxy>) -> Arc<Self> {
         let (connections, drained) = (TaskTracker::new(), CancellationToken::new());
-        Arc::new(Self { proxy, connections, capacity_changed: Notify::new(), drained })
+        Arc::new(Self {
+            proxy,
+            connections,
+            capacity_changed: Notify::new(),
+            drained,
+        })
     }
 
     /// Replaces the configuration for new connections and requests.
@@ -58,9 +66,16 @@ impl Server {
 
     /// Returns the server's and the proxy's metrics that are sampled at scrape time.
     pub fn samples(&self) -> Vec<Sample> {
-        let (open, limit) = (self.connections.len(), self.proxy.config.load().settings.max_connections);
+        let (open, limit) = (
+            self.connections.len(),
+            self.proxy.config.load().settings.max_connections,
+        );
         let mut samples = vec![
-            Sample::gauge("oncegate_connections", "Open client connections", open as f64),
+            Sample::gauge(
+                "oncegate_connections",
+                "Open client connections",
+                open as f64,
+            ),
             Sample::gauge(
                 "oncegate_connections_limit",
                 "Maximum number of client connections (server.max_connections)",
@@ -71,19 +86,22 @@ impl Server {
         samples
     }
 
-    /// Serves connections on `workers` until shutdown has drained all requests or its grace period has expired.
+    /// Serves connections on `workers` until shutdown has drained all requests or its grace period
+    /// has expired.
     pub async fn serve(self: Arc<Self>, listener: Listener, workers: Arc<Workers>) {
         let proxy = &self.proxy;
         accept_loop(&self, &listener, &workers).await;
         drop(listener);
-        // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new tasks.
+        // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new
+        // tasks.
         for tracker in [&proxy.requests, &proxy.outcome_tasks, &self.connections] {
             tracker.close();
         }
         let drain = async {
             proxy.requests.wait().await;
             proxy.outcome_tasks.wait().await;
-            // Wait again: a finished execution may have spawned a task to read the rest of an abandoned response.
+            // Wait again: a finished execution may have spawned a task to read the rest of an
+            // abandoned response.
             proxy.requests.wait().await;
             // An upstream that responded early may still be receiving a request body.
             proxy.config.load_full().upstream.wait_for_uploads().await;
@@ -94,11 +112,16 @@ impl Server {
             () = drain => return,
             () = proxy.shutdown.reached(Phase::GraceExpired) => {}
         }
-        // The grace period has expired. Executions now store unknown outcomes and reply; all other work is aborted.
-        if tokio::time::timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait()).await.is_err() {
+        // The grace period has expired. Executions now store unknown outcomes and reply; all other
+        // work is aborted.
+        if tokio::time::timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait())
+            .await
+            .is_err()
+        {
             tracing::error!(
                 claims = proxy.outcome_tasks.len(),
-                "shutting down before all outcomes were stored; they become unknown when their leases expire"
+                "shutting down before all outcomes were stored; they become unknown when their \
+                 leases expire"
             );
         }
         let final_responses = async {
@@ -106,7 +129,10 @@ impl Server {
             self.drained.cancel();
             self.connections.wait().await;
         };
-        if tokio::time::timeout(FINAL_RESPONSES_TIMEOUT, final_responses).await.is_err() {
+        if tokio::time::timeout(FINAL_RESPONSES_TIMEOUT, final_responses)
+            .await
+            .is_err()
+        {
             tracing::warn!(
                 requests = proxy.requests.len(),
                 "aborted requests that were still running after server.shutdown_grace"

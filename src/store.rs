@@ -1,12 +1,14 @@
 //! Record storage: one [`Store`] over a memory, embedded, PostgreSQL or Redis [`Backend`].
 //!
-//! A store provides compare-and-swap on records with expiry. It contains no policy: [`crate::idempotency`] decides what
-//! to write and how to respond when the store fails.
+//! A store provides compare-and-swap on records with expiry. It contains no policy:
+//! [`crate::idempotency`] decides what to write and how to respond when the store fails.
 //!
-//! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a request unprotected.
-//! [`Store::swap`] does not report that error during a quarantine, or once it has seen a record.
+//! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a
+//! request unprotected. [`Store::swap`] does not report that error during a quarantine, or once it
+//! has seen a record.
 //!
-//! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or has lost data.
+//! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or
+//! has lost data.
 
 pub(crate) mod backend;
 mod compress;
@@ -67,7 +69,8 @@ pub(crate) use self::{
 };
 use crate::{
     idempotency::{
-        ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
+        ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write,
+        WriteKind,
         protocol::swap::{Condition, Transition},
     },
     runtime::memory_budget::MemoryBudget,
@@ -79,9 +82,10 @@ const MAX_READ_ATTEMPTS: usize = 4;
 
 /// Linearizable record storage with expiry, timed by the backend's clock.
 ///
-/// Every operation finishes within `store.timeout`, except that a listing or a large response is transferred in steps
-/// that may queue and take one timeout each. Dropping a future leaves the result unknown, as with
-/// [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`] if the backend does.
+/// Every operation finishes within `store.timeout`, except that a listing or a large response is
+/// transferred in steps that may queue and take one timeout each. Dropping a future leaves the
+/// result unknown, as with [`StoreError::Indeterminate`]. Every method fails with a [`StoreError`]
+/// if the backend does.
 pub struct Store {
     /// Empty while [`open_or_retry`] is still trying.
     backend: OnceLock<Box<dyn Backend>>,
@@ -99,7 +103,10 @@ pub struct Store {
 impl Store {
     /// Creates a store over `backend` that counts the responses it reads against `budget`.
     pub fn new(backend: Box<dyn Backend>, settings: &Settings, budget: &MemoryBudget) -> Self {
-        Self { backend: OnceLock::from(backend), ..Self::without_backend(settings, budget) }
+        Self {
+            backend: OnceLock::from(backend),
+            ..Self::without_backend(settings, budget)
+        }
     }
 
     fn without_backend(settings: &Settings, budget: &MemoryBudget) -> Self {
@@ -114,23 +121,34 @@ impl Store {
         }
     }
 
-    /// Atomically applies `write` if the record matches `expect`, as specified by [`Transition::new`].
+    /// Atomically applies `write` if the record matches `expect`, as specified by
+    /// [`Transition::new`].
     ///
-    /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap returns the existing
-    /// record, but omits a large response unless [`Write::needs_response`] is true.
-    pub async fn swap(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+    /// Makes one attempt. On success the write is as durable as the backend allows. A refused swap
+    /// returns the existing record, but omits a large response unless [`Write::needs_response`] is
+    /// true.
+    pub async fn swap(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        write: &Write,
+    ) -> Result<SwapResult, StoreError> {
         // Rare paths are boxed, because this future is part of every request's.
         if let (Expect::Unreadable, Write::Delete) = (expect, write) {
             return Box::pin(self.delete_unreadable(id)).await;
         }
-        let Write::Claim(Record { token, .. }) = write else { return self.write(id, expect, write).await };
+        let Write::Claim(Record { token, .. }) = write else {
+            return self.write(id, expect, write).await;
+        };
         let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.write(id, expect, write).await,
         };
         let result = match written {
             Ok(swapped) => return self.verify_claim(*token, swapped),
-            Err(refusal @ (StoreError::Suspended(_) | StoreError::Refused(_))) if expect == Expect::Absent => {
+            Err(refusal @ (StoreError::Suspended(_) | StoreError::Refused(_)))
+                if expect == Expect::Absent =>
+            {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
             }
             Err(error) => Err(error),
@@ -144,7 +162,12 @@ impl Store {
         }
     }
 
-    async fn write(&self, id: &RecordId, expect: Expect, write: &Write) -> Result<SwapResult, StoreError> {
+    async fn write(
+        &self,
+        id: &RecordId,
+        expect: Expect,
+        write: &Write,
+    ) -> Result<SwapResult, StoreError> {
         let (started, transition) = (Instant::now(), Transition::new(expect, write));
         let result = self.write_unmetered(id, expect, write, &transition).await;
         self.record_metrics(metric_label(transition.kind), started, result)
@@ -171,7 +194,9 @@ impl Store {
         drop(change);
         drop(pending_usage);
         // A check also reports the data loss that makes a claim unsafe.
-        if (is_estimated && self.usage.is_check_due()) || matches!(written, Err(StoreError::UnsafeClaim(_))) {
+        if (is_estimated && self.usage.is_check_due())
+            || matches!(written, Err(StoreError::UnsafeClaim(_)))
+        {
             self.recheck.notify_one();
         }
         let current = match written? {
@@ -179,81 +204,132 @@ impl Store {
             Written::Changed => return Ok(SwapResult::Applied),
             Written::Conflict(None) => None,
             Written::Conflict(Some(row)) => {
-                self.rows.decode(backend, id, row, |current| write.needs_response(current)).await?
+                self.rows
+                    .decode(backend, id, row, |current| write.needs_response(current))
+                    .await?
             }
         };
         Ok(SwapResult::refused(expect, write, current))
     }
 
     /// Checks the result of a claim against a suspension that began while it was being written.
-    fn verify_claim(&self, token: ClaimToken, swapped: SwapResult) -> Result<SwapResult, StoreError> {
+    fn verify_claim(
+        &self,
+        token: ClaimToken,
+        swapped: SwapResult,
+    ) -> Result<SwapResult, StoreError> {
         // A lack of space does not affect a claim that is stored.
-        let Some(reason) = self.suspensions.reason().filter(|reason| reason.may_hide_records()) else {
+        let Some(reason) = self
+            .suspensions
+            .reason()
+            .filter(|reason| reason.may_hide_records())
+        else {
             return Ok(swapped);
         };
         let is_stored = match &swapped {
             SwapResult::Applied | SwapResult::Recreated => true,
             // A conflict with the same token means that an earlier attempt stored this claim.
-            SwapResult::Conflict { current } => current.as_ref().is_some_and(|found| found.record.token == token),
+            SwapResult::Conflict { current } => current
+                .as_ref()
+                .is_some_and(|found| found.record.token == token),
         };
         if is_stored {
-            // The store may have missed an earlier record of this key, so the caller must release the claim unused.
+            // The store may have missed an earlier record of this key, so the caller must release
+            // the claim unused.
             return Err(StoreError::UnsafeClaim(reason));
         }
-        if reason.allows_replay() { Ok(swapped) } else { Err(StoreError::Suspended(reason)) }
+        if reason.allows_replay() {
+            Ok(swapped)
+        } else {
+            Err(StoreError::Suspended(reason))
+        }
     }
 
-    /// Returns the existing record after a claim was refused with `refusal`, so that replays work while the store is
-    /// suspended, full or read-only.
+    /// Returns the existing record after a claim was refused with `refusal`, so that replays work
+    /// while the store is suspended, full or read-only.
     async fn read_instead_of_claim(
         &self,
         id: &RecordId,
         token: ClaimToken,
         refusal: StoreError,
     ) -> Result<SwapResult, StoreError> {
-        let reason = if let StoreError::Suspended(reason) = refusal { Some(reason) } else { None };
+        let reason = if let StoreError::Suspended(reason) = refusal {
+            Some(reason)
+        } else {
+            None
+        };
         let allows_replay = reason.is_none_or(SuspendReason::allows_replay);
         match self.read(id).await {
-            // An earlier attempt wrote this claim. It was neither verified nor replicated, so it must not be used.
+            // An earlier attempt wrote this claim. It was neither verified nor replicated, so it
+            // must not be used.
             Ok(Some(found)) if found.record.token == token => {
                 Err(reason.map_or_else(|| refusal.for_existing_record(), StoreError::UnsafeClaim))
             }
             Ok(current @ Some(_)) if allows_replay => Ok(SwapResult::Conflict { current }),
-            Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => Err(error),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::NotLoaded(_))) if allows_replay => {
+                Err(error)
+            }
             // A suspension cannot end during an outage, and must not hide it.
             Err(error @ StoreError::Unreachable(_)) if reason.is_some() => Err(error),
             Ok(_) | Err(_) => Err(refusal),
         }
     }
 
-    /// Deletes the record only if it cannot be decoded. It has no usable token, so its first bytes identify it.
+    /// Deletes the record only if it cannot be decoded. It has no usable token, so its first bytes
+    /// identify it.
     async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
-        let changed = || StoreError::Indeterminate("the record changed while it was being released".into());
+        let changed =
+            || StoreError::Indeterminate("the record changed while it was being released".into());
         let backend = self.backend()?;
-        let Some(row) = backend.read(id, Part::Head).await? else { return Ok(SwapResult::Conflict { current: None }) };
+        let Some(row) = backend.read(id, Part::Head).await? else {
+            return Ok(SwapResult::Conflict { current: None });
+        };
         // Decode the response too, because it can be corrupt even if the first bytes are valid.
         match self.rows.decode(backend, id, row.clone(), |_| true).await {
             Err(StoreError::Corrupt(_)) => {}
             Err(error) => return Err(error),
             Ok(None) => return Err(changed()),
-            Ok(Some(readable)) => return Ok(SwapResult::Conflict { current: Some(readable) }),
+            Ok(Some(readable)) => {
+                return Ok(SwapResult::Conflict {
+                    current: Some(readable),
+                });
+            }
         }
-        let delete = Change { kind: WriteKind::Purge, row: None };
-        match backend.write(id, When::HasHead(&row.bytes), &delete).await? {
+        let delete = Change {
+            kind: WriteKind::Purge,
+            row: None,
+        };
+        match backend
+            .write(id, When::HasHead(&row.bytes), &delete)
+            .await?
+        {
             Written::Created | Written::Changed => Ok(SwapResult::Applied),
             Written::Conflict(None) => Ok(SwapResult::Conflict { current: None }),
             Written::Conflict(Some(_)) => Err(changed()),
         }
     }
 
-    /// Deletes a completed record, provided that it still has this token. Returns whether it was deleted.
+    /// Deletes a completed record, provided that it still has this token. Returns whether it was
+    /// deleted.
     ///
     /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
-        let when =
-            Condition { phases: &[RecordPhase::Completed], token: Some(token), min_unknown_for: Default::default() };
-        let (started, delete) = (Instant::now(), Change { kind: WriteKind::Purge, row: None });
-        let written = self.backend()?.write(id, When::Matches(&when), &delete).await;
+        let when = Condition {
+            phases: &[RecordPhase::Completed],
+            token: Some(token),
+            min_unknown_for: Default::default(),
+        };
+        let (started, delete) = (
+            Instant::now(),
+            Change {
+                kind: WriteKind::Purge,
+                row: None,
+            },
+        );
+        let written = self
+            .backend()?
+            .write(id, When::Matches(&when), &delete)
+            .await;
         Ok(self.record_metrics(StoreOp::Release, started, written)? == Written::Changed)
     }
 
@@ -265,31 +341,68 @@ impl Store {
             let mut head = backend.read(id, Part::Head).await?;
             for _ in 0..MAX_READ_ATTEMPTS {
                 let Some(row) = head else { return Ok(None) };
-                // `None` means that the record changed or expired while the rest of it was being read.
+                // `None` means that the record changed or expired while the rest of it was being
+                // read.
                 if let Some(stored) = self.rows.decode(backend, id, row, |_| true).await? {
                     return Ok(Some(stored));
                 }
-                head = backend.read(id, Part::Head).await.map_err(StoreError::for_existing_record)?;
+                head = backend
+                    .read(id, Part::Head)
+                    .await
+                    .map_err(StoreError::for_existing_record)?;
             }
-            Err(StoreError::Indeterminate("the record kept changing while it was being read".into()))
+            Err(StoreError::Indeterminate(
+                "the record kept changing while it was being read".into(),
+            ))
         });
         self.record_metrics(StoreOp::Get, started, read.await)
     }
 
-    /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`], or `None` if the cursor is not from this
-    /// store. The work per call is bounded regardless of the store's size.
-    pub async fn list(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
+    /// Returns a page of up to `limit` records, capped at [`MAX_PAGE_SIZE`], or `None` if the
+    /// cursor is not from this store. The work per call is bounded regardless of the store's size.
+    pub async fn list(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<Page>, StoreError> {
         let started = Instant::now();
-        self.record_metrics(StoreOp::List, started, self.list_unmetered(which, from, limit).await)
+        self.record_metrics(
+            StoreOp::List,
+            started,
+            self.list_unmetered(which, from, limit).await,
+        )
     }
 
-    /// Like [`list`](Self::list), for background work, which must not appear in the latency and error metrics.
-    async fn list_unmetered(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<Page>, StoreError> {
-        let page = self.backend()?.scan(which, from, limit.clamp(1, MAX_PAGE_SIZE)).await?;
-        Ok(page.map(|Page { records, next, is_complete }| {
-            let records = records.iter().map(|(id, row)| ListedRecord { id: *id, summary: self.rows.summary(id, row) });
-            Page { records: records.collect(), next, is_complete }
-        }))
+    /// Like [`list`](Self::list), for background work, which must not appear in the latency and
+    /// error metrics.
+    async fn list_unmetered(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<Page>, StoreError> {
+        let page = self
+            .backend()?
+            .scan(which, from, limit.clamp(1, MAX_PAGE_SIZE))
+            .await?;
+        Ok(page.map(
+            |Page {
+                 records,
+                 next,
+                 is_complete,
+             }| {
+                let records = records.iter().map(|(id, row)| ListedRecord {
+                    id: *id,
+                    summary: self.rows.summary(id, row),
+                });
+                Page {
+                    records: records.collect(),
+                    next,
+                    is_complete,
+                }
+            },
+        ))
     }
 
     /// See [`Backend::rebuild_index`].
@@ -310,21 +423,27 @@ impl Store {
     pub async fn ping(&self) -> Result<(), StoreError> {
         let started = Instant::now();
         self.record_metrics(StoreOp::Ping, started, self.backend()?.ping().await)?;
-        self.suspensions.reason().map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        self.suspensions
+            .reason()
+            .map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
-    /// Returns whether `reason` is one of the reasons for which some or all new claims are suspended.
+    /// Returns whether `reason` is one of the reasons for which some or all new claims are
+    /// suspended.
     pub(crate) fn is_suspended_for(&self, reason: SuspendReason) -> bool {
         self.suspensions.is_suspended_for(reason)
-            || self.backend().is_ok_and(|backend| backend.is_suspended_for(reason))
+            || self
+                .backend()
+                .is_ok_and(|backend| backend.is_suspended_for(reason))
     }
 
     /// Starts recording `metrics`, and suspending claims on low capacity.
     ///
-    /// Runs one check before returning, then checks in the background until the store is dropped. Claims are suspended
-    /// until a check has succeeded.
+    /// Runs one check before returning, then checks in the background until the store is dropped.
+    /// Claims are suspended until a check has succeeded.
     pub async fn start_health_checks(self: &Arc<Self>, metrics: StoreMetrics) {
-        self.suspensions.suspend_silently(SuspendReason::DataUnverified);
+        self.suspensions
+            .suspend_silently(SuspendReason::DataUnverified);
         self.metrics.get_or_init(|| metrics);
         let mut tracker = HealthTracker::default();
         self.check_health(&mut tracker).await;
@@ -341,11 +460,16 @@ impl Store {
     async fn check_health(&self, tracker: &mut HealthTracker) {
         let started = Instant::now();
         self.usage.begin_check();
-        let result = self.record_metrics(StoreOp::Health, started, async { self.backend()?.health().await }.await);
+        let result = self.record_metrics(
+            StoreOp::Health,
+            started,
+            async { self.backend()?.health().await }.await,
+        );
         if let Some(metrics) = self.metrics.get() {
             metrics.set_up(result.is_ok());
         }
-        // After a failure, claims stay as they are. A backend that can lose data also checks for that in each claim.
+        // After a failure, claims stay as they are. A backend that can lose data also checks for
+        // that in each claim.
         let Ok(health) = result else { return };
         self.usage.finish_check(health.space);
         self.data_losses.store(health.data_losses, Relaxed);
@@ -359,10 +483,14 @@ impl Store {
 
     /// Returns how full the store is, without I/O.
     pub fn usage(&self) -> Usage {
-        Usage { ratio: self.usage.ratio(), is_suspended: self.suspensions.reason().is_some() }
+        Usage {
+            ratio: self.usage.ratio(),
+            is_suspended: self.suspensions.reason().is_some(),
+        }
     }
 
-    /// Returns the fraction of the size limit that was in use at the last check, or `None` if there is no known limit.
+    /// Returns the fraction of the size limit that was in use at the last check, or `None` if there
+    /// is no known limit.
     pub fn measured_usage(&self) -> Option<f64> {
         self.usage.measured_ratio()
     }
@@ -373,14 +501,24 @@ impl Store {
     }
 
     fn backend(&self) -> Result<&dyn Backend, StoreError> {
-        let not_open = || StoreError::Unreachable("it could not be opened; see the earlier error".into());
+        let not_open =
+            || StoreError::Unreachable("it could not be opened; see the earlier error".into());
         self.backend.get().map(Box::as_ref).ok_or_else(not_open)
     }
 
     /// Adds an operation that began at `started` to the metrics, and returns its result.
-    fn record_metrics<T>(&self, op: StoreOp, started: Instant, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    fn record_metrics<T>(
+        &self,
+        op: StoreOp,
+        started: Instant,
+        result: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         if let Some(metrics) = self.metrics.get() {
-            metrics.record_operation(op, started.elapsed(), result.as_ref().err().map(StoreError::kind));
+            metrics.record_operation(
+                op,
+                started.elapsed(),
+                result.as_ref().err().map(StoreError::kind),
+            );
         }
         result
     }
@@ -393,7 +531,9 @@ fn metric_label(kind: WriteKind) -> StoreOp {
         WriteKind::Renewal => StoreOp::Renew,
         WriteKind::Completion | WriteKind::Resolution => StoreOp::Complete,
         WriteKind::MarkUnknown | WriteKind::MarkExpired => StoreOp::MarkUnknown,
-        WriteKind::Release | WriteKind::Restore | WriteKind::OperatorRelease | WriteKind::Purge => StoreOp::Release,
+        WriteKind::Release | WriteKind::Restore | WriteKind::OperatorRelease | WriteKind::Purge => {
+            StoreOp::Release
+        }
     }
 }
 
@@ -412,7 +552,8 @@ pub(crate) mod tests {
     };
     use crate::{
         idempotency::{
-            Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason, samples,
+            Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason,
+            samples,
         },
         telemetry::metrics::Metrics,
     };
@@ -437,7 +578,11 @@ pub(crate) mod tests {
     }
 
     pub(crate) fn store_over(backend: impl Backend) -> Arc<Store> {
-        Arc::new(Store::new(Box::new(backend), &settings(), &MemoryBudget::new(u64::MAX)))
+        Arc::new(Store::new(
+            Box::new(backend),
+            &settings(),
+            &MemoryBudget::new(u64::MAX),
+        ))
     }
 
     /// The behaviour of a [`Stub`], which a test can change at any time.
@@ -461,12 +606,20 @@ pub(crate) mod tests {
 
     pub(crate) fn stub() -> (Arc<Store>, Arc<Mutex<Faults>>) {
         let faults = Arc::default();
-        (store_over(Stub(MemoryBackend::default(), Arc::clone(&faults))), faults)
+        (
+            store_over(Stub(MemoryBackend::default(), Arc::clone(&faults))),
+            faults,
+        )
     }
 
     #[async_trait]
     impl Backend for Stub {
-        async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+        async fn write(
+            &self,
+            id: &RecordId,
+            when: When<'_>,
+            change: &Change<'_>,
+        ) -> Result<Written, StoreError> {
             if let Some(error) = self.1.lock().write_error {
                 return Err(error());
             }
@@ -474,7 +627,12 @@ pub(crate) mod tests {
                 return Ok(written);
             }
             let written = self.0.write(id, when, change).await;
-            self.1.lock().after_next_write.take().into_iter().for_each(|hook| hook());
+            self.1
+                .lock()
+                .after_next_write
+                .take()
+                .into_iter()
+                .for_each(|hook| hook());
             written
         }
 
@@ -488,11 +646,20 @@ pub(crate) mod tests {
             self.0.read(id, part).await
         }
 
-        async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+        async fn scan(
+            &self,
+            which: Selection,
+            from: &Cursor,
+            limit: usize,
+        ) -> Result<Option<RowPage>, StoreError> {
             self.0.scan(which, from, limit).await
         }
 
-        async fn swap_settings(&self, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+        async fn swap_settings(
+            &self,
+            old: Option<&[u8]>,
+            new: Option<&[u8]>,
+        ) -> Result<Option<Bytes>, StoreError> {
             self.0.swap_settings(old, new).await
         }
 
@@ -516,11 +683,20 @@ pub(crate) mod tests {
     }
 
     fn claim(id: u8, token: u8) -> crate::idempotency::Claim {
-        crate::idempotency::Claim { id: RecordId([id; 32]), ..samples::claim(token, &samples::policy()) }
+        crate::idempotency::Claim {
+            id: RecordId([id; 32]),
+            ..samples::claim(token, &samples::policy())
+        }
     }
 
     async fn try_claim(store: &Store, id: u8, token: u8) -> Result<SwapResult, StoreError> {
-        store.swap(&claim(id, token).id, Expect::Absent, &claim(id, token).acquire()).await
+        store
+            .swap(
+                &claim(id, token).id,
+                Expect::Absent,
+                &claim(id, token).acquire(),
+            )
+            .await
     }
 
     fn is_suspended<T>(result: &Result<T, StoreError>, expected: SuspendReason) -> bool {
@@ -533,18 +709,39 @@ pub(crate) mod tests {
             let ((store, _), running) = (stub(), claim(1, 1));
             assert_eq!(try_claim(&store, 1, 1).await.unwrap(), SwapResult::Applied);
             store.suspensions.suspend(reason, "a test");
-            assert!(is_suspended(&try_claim(&store, 2, 2).await, reason), "{reason:?}");
+            assert!(
+                is_suspended(&try_claim(&store, 2, 2).await, reason),
+                "{reason:?}"
+            );
             assert_eq!(store.read(&claim(2, 2).id).await.unwrap(), None);
             assert!(is_suspended(&store.ping().await, reason));
 
             let holder = Expect::HeldBy(running.token);
-            let unknown = running.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None });
+            let unknown = running.finish(Disposition::Unknown {
+                reason: UnknownReason::ResponseLost,
+                response: None,
+            });
             for write in [running.renew(), unknown] {
-                assert_eq!(store.swap(&running.id, holder, &write).await.unwrap(), SwapResult::Applied);
+                assert_eq!(
+                    store.swap(&running.id, holder, &write).await.unwrap(),
+                    SwapResult::Applied
+                );
             }
-            let takeover = store.swap(&running.id, Expect::OutcomeUnknown(running.token), &claim(1, 3).acquire()).await;
+            let takeover = store
+                .swap(
+                    &running.id,
+                    Expect::OutcomeUnknown(running.token),
+                    &claim(1, 3).acquire(),
+                )
+                .await;
             assert!(is_suspended(&takeover, reason), "{reason:?}");
-            assert_eq!(store.swap(&running.id, holder, &Write::Delete).await.unwrap(), SwapResult::Applied);
+            assert_eq!(
+                store
+                    .swap(&running.id, holder, &Write::Delete)
+                    .await
+                    .unwrap(),
+                SwapResult::Applied
+            );
 
             store.suspensions.resume(reason);
             assert_eq!(try_claim(&store, 2, 2).await.unwrap(), SwapResult::Applied);
@@ -559,8 +756,12 @@ pub(crate) mod tests {
             try_claim(&store, 1, 1).await.unwrap();
             store.suspensions.suspend(reason, "a test");
             match try_claim(&store, 1, 2).await {
-                swapped if reason == SuspendReason::ConfigUnverified => assert!(is_suspended(&swapped, reason)),
-                Ok(SwapResult::Conflict { current: Some(found) }) => assert_eq!(found.record.token, claim(1, 1).token),
+                swapped if reason == SuspendReason::ConfigUnverified => {
+                    assert!(is_suspended(&swapped, reason))
+                }
+                Ok(SwapResult::Conflict {
+                    current: Some(found),
+                }) => assert_eq!(found.record.token, claim(1, 1).token),
                 swapped => panic!("{reason:?}: {swapped:?}"),
             }
         }
@@ -571,10 +772,22 @@ pub(crate) mod tests {
         for reason in SuspendReason::ALL {
             let (store, faults) = stub();
             let shared = Arc::clone(&store);
-            faults.lock().after_next_write = Some(Box::new(move || shared.suspensions.suspend(reason, "a test")));
+            faults.lock().after_next_write = Some(Box::new(move || {
+                shared.suspensions.suspend(reason, "a test")
+            }));
             let is_capacity = matches!(reason, SuspendReason::Full | SuspendReason::LowDisk);
-            let expected = if is_capacity { Ok(SwapResult::Applied) } else { Err(StoreFailure::UnsafeClaim) };
-            assert_eq!(try_claim(&store, 1, 1).await.map_err(|error| error.failure()), expected, "{reason:?}");
+            let expected = if is_capacity {
+                Ok(SwapResult::Applied)
+            } else {
+                Err(StoreFailure::UnsafeClaim)
+            };
+            assert_eq!(
+                try_claim(&store, 1, 1)
+                    .await
+                    .map_err(|error| error.failure()),
+                expected,
+                "{reason:?}"
+            );
         }
     }
 
@@ -583,10 +796,19 @@ pub(crate) mod tests {
         let (store, faults) = stub();
         try_claim(&store, 1, 1).await.unwrap();
         faults.lock().write_error = Some(|| StoreError::Refused("replicas are missing".to_owned()));
-        assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), StoreFailure::Indeterminate);
-        assert!(matches!(try_claim(&store, 1, 2).await, Ok(SwapResult::Conflict { current: Some(_) })));
+        assert_eq!(
+            try_claim(&store, 1, 1).await.unwrap_err().failure(),
+            StoreFailure::Indeterminate
+        );
+        assert!(matches!(
+            try_claim(&store, 1, 2).await,
+            Ok(SwapResult::Conflict { current: Some(_) })
+        ));
         store.suspensions.suspend(SuspendReason::DataLoss, "a test");
-        assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), StoreFailure::UnsafeClaim);
+        assert_eq!(
+            try_claim(&store, 1, 1).await.unwrap_err().failure(),
+            StoreFailure::UnsafeClaim
+        );
     }
 
     #[tokio::test]
@@ -599,7 +821,11 @@ pub(crate) mod tests {
             faults.lock().read_error = Some(|| StoreError::Indeterminate("no reply".into()));
             assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
             faults.lock().read_error = Some(unreachable);
-            assert_eq!(failure().await == StoreFailure::Unreachable, reason != SuspendReason::DataLoss, "{reason:?}");
+            assert_eq!(
+                failure().await == StoreFailure::Unreachable,
+                reason != SuspendReason::DataLoss,
+                "{reason:?}"
+            );
             store.suspensions.suspend(SuspendReason::DataLoss, "a test");
             assert_eq!(failure().await, StoreFailure::Refused, "{reason:?}");
         }
@@ -635,7 +861,9 @@ pub(crate) mod tests {
     async fn checked(first: Option<Health>, later: Health) -> (Arc<Store>, Arc<Mutex<Faults>>) {
         let (store, faults) = stub();
         faults.lock().health = first;
-        store.start_health_checks(Metrics::new().register_store("memory")).await;
+        store
+            .start_health_checks(Metrics::new().register_store("memory"))
+            .await;
         faults.lock().health = Some(later);
         (store, faults)
     }
@@ -643,7 +871,10 @@ pub(crate) mod tests {
     #[tokio::test]
     async fn health_check_works_without_metrics() {
         let (store, faults) = stub();
-        faults.lock().health = Some(Health { data_losses: 2, ..Health::default() });
+        faults.lock().health = Some(Health {
+            data_losses: 2,
+            ..Health::default()
+        });
         store.check_health(&mut HealthTracker::default()).await;
         assert_eq!(store.data_loss_count(), 2);
     }
@@ -657,30 +888,59 @@ pub(crate) mod tests {
     async fn suspension_by_the_backend_does_not_apply_to_other_claims() {
         let (store, faults) = checked(Some(Health::default()), Health::default()).await;
         faults.lock().write_error = Some(|| StoreError::Suspended(SuspendReason::DataLoss));
-        assert!(is_suspended(&try_claim(&store, 1, 1).await, SuspendReason::DataLoss));
+        assert!(is_suspended(
+            &try_claim(&store, 1, 1).await,
+            SuspendReason::DataLoss
+        ));
         assert_eq!(store.suspensions.reason(), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn claims_resume_after_the_first_successful_check() {
-        assert_eq!(checked(Some(Health::default()), Health::default()).await.0.suspensions.reason(), None);
+        assert_eq!(
+            checked(Some(Health::default()), Health::default())
+                .await
+                .0
+                .suspensions
+                .reason(),
+            None
+        );
         let (store, _) = checked(None, Health::default()).await;
-        assert_eq!(store.suspensions.reason(), Some(SuspendReason::DataUnverified));
+        assert_eq!(
+            store.suspensions.reason(),
+            Some(SuspendReason::DataUnverified)
+        );
         assert_eq!(reason_after(1, &store).await, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn claims_wait_on_a_store_that_was_found_empty() {
-        let empty = Health { grace_period: Duration::from_secs(4), ..Health::default() };
+        let empty = Health {
+            grace_period: Duration::from_secs(4),
+            ..Health::default()
+        };
         let (store, _) = checked(Some(empty), Health::default()).await;
-        assert_eq!(reason_after(3, &store).await, Some(SuspendReason::DataUnverified));
+        assert_eq!(
+            reason_after(3, &store).await,
+            Some(SuspendReason::DataUnverified)
+        );
         assert_eq!(reason_after(1, &store).await, None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn low_capacity_lasts_until_cleared() {
-        let low_capacity = Some(LowCapacity { reason: SuspendReason::LowDisk, message: "a test".to_owned() });
-        let (store, faults) = checked(Some(Health::default()), Health { low_capacity, ..Health::default() }).await;
+        let low_capacity = Some(LowCapacity {
+            reason: SuspendReason::LowDisk,
+            message: "a test".to_owned(),
+        });
+        let (store, faults) = checked(
+            Some(Health::default()),
+            Health {
+                low_capacity,
+                ..Health::default()
+            },
+        )
+        .await;
         assert_eq!(reason_after(60, &store).await, Some(SuspendReason::LowDisk));
         faults.lock().health = Some(Health::default());
         assert_eq!(reason_after(1, &store).await, None);
@@ -688,34 +948,70 @@ pub(crate) mod tests {
 
     #[tokio::test]
     async fn conflict_that_races_with_a_suspension_is_checked_too() {
-        for reason in SuspendReason::ALL.into_iter().filter(|reason| reason.may_hide_records()) {
+        for reason in SuspendReason::ALL
+            .into_iter()
+            .filter(|reason| reason.may_hide_records())
+        {
             for token in [1, 2] {
                 let (store, faults) = stub();
                 try_claim(&store, 1, 1).await.unwrap();
                 let shared = Arc::clone(&store);
-                faults.lock().after_next_write = Some(Box::new(move || shared.suspensions.suspend(reason, "a test")));
+                faults.lock().after_next_write = Some(Box::new(move || {
+                    shared.suspensions.suspend(reason, "a test")
+                }));
                 let swapped = try_claim(&store, 1, token).await;
                 match (token, reason == SuspendReason::ConfigUnverified) {
                     (1, _) => assert_eq!(swapped.unwrap_err().failure(), StoreFailure::UnsafeClaim),
                     (_, true) => assert!(is_suspended(&swapped, reason)),
-                    (_, false) => assert!(matches!(swapped, Ok(SwapResult::Conflict { current: Some(_) }))),
+                    (_, false) => assert!(matches!(
+                        swapped,
+                        Ok(SwapResult::Conflict { current: Some(_) })
+                    )),
                 }
             }
         }
     }
 
     fn corrupt_row() -> Row {
-        Row { bytes: Bytes::from_static(b"junk"), length: 4, idle: Ok(Duration::ZERO) }
+        Row {
+            bytes: Bytes::from_static(b"junk"),
+            length: 4,
+            idle: Ok(Duration::ZERO),
+        }
     }
 
-    /// Stores a completed record, and returns its row as if that were the head of a longer one that is expiring.
+    /// Stores a completed record, and returns its row as if that were the head of a longer one that
+    /// is expiring.
     async fn partial_row(store: &Store) -> Row {
-        let (running, body) = (claim(1, 1), StoredBody::Full { bytes: "paid".into(), trailers: Vec::new() });
-        let response = StoredResponse { status: Some(http::StatusCode::OK), headers: Vec::new(), body };
+        let (running, body) = (
+            claim(1, 1),
+            StoredBody::Full {
+                bytes: "paid".into(),
+                trailers: Vec::new(),
+            },
+        );
+        let response = StoredResponse {
+            status: Some(http::StatusCode::OK),
+            headers: Vec::new(),
+            body,
+        };
         let completion = running.finish(Disposition::Complete(response));
-        store.swap(&running.id, Expect::HeldBy(running.token), &completion).await.unwrap();
-        let row = store.backend().unwrap().read(&running.id, Part::Head).await.unwrap().unwrap();
-        Row { length: row.length + 1, idle: Ok(running.retention), ..row }
+        store
+            .swap(&running.id, Expect::HeldBy(running.token), &completion)
+            .await
+            .unwrap();
+        let row = store
+            .backend()
+            .unwrap()
+            .read(&running.id, Part::Head)
+            .await
+            .unwrap()
+            .unwrap();
+        Row {
+            length: row.length + 1,
+            idle: Ok(running.retention),
+            ..row
+        }
     }
 
     #[tokio::test]
@@ -725,10 +1021,25 @@ pub(crate) mod tests {
             store.suspensions.suspend(reason, "a test");
             faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
             let is_hidden = reason == SuspendReason::ConfigUnverified;
-            let expected = if is_hidden { StoreFailure::Refused } else { StoreFailure::Unreadable };
-            assert_eq!(try_claim(&store, 1, 1).await.unwrap_err().failure(), expected, "{reason:?}");
-            faults.lock().next_reads.push_back(Err(StoreError::NotLoaded(LoadError::MemoryLimit)));
-            assert_eq!(is_suspended(&try_claim(&store, 1, 1).await, reason), is_hidden, "{reason:?}");
+            let expected = if is_hidden {
+                StoreFailure::Refused
+            } else {
+                StoreFailure::Unreadable
+            };
+            assert_eq!(
+                try_claim(&store, 1, 1).await.unwrap_err().failure(),
+                expected,
+                "{reason:?}"
+            );
+            faults
+                .lock()
+                .next_reads
+                .push_back(Err(StoreError::NotLoaded(LoadError::MemoryLimit)));
+            assert_eq!(
+                is_suspended(&try_claim(&store, 1, 1).await, reason),
+                is_hidden,
+                "{reason:?}"
+            );
         }
     }
 
@@ -736,15 +1047,28 @@ pub(crate) mod tests {
     async fn read_starts_over_a_limited_number_of_times() {
         let ((store, faults), id) = (stub(), claim(1, 1).id);
         let head = partial_row(&store).await;
-        let changes = |count| (0..count).flat_map(|_| [Ok(Some(head.clone())), Ok(None)]).collect();
+        let changes = |count| {
+            (0..count)
+                .flat_map(|_| [Ok(Some(head.clone())), Ok(None)])
+                .collect()
+        };
         faults.lock().next_reads = changes(MAX_READ_ATTEMPTS - 1);
-        assert_eq!(store.read(&id).await.unwrap().unwrap().record.token, claim(1, 1).token);
+        assert_eq!(
+            store.read(&id).await.unwrap().unwrap().record.token,
+            claim(1, 1).token
+        );
         faults.lock().next_reads = changes(MAX_READ_ATTEMPTS);
-        assert_eq!(store.read(&id).await.unwrap_err().failure(), StoreFailure::Indeterminate);
+        assert_eq!(
+            store.read(&id).await.unwrap_err().failure(),
+            StoreFailure::Indeterminate
+        );
         // `Unreachable` would allow a bypass although a record was seen.
         faults.lock().next_reads = changes(1);
         faults.lock().next_reads.push_back(Err(unreachable()));
-        assert_eq!(store.read(&id).await.unwrap_err().failure(), StoreFailure::Indeterminate);
+        assert_eq!(
+            store.read(&id).await.unwrap_err().failure(),
+            StoreFailure::Indeterminate
+        );
     }
 
     #[tokio::test]
@@ -756,11 +1080,27 @@ pub(crate) mod tests {
             (vec![Ok(None)], None, gone()),
             (vec![corrupt()], Some(Written::Conflict(None)), gone()),
             (vec![corrupt()], None, Err(StoreFailure::Indeterminate)),
-            (vec![Ok(Some(head.clone())), Ok(None)], None, Err(StoreFailure::Indeterminate)),
-            (vec![Ok(Some(head)), Err(unreachable())], None, Err(StoreFailure::Indeterminate)),
-            (vec![Err(unreachable())], None, Err(StoreFailure::Unreachable)),
+            (
+                vec![Ok(Some(head.clone())), Ok(None)],
+                None,
+                Err(StoreFailure::Indeterminate),
+            ),
+            (
+                vec![Ok(Some(head)), Err(unreachable())],
+                None,
+                Err(StoreFailure::Indeterminate),
+            ),
+            (
+                vec![Err(unreachable())],
+                None,
+                Err(StoreFailure::Unreachable),
+            ),
         ] {
-            *faults.lock() = Faults { next_reads: reads.into(), next_write: written, ..Faults::default() };
+            *faults.lock() = Faults {
+                next_reads: reads.into(),
+                next_write: written,
+                ..Faults::default()
+            };
             let swapped = store.swap(&id, Expect::Unreadable, &Write::Delete).await;
             assert_eq!(swapped.map_err(|error| error.failure()), expected);
             assert!(store.read(&id).await.unwrap().is_some());
@@ -772,21 +1112,38 @@ pub(crate) mod tests {
         let ((store, faults), running) = (stub(), claim(1, 1));
         faults.lock().write_error = Some(|| StoreError::Busy);
         faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
-        assert!(matches!(store.swap(&running.id, Expect::Unreadable, &Write::Delete).await, Err(StoreError::Busy)));
-        assert!(matches!(store.purge(&running.id, running.token).await, Err(StoreError::Busy)));
+        assert!(matches!(
+            store
+                .swap(&running.id, Expect::Unreadable, &Write::Delete)
+                .await,
+            Err(StoreError::Busy)
+        ));
+        assert!(matches!(
+            store.purge(&running.id, running.token).await,
+            Err(StoreError::Busy)
+        ));
     }
 
     #[tokio::test]
     async fn store_is_unreachable_until_it_is_open() {
-        let (store, running) = (Store::without_backend(&settings(), &MemoryBudget::new(u64::MAX)), claim(1, 1));
+        let (store, running) = (
+            Store::without_backend(&settings(), &MemoryBudget::new(u64::MAX)),
+            claim(1, 1),
+        );
         for error in [
             try_claim(&store, 1, 1).await.err(),
-            store.swap(&running.id, Expect::Unreadable, &Write::Delete).await.err(),
+            store
+                .swap(&running.id, Expect::Unreadable, &Write::Delete)
+                .await
+                .err(),
             store.purge(&running.id, running.token).await.err(),
             store.read(&running.id).await.err(),
             store.ping().await.err(),
         ] {
-            assert!(matches!(error, Some(StoreError::Unreachable(_))), "{error:?}");
+            assert!(
+                matches!(error, Some(StoreError::Unreachable(_))),
+                "{error:?}"
+            );
         }
     }
 }

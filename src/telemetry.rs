@@ -1,6 +1,7 @@
 //! Logging, metrics, tracing and timestamp formatting.
 //!
-//! This module provides the infrastructure. Each event is logged once, by the module that handles it.
+//! This module provides the infrastructure. Each event is logged once, by the module that handles
+//! it.
 
 pub mod log;
 mod log_limiter;

@@ -1,7 +1,7 @@
 //! The TLS client, PEM parsing and handshake diagnostics. The listener side is in [`server`].
 //!
-//! All connections use rustls with the aws-lc-rs provider, and TLS 1.2 or 1.3. Early data (0-RTT) is disabled because
-//! it can be replayed, which could execute a request twice.
+//! All connections use rustls with the aws-lc-rs provider, and TLS 1.2 or 1.3. Early data (0-RTT)
+//! is disabled because it can be replayed, which could execute a request twice.
 
 mod certificate;
 pub(crate) mod server;
@@ -18,7 +18,8 @@ use std::{
 
 use memchr::memmem;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, Error, ProtocolVersion, RootCertStore, SignatureScheme,
+    AlertDescription, CertificateError, ClientConfig, Error, ProtocolVersion, RootCertStore,
+    SignatureScheme,
     client::ResolvesClientCert,
     crypto::CryptoProvider,
     pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, pem::PemObject},
@@ -41,7 +42,8 @@ pub(crate) const ALPN_H2: &[u8] = b"h2";
 /// The ALPN protocol ID of HTTP/1.1.
 pub(crate) const ALPN_H1: &[u8] = b"http/1.1";
 
-/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM, so it must not derive `Debug`.
+/// Unvalidated settings for a TLS [`Client`]. Certificates and keys are PEM, so it must not derive
+/// `Debug`.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ClientSettings {
     /// Trusted CA certificates, or `None` for the system trust store.
@@ -78,8 +80,8 @@ pub enum Setting {
     ServerName,
 }
 
-/// A validated TLS client configuration. Two clients are equal if their settings are. `Debug` omits the settings, which
-/// include the private key.
+/// A validated TLS client configuration. Two clients are equal if their settings are. `Debug` omits
+/// the settings, which include the private key.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Client {{ name: {name:?}, .. }}")]
 pub struct Client {
@@ -114,35 +116,64 @@ impl Client {
             builder.with_root_certificates(roots(settings.ca.as_deref())?)
         } else {
             let trusted = settings.ca.as_deref().map(certificates).transpose();
-            builder.dangerous().with_custom_certificate_verifier(Arc::new(Verifier {
-                verification: settings.verification,
-                trusted: trusted.map_err(|reason| invalid(Setting::Ca, reason))?.unwrap_or_default(),
-                roots: if settings.ca.is_some() { roots(settings.ca.as_deref())? } else { RootCertStore::empty() },
-                algorithms: provider().signature_verification_algorithms,
-            }))
+            builder
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(Verifier {
+                    verification: settings.verification,
+                    trusted: trusted
+                        .map_err(|reason| invalid(Setting::Ca, reason))?
+                        .unwrap_or_default(),
+                    roots: if settings.ca.is_some() {
+                        roots(settings.ca.as_deref())?
+                    } else {
+                        RootCertStore::empty()
+                    },
+                    algorithms: provider().signature_verification_algorithms,
+                }))
         };
         let mut validity = None;
         let mut config = match (&settings.cert, &settings.key) {
             (None, None) => builder.with_no_client_auth(),
-            (Some(_), None) => return Err(invalid(Setting::Key, "`key` is required when `cert` is set".to_owned())),
-            (None, Some(_)) => return Err(invalid(Setting::Cert, "`cert` is required when `key` is set".to_owned())),
+            (Some(_), None) => {
+                return Err(invalid(
+                    Setting::Key,
+                    "`key` is required when `cert` is set".to_owned(),
+                ));
+            }
+            (None, Some(_)) => {
+                return Err(invalid(
+                    Setting::Cert,
+                    "`cert` is required when `key` is set".to_owned(),
+                ));
+            }
             (Some(cert), Some(key)) => {
                 let chain = certificates(cert).map_err(|reason| invalid(Setting::Cert, reason))?;
                 validity = chain.first().and_then(|leaf| certificate::validity(leaf));
                 let key = private_key(key).map_err(|reason| invalid(Setting::Key, reason))?;
-                builder.with_client_auth_cert(chain, key).map_err(|error| invalid(Setting::Key, error.to_string()))?
+                builder
+                    .with_client_auth_cert(chain, key)
+                    .map_err(|error| invalid(Setting::Key, error.to_string()))?
             }
         };
         let name = settings.server_name.as_deref().map(server_name).transpose();
         let name = name.map_err(|error| invalid(Setting::ServerName, error.to_string()))?;
         let cert_requested = Arc::new(AtomicBool::new(false));
         let resolver = Arc::clone(&config.client_auth_cert_resolver);
-        config.client_auth_cert_resolver =
-            Arc::new(RecordingResolver { resolver, cert_requested: Arc::clone(&cert_requested) });
-        Ok(Self { settings, validity, name, config: Arc::new(config), cert_requested })
+        config.client_auth_cert_resolver = Arc::new(RecordingResolver {
+            resolver,
+            cert_requested: Arc::clone(&cert_requested),
+        });
+        Ok(Self {
+            settings,
+            validity,
+            name,
+            config: Arc::new(config),
+            cert_requested,
+        })
     }
 
-    /// Returns the validity period of the client certificate, or `None` if it is absent or cannot be parsed.
+    /// Returns the validity period of the client certificate, or `None` if it is absent or cannot
+    /// be parsed.
     pub fn validity(&self) -> Option<Validity> {
         self.validity
     }
@@ -154,26 +185,38 @@ impl Client {
 
     /// Performs a TLS handshake with `host` over `stream`, offering the protocols in `alpn`.
     ///
-    /// A TLS 1.3 server rejects a client certificate only after the client has finished its handshake. This function
-    /// waits briefly for that rejection, so that it is not mistaken for a request that was sent and got no response.
+    /// A TLS 1.3 server rejects a client certificate only after the client has finished its
+    /// handshake. This function waits briefly for that rejection, so that it is not mistaken for a
+    /// request that was sent and got no response.
     ///
     /// # Errors
     /// Returns the handshake error. [`explain_error`] turns it into advice.
-    pub async fn connect<S>(&self, host: &str, stream: S, alpn: &[&[u8]]) -> io::Result<TlsStream<S>>
+    pub async fn connect<S>(
+        &self,
+        host: &str,
+        stream: S,
+        alpn: &[&[u8]],
+    ) -> io::Result<TlsStream<S>>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = self.name.clone().map_or_else(|| server_name(host), Ok).map_err(io::Error::other)?;
+        let name = self
+            .name
+            .clone()
+            .map_or_else(|| server_name(host), Ok)
+            .map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let started = Instant::now();
         let protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
         let is_tls13 = stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3);
         if is_tls13 && self.cert_requested.load(Relaxed) {
-            // A certificate rejection arrives after one round trip, about the duration of the handshake. Allow twice
-            // that.
+            // A certificate rejection arrives after one round trip, about the duration of the
+            // handshake. Allow twice that.
             let timeout = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
-            if let Ok(result) = tokio::time::timeout(timeout, wait_for_cert_acceptance(&mut stream)).await {
+            if let Ok(result) =
+                tokio::time::timeout(timeout, wait_for_cert_acceptance(&mut stream)).await
+            {
                 result?;
             }
         }
@@ -181,17 +224,22 @@ impl Client {
     }
 }
 
-/// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate. If the server sends nothing,
-/// the certificate is assumed to be accepted.
+/// Minimum time to wait for a TLS 1.3 server to accept or reject the client certificate. If the
+/// server sends nothing, the certificate is assumed to be accepted.
 const MIN_CERT_ACCEPTANCE_WAIT: Duration = Duration::from_millis(100);
 
-/// Waits for a session ticket or application data, either of which implies that the server accepted the client
-/// certificate. Passes TLS records to the session directly, so that application data stays unread for the caller.
-async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S>) -> io::Result<()> {
+/// Waits for a session ticket or application data, either of which implies that the server accepted
+/// the client certificate. Passes TLS records to the session directly, so that application data
+/// stays unread for the caller.
+async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(
+    stream: &mut TlsStream<S>,
+) -> io::Result<()> {
     let (io, session) = stream.get_mut();
     let mut buffer = [0; 4096];
     loop {
-        let state = session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        let state = session
+            .process_new_packets()
+            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         if state.plaintext_bytes_to_read() > 0 || session.tls13_tickets_received() > 0 {
             return Ok(());
         }
@@ -201,7 +249,9 @@ async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(stream: &mut TlsStream<S
         };
         while !input.is_empty() {
             session.read_tls(&mut input)?;
-            session.process_new_packets().map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            session
+                .process_new_packets()
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         }
     }
 }
@@ -235,19 +285,25 @@ fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
 /// Returns the CA certificates in the PEM text `ca`, or the system's if it is `None`.
 fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, SettingsError> {
     let mut roots = RootCertStore::empty();
-    let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
+    let invalid = |reason: String| SettingsError {
+        setting: Setting::Ca,
+        reason,
+    };
     let Some(ca) = ca else {
         // Skip unparsable system certificates, since they could not verify any server.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if roots.is_empty() {
             return Err(invalid(
-                "no system CA certificates found; install them or configure a CA certificate".to_owned(),
+                "no system CA certificates found; install them or configure a CA certificate"
+                    .to_owned(),
             ));
         }
         return Ok(roots);
     };
     for certificate in certificates(ca).map_err(invalid)? {
-        roots.add(certificate).map_err(|error| invalid(error.to_string()))?;
+        roots
+            .add(certificate)
+            .map_err(|error| invalid(error.to_string()))?;
     }
     Ok(roots)
 }
@@ -265,7 +321,8 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
 fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
         if memmem::find(pem, b"ENCRYPTED").is_some() {
-            "the private key is protected by a passphrase, which is not supported; decrypt it with `openssl pkey`"
+            "the private key is protected by a passphrase, which is not supported; decrypt it with \
+             `openssl pkey`"
                 .to_owned()
         } else {
             format!("no PEM private key found: {error}")
@@ -273,44 +330,59 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     })
 }
 
-/// Returns the identity that a [`server::Server`] would derive from the first certificate in `pem`, without verifying
-/// it. Returns `None` if the certificate has neither a URI nor a subject.
+/// Returns the identity that a [`server::Server`] would derive from the first certificate in `pem`,
+/// without verifying it. Returns `None` if the certificate has neither a URI nor a subject.
 ///
 /// # Errors
 /// Fails if `pem` contains no parsable certificate.
 pub(crate) fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
-    // `validity` fails only if the certificate cannot be parsed, which `identity` would report as having no name.
-    let leaf = certificates.first().filter(|leaf| certificate::validity(leaf).is_some());
-    Ok(certificate::identity(leaf.ok_or("the PEM data is not a valid X.509 certificate")?))
+    // `validity` fails only if the certificate cannot be parsed, which `identity` would report as
+    // having no name.
+    let leaf = certificates
+        .first()
+        .filter(|leaf| certificate::validity(leaf).is_some());
+    Ok(certificate::identity(
+        leaf.ok_or("the PEM data is not a valid X.509 certificate")?,
+    ))
 }
 
 /// Describes a failed handshake and how to fix it. Returns `None` if `error` is not a TLS error.
 ///
 /// `config_table` is the table to mention in the advice, such as `store.tls`.
-pub(crate) fn explain_error(error: &(dyn std::error::Error + 'static), config_table: &str) -> Option<String> {
+pub(crate) fn explain_error(
+    error: &(dyn std::error::Error + 'static),
+    config_table: &str,
+) -> Option<String> {
     let error = find_tls_error(error)?;
     let advice = if let Error::InvalidCertificate(reason) = error {
-        if matches!(reason, CertificateError::UnknownIssuer | CertificateError::BadSignature) {
+        if matches!(
+            reason,
+            CertificateError::UnknownIssuer | CertificateError::BadSignature
+        ) {
             format!(
-                "the server's certificate is not trusted; set {config_table}.ca to the CA certificate that signed it"
+                "the server's certificate is not trusted; set {config_table}.ca to the CA \
+                 certificate that signed it"
             )
-        } else if matches!(reason, CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. })
-        {
+        } else if matches!(
+            reason,
+            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+        ) {
             format!(
-                "the server's certificate does not match the host name; set {config_table}.server_name to a name in \
-                 the certificate"
+                "the server's certificate does not match the host name; set \
+                 {config_table}.server_name to a name in the certificate"
             )
         } else {
-            "the server's certificate is invalid; check its validity period and key usage, and that it is an X.509 v3 \
-             server certificate rather than a CA certificate"
+            "the server's certificate is invalid; check its validity period and key usage, and \
+             that it is an X.509 v3 server certificate rather than a CA certificate"
                 .to_owned()
         }
     } else if let Error::AlertReceived(alert) = error
         && is_client_cert_alert(*alert)
     {
         format!(
-            "the server requires a client certificate that it trusts; check {config_table}.cert and {config_table}.key"
+            "the server requires a client certificate that it trusts; check {config_table}.cert \
+             and {config_table}.key"
         )
     } else if matches!(error, Error::InvalidMessage(_)) {
         "the server did not respond with TLS; check that this is its TLS port".to_owned()
@@ -337,15 +409,23 @@ fn is_client_cert_alert(alert: AlertDescription) -> bool {
 }
 
 /// Finds a rustls error in the chain of error sources.
-pub(crate) fn find_tls_error<'e>(mut error: &'e (dyn std::error::Error + 'static)) -> Option<&'e Error> {
+pub(crate) fn find_tls_error<'e>(
+    mut error: &'e (dyn std::error::Error + 'static),
+) -> Option<&'e Error> {
     loop {
         if let Some(found) = error.downcast_ref::<Error>() {
             return Some(found);
         }
-        // `source()` skips the error wrapped by an `io::Error` or an `Arc`, so unwrap those explicitly.
-        error = if let Some(shared) = error.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>() {
+        // `source()` skips the error wrapped by an `io::Error` or an `Arc`, so unwrap those
+        // explicitly.
+        error = if let Some(shared) =
+            error.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>()
+        {
             &**shared
-        } else if let Some(inner) = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref) {
+        } else if let Some(inner) = error
+            .downcast_ref::<io::Error>()
+            .and_then(io::Error::get_ref)
+        {
             inner
         } else {
             error.source()?
@@ -359,7 +439,10 @@ mod tests {
 
     fn self_signed() -> (Vec<u8>, Vec<u8>) {
         let generated = rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap();
-        (generated.cert.pem().into_bytes(), generated.signing_key.serialize_pem().into_bytes())
+        (
+            generated.cert.pem().into_bytes(),
+            generated.signing_key.serialize_pem().into_bytes(),
+        )
     }
 
     fn invalid_setting(settings: ClientSettings) -> Setting {
@@ -379,15 +462,35 @@ mod tests {
         };
         Client::new(with(Some(&cert), Some(&cert), Some(&key))).unwrap();
         Client::new(with(Some(&cert), None, None)).unwrap();
-        assert_eq!(invalid_setting(with(Some(b"hello"), None, None)), Setting::Ca);
+        assert_eq!(
+            invalid_setting(with(Some(b"hello"), None, None)),
+            Setting::Ca
+        );
         assert_eq!(invalid_setting(with(Some(&key), None, None)), Setting::Ca);
-        assert_eq!(invalid_setting(with(Some(&cert), Some(&cert), None)), Setting::Key);
-        assert_eq!(invalid_setting(with(Some(&cert), None, Some(&key))), Setting::Cert);
-        assert_eq!(invalid_setting(with(Some(&cert), Some(&key), Some(&key))), Setting::Cert);
-        assert_eq!(invalid_setting(with(Some(&cert), Some(&cert), Some(&cert))), Setting::Key);
-        assert_eq!(invalid_setting(with(Some(&cert), Some(&cert), Some(&other))), Setting::Key);
-        let invalid_name =
-            ClientSettings { server_name: Some("not a name".to_owned()), ..with(Some(&cert), None, None) };
+        assert_eq!(
+            invalid_setting(with(Some(&cert), Some(&cert), None)),
+            Setting::Key
+        );
+        assert_eq!(
+            invalid_setting(with(Some(&cert), None, Some(&key))),
+            Setting::Cert
+        );
+        assert_eq!(
+            invalid_setting(with(Some(&cert), Some(&key), Some(&key))),
+            Setting::Cert
+        );
+        assert_eq!(
+            invalid_setting(with(Some(&cert), Some(&cert), Some(&cert))),
+            Setting::Key
+        );
+        assert_eq!(
+            invalid_setting(with(Some(&cert), Some(&cert), Some(&other))),
+            Setting::Key
+        );
+        let invalid_name = ClientSettings {
+            server_name: Some("not a name".to_owned()),
+            ..with(Some(&cert), None, None)
+        };
         assert_eq!(invalid_setting(invalid_name), Setting::ServerName);
     }
 
@@ -395,11 +498,20 @@ mod tests {
     fn encrypted_key_and_missing_key_have_distinct_errors() {
         for text in [
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIHs\n-----END ENCRYPTED PRIVATE KEY-----\n",
-            "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nMIHs\n-----END EC PRIVATE KEY-----\n",
+            "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nMIHs\n\
+             -----END EC PRIVATE KEY-----\n",
         ] {
-            assert!(private_key(text.as_bytes()).unwrap_err().contains("passphrase"));
+            assert!(
+                private_key(text.as_bytes())
+                    .unwrap_err()
+                    .contains("passphrase")
+            );
         }
-        assert!(private_key(b"hello").unwrap_err().contains("no PEM private key found"));
+        assert!(
+            private_key(b"hello")
+                .unwrap_err()
+                .contains("no PEM private key found")
+        );
     }
 
     #[test]
@@ -418,10 +530,16 @@ mod tests {
 
     #[test]
     fn wrapped_tls_error_is_explained() {
-        let error =
-            io::Error::new(io::ErrorKind::InvalidData, Error::InvalidCertificate(CertificateError::UnknownIssuer));
+        let error = io::Error::new(
+            io::ErrorKind::InvalidData,
+            Error::InvalidCertificate(CertificateError::UnknownIssuer),
+        );
         let wrapped = io::Error::other(error);
-        assert!(explain_error(&wrapped, "store.tls").unwrap().contains("store.tls.ca"));
+        assert!(
+            explain_error(&wrapped, "store.tls")
+                .unwrap()
+                .contains("store.tls.ca")
+        );
         assert_eq!(explain_error(&io::Error::other("else"), "store.tls"), None);
     }
 }

@@ -1,13 +1,13 @@
 //! The HTTP/1.1 and HTTP/2 client for the upstream API.
 //!
-//! Sending takes two steps, so that after connecting the proxy can check that its lease on the idempotency key is still
-//! valid: [`Upstream::checkout`] returns a [`Connection`], and [`Connection::send`] sends one request on it. On
-//! failure, [`SendError::state`] reports how much of the request the upstream may have received, which determines
-//! whether a retry is safe.
+//! Sending takes two steps, so that after connecting the proxy can check that its lease on the
+//! idempotency key is still valid: [`Upstream::checkout`] returns a [`Connection`], and
+//! [`Connection::send`] sends one request on it. On failure, [`SendError::state`] reports how much
+//! of the request the upstream may have received, which determines whether a retry is safe.
 //!
-//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`] with its own pools.
-//! [`headers`] rewrites messages for forwarding. The caller is responsible for retries and for all timeouts except
-//! `connect_timeout`.
+//! Each URL in `upstream.url` is a [`Target`]. Each address that it resolves to is an [`Endpoint`]
+//! with its own pools. [`headers`] rewrites messages for forwarding. The caller is responsible for
+//! retries and for all timeouts except `connect_timeout`.
 
 mod body;
 mod connect;
@@ -46,7 +46,8 @@ use self::{
 };
 use crate::{BoxError, idempotency::RouteName, tls};
 
-/// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing headers.
+/// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing
+/// headers.
 pub(crate) type RequestBody = UnsyncBoxBody<Bytes, BoxError>;
 
 /// The validated `[upstream]` configuration section.
@@ -58,14 +59,18 @@ pub struct Settings {
     pub http: HttpVersion,
     /// The TLS client configuration. Always set if there is a [`Target::Tls`].
     pub tls: Option<tls::Client>,
-    /// Timeout for opening a connection, over all addresses. Also limits the wait for an [`UpstreamPermit`].
+    /// Timeout for opening a connection, over all addresses. Also limits the wait for an
+    /// [`UpstreamPermit`].
     pub connect_timeout: Duration,
-    /// The time limit for probes and authorization requests, and the default `response_timeout` of routes.
+    /// The time limit for probes and authorization requests, and the default `response_timeout` of
+    /// routes.
     pub response_timeout: Duration,
-    /// Total time limit for a protected request. The request keeps running after `response_timeout`, up to this limit,
-    /// so that a slow response can still be stored for retries.
+    /// Total time limit for a protected request. The request keeps running after
+    /// `response_timeout`, up to this limit, so that a slow response can still be stored for
+    /// retries.
     pub max_execution: Duration,
-    /// How long the upstream must keep an idle HTTP/1.1 connection open before any is reused. Zero disables that reuse.
+    /// How long the upstream must keep an idle HTTP/1.1 connection open before any is reused. Zero
+    /// disables that reuse.
     pub idle_reuse: Duration,
     /// Maximum number of concurrent protected requests.
     pub max_connections: usize,
@@ -100,17 +105,31 @@ pub enum Target {
 }
 
 impl Settings {
-    /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of the first URL.
+    /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of
+    /// the first URL.
     pub fn authority(&self) -> String {
-        self.targets.first().map(Target::authority).unwrap_or_default()
+        self.targets
+            .first()
+            .map(Target::authority)
+            .unwrap_or_default()
     }
 
-    /// Returns the host (or socket path) and port for trace attributes, or the list if there are several URLs.
+    /// Returns the host (or socket path) and port for trace attributes, or the list if there are
+    /// several URLs.
     pub fn address(&self) -> (String, Option<u16>) {
         match self.targets.as_slice() {
-            [Target::Tcp { host, port } | Target::Tls { host, port }] => (host.clone(), Some(*port)),
+            [Target::Tcp { host, port } | Target::Tls { host, port }] => {
+                (host.clone(), Some(*port))
+            }
             [Target::Unix(path)] => (path.display().to_string(), None),
-            targets => (targets.iter().map(Target::to_string).collect::<Vec<_>>().join(","), None),
+            targets => (
+                targets
+                    .iter()
+                    .map(Target::to_string)
+                    .collect::<Vec<_>>()
+                    .join(","),
+                None,
+            ),
         }
     }
 }
@@ -127,8 +146,16 @@ impl Target {
 }
 
 fn format_authority(host: &str, port: u16, default_port: u16) -> String {
-    let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-    if port == default_port { host } else { format!("{host}:{port}") }
+    let host = if host.contains(':') {
+        format!("[{host}]")
+    } else {
+        host.to_owned()
+    };
+    if port == default_port {
+        host
+    } else {
+        format!("{host}:{port}")
+    }
 }
 
 /// The HTTP version for upstream connections (`upstream.http`).
@@ -219,11 +246,11 @@ enum ConnectionKind {
 pub enum SendState {
     /// No bytes were written to the socket. The request is safe to retry on a new connection.
     NeverWritten,
-    /// Part of the head was written. The outcome is unknown, because some servers (such as Python's `http.server`)
-    /// treat EOF as the end of the head.
+    /// Part of the head was written. The outcome is unknown, because some servers (such as Python's
+    /// `http.server`) treat EOF as the end of the head.
     HeadIncomplete,
-    /// The upstream reported that it did not process the HTTP/2 stream, with `REFUSED_STREAM` or `GOAWAY` (RFC 9113
-    /// §8.7). The request is safe to retry on a new connection.
+    /// The upstream reported that it did not process the HTTP/2 stream, with `REFUSED_STREAM` or
+    /// `GOAWAY` (RFC 9113 §8.7). The request is safe to retry on a new connection.
     Refused,
     /// The upstream may have received the whole head or more. The outcome is unknown.
     ResponseLost,
@@ -235,7 +262,8 @@ pub enum SendState {
 pub struct SendError {
     /// How much of the request the upstream may have received.
     pub state: SendState,
-    /// The unsent request, if it could be recovered. `None` does not imply that it was written: check `state`.
+    /// The unsent request, if it could be recovered. `None` does not imply that it was written:
+    /// check `state`.
     pub request: Option<Box<Request<RequestBody>>>,
     /// The underlying error.
     pub source: BoxError,
@@ -277,10 +305,19 @@ impl SendState {
 }
 
 impl Upstream {
-    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the current runtime.
+    /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the
+    /// current runtime.
     pub fn new(settings: Settings) -> Self {
-        let (endpoints, permits) = (Endpoints::new(&settings), Permits::new(settings.max_connections));
-        Self { settings, endpoints, uploads: Arc::default(), permits }
+        let (endpoints, permits) = (
+            Endpoints::new(&settings),
+            Permits::new(settings.max_connections),
+        );
+        Self {
+            settings,
+            endpoints,
+            uploads: Arc::default(),
+            permits,
+        }
     }
 
     /// Returns the settings.
@@ -288,21 +325,29 @@ impl Upstream {
         &self.settings
     }
 
-    /// Acquires a permit for a protected request on `route`, which must leave some for other routes. Without a route,
-    /// any free permit will do. Returns `None` if none is available within `connect_timeout`.
+    /// Acquires a permit for a protected request on `route`, which must leave some for other
+    /// routes. Without a route, any free permit will do. Returns `None` if none is available within
+    /// `connect_timeout`.
     pub async fn acquire_permit(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
-        timeout(self.settings.connect_timeout, self.permits.acquire(route)).await.ok()?
+        timeout(self.settings.connect_timeout, self.permits.acquire(route))
+            .await
+            .ok()?
     }
 
-    /// Waits for unfinished uploads, which occur when the upstream responds before it has read the whole request body.
+    /// Waits for unfinished uploads, which occur when the upstream responds before it has read the
+    /// whole request body.
     pub async fn wait_for_uploads(&self) {
         self.uploads.pending.close();
         self.uploads.pending.wait().await;
     }
 
-    /// Returns a connection to the next address in turn, reusing a pooled one or connecting within `connect_timeout`.
-    /// If that address is unreachable, tries the others.
-    pub async fn checkout(&self, freshness: Freshness, purpose: Purpose) -> Result<Connection, ConnectError> {
+    /// Returns a connection to the next address in turn, reusing a pooled one or connecting within
+    /// `connect_timeout`. If that address is unreachable, tries the others.
+    pub async fn checkout(
+        &self,
+        freshness: Freshness,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectError> {
         let started = Instant::now();
         let reuse_within = match freshness {
             Freshness::Any => Some(http1::IDLE_TIMEOUT),
@@ -314,15 +359,24 @@ impl Upstream {
             && !endpoint.is_down()
             && let Some(inner) = endpoint.take_idle(purpose, started, max_idle)
         {
-            return Ok(Connection { inner, reused: true, endpoint: Arc::clone(endpoint) });
+            return Ok(Connection {
+                inner,
+                reused: true,
+                endpoint: Arc::clone(endpoint),
+            });
         }
         // Boxed to keep this future small: most requests reuse a connection.
         Box::pin(self.connect(first, purpose, started, reuse_within)).await
     }
 
-    /// Records the `result` of [`Connection::send`], so that an address whose application is dead is skipped although
-    /// something accepts its connections. Do not pass a failure of the client's upload.
-    pub fn record_result(&self, endpoint: &Endpoint, result: Result<&Response<UpstreamBody>, &SendError>) {
+    /// Records the `result` of [`Connection::send`], so that an address whose application is dead
+    /// is skipped although something accepts its connections. Do not pass a failure of the client's
+    /// upload.
+    pub fn record_result(
+        &self,
+        endpoint: &Endpoint,
+        result: Result<&Response<UpstreamBody>, &SendError>,
+    ) {
         let has_failed = match result {
             Ok(response) => match response.status().as_u16() {
                 502 | 504 => true,
@@ -335,20 +389,39 @@ impl Upstream {
                 SendState::NeverWritten | SendState::Refused => return,
             },
         };
-        if has_failed { self.endpoints.record_failure(endpoint, Instant::now()) } else { endpoint.record_success() }
+        if has_failed {
+            self.endpoints.record_failure(endpoint, Instant::now())
+        } else {
+            endpoint.record_success()
+        }
     }
 
     /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
-    pub async fn reconnect(&self, endpoint: &Arc<Endpoint>, purpose: Purpose) -> Result<Connection, ConnectError> {
+    pub async fn reconnect(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        purpose: Purpose,
+    ) -> Result<Connection, ConnectError> {
         let reuse_within = None;
-        let connecting = endpoint.connect(&self.settings, &self.uploads, purpose, Instant::now(), reuse_within);
+        let connecting = endpoint.connect(
+            &self.settings,
+            &self.uploads,
+            purpose,
+            Instant::now(),
+            reuse_within,
+        );
         let result = timeout(self.settings.connect_timeout, connecting).await;
         let inner = result.unwrap_or(Err(ConnectError::ConnectTimeout))?;
-        Ok(Connection { inner, reused: false, endpoint: Arc::clone(endpoint) })
+        Ok(Connection {
+            inner,
+            reused: false,
+            endpoint: Arc::clone(endpoint),
+        })
     }
 
-    /// Tries each address until one provides a connection, starting with `first`. Connecting sends no request bytes.
-    /// `reuse_within` is how long a pooled connection may have been idle, or `None` to reuse none.
+    /// Tries each address until one provides a connection, starting with `first`. Connecting sends
+    /// no request bytes. `reuse_within` is how long a pooled connection may have been idle, or
+    /// `None` to reuse none.
     async fn connect(
         &self,
         first: Option<Arc<Endpoint>>,
@@ -365,17 +438,31 @@ impl Upstream {
             if left.is_zero() {
                 break;
             }
-            // If `first` is down, it was chosen because it is due for a retry. That must test connecting too.
+            // If `first` is down, it was chosen because it is due for a retry. That must test
+            // connecting too.
             let is_retry = index == 0 && first.is_some() && endpoint.is_down();
             let reuse_within = if is_retry { None } else { reuse_within };
             if let Some(max_idle) = reuse_within
                 && let Some(inner) = endpoint.take_idle(purpose, Instant::now(), max_idle)
             {
-                return Ok(Connection { inner, reused: true, endpoint: Arc::clone(endpoint) });
+                return Ok(Connection {
+                    inner,
+                    reused: true,
+                    endpoint: Arc::clone(endpoint),
+                });
             }
-            // Leave half of the time for the next address, unless it is known to be down and this one is not.
-            let has_fallback = candidates.get(index + 1).is_some_and(|next| !next.is_down() || endpoint.is_down());
-            let connecting = endpoint.connect(&self.settings, &self.uploads, purpose, started, reuse_within);
+            // Leave half of the time for the next address, unless it is known to be down and this
+            // one is not.
+            let has_fallback = candidates
+                .get(index + 1)
+                .is_some_and(|next| !next.is_down() || endpoint.is_down());
+            let connecting = endpoint.connect(
+                &self.settings,
+                &self.uploads,
+                purpose,
+                started,
+                reuse_within,
+            );
             let result = timeout(if has_fallback { left / 2 } else { left }, connecting).await;
             let result = result.unwrap_or(Err(ConnectError::ConnectTimeout));
             // Never mark the only address as down, but do record its recovery.
@@ -383,8 +470,15 @@ impl Upstream {
                 endpoint.record_attempt(result.as_ref().err(), Instant::now());
             }
             match result {
-                Ok(inner) => return Ok(Connection { inner, reused: false, endpoint: Arc::clone(endpoint) }),
-                // Keep the earlier error. A refusal says little, because it may come from an unused IPv6 address.
+                Ok(inner) => {
+                    return Ok(Connection {
+                        inner,
+                        reused: false,
+                        endpoint: Arc::clone(endpoint),
+                    });
+                }
+                // Keep the earlier error. A refusal says little, because it may come from an unused
+                // IPv6 address.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }
@@ -399,7 +493,8 @@ impl Connection {
         self.reused
     }
 
-    /// Returns the address that the connection leads to, for [`Upstream::record_result`] and [`Upstream::reconnect`].
+    /// Returns the address that the connection leads to, for [`Upstream::record_result`] and
+    /// [`Upstream::reconnect`].
     pub fn endpoint(&self) -> &Arc<Endpoint> {
         &self.endpoint
     }
@@ -414,7 +509,8 @@ impl Connection {
         self
     }
 
-    /// Returns a handle to the write progress of the request, or `None` on HTTP/2, where requests share a socket.
+    /// Returns a handle to the write progress of the request, or `None` on HTTP/2, where requests
+    /// share a socket.
     pub fn progress(&self) -> Option<WriteProgress> {
         match &self.inner {
             ConnectionKind::Http1(checkout) => Some(WriteProgress(Arc::clone(checkout.tracker()))),
@@ -422,10 +518,12 @@ impl Connection {
         }
     }
 
-    /// Sends a request prepared by [`headers::rewrite_request`] and waits for the final response head.
+    /// Sends a request prepared by [`headers::rewrite_request`] and waits for the final response
+    /// head.
     ///
-    /// Sets the framing headers, filters trailers, skips interim (1xx) responses and removes hop-by-hop headers from
-    /// the response. There is no timeout. Dropping the future aborts the request.
+    /// Sets the framing headers, filters trailers, skips interim (1xx) responses and removes
+    /// hop-by-hop headers from the response. There is no timeout. Dropping the future aborts the
+    /// request.
     ///
     /// # Errors
     /// Returns a [`SendError`] with how much of the request the upstream may have received.
@@ -433,8 +531,14 @@ impl Connection {
         self,
         request: impl Into<Box<Request<RequestBody>>>,
     ) -> impl Future<Output = Result<Response<UpstreamBody>, SendError>> {
-        let (Self { inner, endpoint, .. }, mut request) = (self, request.into());
-        // `Host` was set for the first URL, before an address was chosen. Replace it if this address has its own.
+        let (
+            Self {
+                inner, endpoint, ..
+            },
+            mut request,
+        ) = (self, request.into());
+        // `Host` was set for the first URL, before an address was chosen. Replace it if this
+        // address has its own.
         if let Some(host) = &endpoint.host
             && let Some(value) = request.headers_mut().get_mut(header::HOST)
         {
@@ -454,7 +558,10 @@ impl Connection {
 /// # Errors
 /// Returns the reason the connection failed.
 pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
-    Upstream::new(settings.clone()).checkout(Freshness::New, Purpose::Streamed).await.map(drop)
+    Upstream::new(settings.clone())
+        .checkout(Freshness::New, Purpose::Streamed)
+        .await
+        .map(drop)
 }
 
 #[cfg(test)]

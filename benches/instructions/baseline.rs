@@ -28,7 +28,8 @@ impl InstructionCounts {
         self.0.insert(name.to_owned(), instructions);
     }
 
-    /// Returns whether `current` is close enough to the baseline that it need not be measured again.
+    /// Returns whether `current` is close enough to the baseline that it need not be measured
+    /// again.
     pub(crate) fn is_close_to(&self, name: &str, current: u64) -> bool {
         self.0.get(name).is_some_and(|&before| {
             current * 100 <= before * (100 + TOLERANCE_PERCENT / 2)
@@ -37,14 +38,22 @@ impl InstructionCounts {
     }
 
     pub(crate) fn extend(&mut self, other: &Self) {
-        self.0.extend(other.0.iter().map(|(name, count)| (name.clone(), *count)));
+        self.0
+            .extend(other.0.iter().map(|(name, count)| (name.clone(), *count)));
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self> {
-        let lines = text.lines().filter(|line| !line.starts_with('#') && !line.trim().is_empty());
+        let lines = text
+            .lines()
+            .filter(|line| !line.starts_with('#') && !line.trim().is_empty());
         let entry = |line: &str| {
-            let (name, count) = line.rsplit_once(' ').ok_or_else(|| format!("expected a name and a number: {line}"))?;
-            Ok((name.trim_end().to_owned(), count.parse().map_err(|error| format!("{line}: {error}"))?))
+            let (name, count) = line
+                .rsplit_once(' ')
+                .ok_or_else(|| format!("expected a name and a number: {line}"))?;
+            Ok((
+                name.trim_end().to_owned(),
+                count.parse().map_err(|error| format!("{line}: {error}"))?,
+            ))
         };
         lines.map(entry).collect::<Result<_>>().map(Self)
     }
@@ -59,17 +68,25 @@ impl InstructionCounts {
     }
 }
 
-/// Returns a side-by-side table and the result. In a full run, a baseline entry that was not measured is a failure.
+/// Returns a side-by-side table and the result. In a full run, a baseline entry that was not
+/// measured is a failure.
 pub(crate) fn compare(
     baseline: &InstructionCounts,
     measured: &InstructionCounts,
     is_full_run: bool,
 ) -> (String, Comparison) {
-    let mut text = format!("{:28} {:>9} {:>9}\n", "instructions per request", "baseline", "current");
+    let mut text = format!(
+        "{:28} {:>9} {:>9}\n",
+        "instructions per request", "baseline", "current"
+    );
     let mut comparison = Comparison::Passed;
     for (name, &current) in &measured.0 {
         let Some(&before) = baseline.0.get(name) else {
-            let _ = writeln!(text, "{name:28} {:>9} {current:>9}  no baseline; run benches/count --write", "");
+            let _ = writeln!(
+                text,
+                "{name:28} {:>9} {current:>9}  no baseline; run benches/count --write",
+                ""
+            );
             comparison = Comparison::Failed;
             continue;
         };
@@ -82,9 +99,16 @@ pub(crate) fn compare(
         } else {
             ""
         };
-        let _ = writeln!(text, "{name:28} {before:>9} {current:>9} {change:>+6.1} %{note}");
+        let _ = writeln!(
+            text,
+            "{name:28} {before:>9} {current:>9} {change:>+6.1} %{note}"
+        );
     }
-    for name in baseline.0.keys().filter(|name| is_full_run && !measured.0.contains_key(*name)) {
+    for name in baseline
+        .0
+        .keys()
+        .filter(|name| is_full_run && !measured.0.contains_key(*name))
+    {
         let _ = writeln!(text, "{name:28} is in the baseline but was not measured");
         comparison = Comparison::Failed;
     }

@@ -34,9 +34,10 @@ impl Runner<'_> {
         let file = self.directory.join("oncegate.toml");
         fs::write(&file, self.configuration(workload.store, &upstream))?;
         let profile = match self.profiles {
-            Some(directory) => {
-                directory.join(format!("{}.{requests}.callgrind", workload.name().replace([' ', ','], "-")))
-            }
+            Some(directory) => directory.join(format!(
+                "{}.{requests}.callgrind",
+                workload.name().replace([' ', ','], "-")
+            )),
             None => self.directory.join("callgrind"),
         };
         let mut proxy = Command::new("valgrind")
@@ -78,10 +79,24 @@ impl Runner<'_> {
     }
 }
 
-fn run_workload(proxy: &mut Child, workload: Workload, upstream: &Upstream, requests: u32) -> Result<()> {
+fn run_workload(
+    proxy: &mut Child,
+    workload: Workload,
+    upstream: &Upstream,
+    requests: u32,
+) -> Result<()> {
     let mut line = String::new();
-    BufReader::new(proxy.stdout.take().ok_or("the proxy process has no stdout")?).read_line(&mut line)?;
-    let (address, admin) = line.trim_end().split_once(' ').ok_or("the proxy failed to start")?;
+    BufReader::new(
+        proxy
+            .stdout
+            .take()
+            .ok_or("the proxy process has no stdout")?,
+    )
+    .read_line(&mut line)?;
+    let (address, admin) = line
+        .trim_end()
+        .split_once(' ')
+        .ok_or("the proxy failed to start")?;
     let deadline = Instant::now() + TIMEOUT;
     // The first instance on an empty Redis takes ten seconds to become ready.
     while !Client::connect(admin, None)?.is_ok("/readyz")? {
@@ -111,7 +126,10 @@ fn wait_for_exit(proxy: &mut Child) -> Result<()> {
 
 /// Returns the total for all threads from a Callgrind profile.
 fn total_instructions(profile: &str) -> Result<u64> {
-    let line =
-        profile.lines().rev().find_map(|line| line.strip_prefix("totals: ")).ok_or("the profile has no totals line")?;
+    let line = profile
+        .lines()
+        .rev()
+        .find_map(|line| line.strip_prefix("totals: "))
+        .ok_or("the profile has no totals line")?;
     Ok(line.trim().parse()?)
 }

@@ -19,7 +19,10 @@ impl Client {
         stream.set_nodelay(true)?;
         // Only guards against a hang. Requests take milliseconds, even under Valgrind.
         stream.set_read_timeout(Some(Duration::from_secs(60)))?;
-        Ok(Self { stream: BufReader::new(stream), idle_waiter })
+        Ok(Self {
+            stream: BufReader::new(stream),
+            idle_waiter,
+        })
     }
 
     pub(crate) fn send(&mut self, request: &str) -> Result<()> {
@@ -30,12 +33,21 @@ impl Client {
     }
 
     /// Sends `request` and checks the response's status and, if given, its `Idempotency-Status`.
-    pub(crate) fn expect(&mut self, request: &str, status: u16, idempotency_status: Option<&str>) -> Result<()> {
+    pub(crate) fn expect(
+        &mut self,
+        request: &str,
+        status: u16,
+        idempotency_status: Option<&str>,
+    ) -> Result<()> {
         self.send(request)?;
         self.expect_response(status, idempotency_status)
     }
 
-    pub(crate) fn expect_response(&mut self, status: u16, idempotency_status: Option<&str>) -> Result<()> {
+    pub(crate) fn expect_response(
+        &mut self,
+        status: u16,
+        idempotency_status: Option<&str>,
+    ) -> Result<()> {
         let (head, body) = self.read()?;
         let actual = header_value(&head, "idempotency-status");
         let is_expected = head.starts_with(&format!("HTTP/1.1 {status} "))
@@ -63,7 +75,9 @@ impl Client {
                 return Err(format!("the proxy closed the connection after {head:?}").into());
             }
         }
-        let length = header_value(&head, "content-length").ok_or("the response has no Content-Length")?.parse()?;
+        let length = header_value(&head, "content-length")
+            .ok_or("the response has no Content-Length")?
+            .parse()?;
         let mut body = vec![0; length];
         self.stream.read_exact(&mut body)?;
         Ok((head, body))

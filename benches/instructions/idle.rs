@@ -1,5 +1,5 @@
-//! Waits for the proxy to become idle before sending it data. Otherwise its number of polls would depend on the timing
-//! of the client and the upstream.
+//! Waits for the proxy to become idle before sending it data. Otherwise its number of polls would
+//! depend on the timing of the client and the upstream.
 
 use std::{fs, thread, time::Duration};
 
@@ -19,11 +19,15 @@ impl IdleWaiter {
 
     /// An exited process counts as idle. The next request then reports the error.
     fn is_idle(self) -> bool {
-        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.0)) else { return true };
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.0)) else {
+            return true;
+        };
         threads.flatten().all(|thread| {
             let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
-            // The state follows the thread name, which is in parentheses and may itself contain them.
-            stat.rsplit_once(')').is_none_or(|(_, rest)| !rest.trim_start().starts_with('R'))
+            // The state follows the thread name, which is in parentheses and may itself contain
+            // them.
+            stat.rsplit_once(')')
+                .is_none_or(|(_, rest)| !rest.trim_start().starts_with('R'))
         })
     }
 }

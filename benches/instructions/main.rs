@@ -1,8 +1,10 @@
-//! Counts user-space instructions per request and compares them with `baseline.txt`. Run it with `benches/count`.
+//! Counts user-space instructions per request and compares them with `baseline.txt`. Run it with
+//! `benches/count`.
 //!
-//! The proxy runs on one thread under Callgrind and receives each request only when it is idle, so scheduling does not
-//! affect the count. Periodic work, such as the monitoring of Redis, does add to it when a busy machine prolongs a run.
-//! Subtracting a run of N requests from a run of 3N removes the cost of startup and shutdown.
+//! The proxy runs on one thread under Callgrind and receives each request only when it is idle, so
+//! scheduling does not affect the count. Periodic work, such as the monitoring of Redis, does add
+//! to it when a busy machine prolongs a run. Subtracting a run of N requests from a run of 3N
+//! removes the cost of startup and shutdown.
 
 mod baseline;
 mod callgrind;
@@ -28,15 +30,23 @@ use crate::{
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const BASELINE_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/instructions/baseline.txt");
+const BASELINE_PATH: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/benches/instructions/baseline.txt"
+);
 
 const SHORT_RUN_REQUESTS: u32 = 150;
 
-/// How often to measure a workload that differs from the baseline, and every workload with `--write`.
+/// How often to measure a workload that differs from the baseline, and every workload with
+/// `--write`.
 const MAX_ATTEMPTS: usize = 3;
 
 fn main() -> ExitCode {
-    match run(env::args().skip(1).filter(|argument| argument != "--bench").collect()) {
+    match run(env::args()
+        .skip(1)
+        .filter(|argument| argument != "--bench")
+        .collect())
+    {
         Ok(code) => code,
         Err(error) => {
             eprintln!("benches/count: {error}");
@@ -58,24 +68,37 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
                 return proxy::run(Path::new(&file)).map(|()| ExitCode::SUCCESS);
             }
             "--write" => write = true,
-            "--profiles" => profiles = Some(arguments.next().ok_or("--profiles requires a directory")?.into()),
-            option if option.starts_with('-') => return Err(format!("unknown option {option}; see --help").into()),
+            "--profiles" => {
+                profiles = Some(
+                    arguments
+                        .next()
+                        .ok_or("--profiles requires a directory")?
+                        .into(),
+                )
+            }
+            option if option.starts_with('-') => {
+                return Err(format!("unknown option {option}; see --help").into());
+            }
             filter => filters.push(filter.to_owned()),
         }
     }
     profiles.as_deref().map(fs::create_dir_all).transpose()?;
     let directory = tempfile::tempdir()?;
     let redis = redis::Redis::start(directory.path())?;
-    let baseline =
-        fs::read_to_string(BASELINE_PATH).map_err(Into::into).and_then(|text| InstructionCounts::parse(&text));
+    let baseline = fs::read_to_string(BASELINE_PATH)
+        .map_err(Into::into)
+        .and_then(|text| InstructionCounts::parse(&text));
     let mut measured = InstructionCounts::default();
     for workload in Workload::all() {
         let name = workload.name();
         if !filters.is_empty() && !filters.iter().all(|filter| name.contains(filter.as_str())) {
             continue;
         }
-        let runner =
-            callgrind::Runner { directory: directory.path(), redis: redis.socket(), profiles: profiles.as_deref() };
+        let runner = callgrind::Runner {
+            directory: directory.path(),
+            redis: redis.socket(),
+            profiles: profiles.as_deref(),
+        };
         let (mut short, mut long, mut per_request) = (u64::MAX, u64::MAX, 0);
         for _ in 0..MAX_ATTEMPTS {
             // Periodic background work only adds instructions, so the minimum is the best estimate.
@@ -83,14 +106,22 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
             long = long.min(runner.count(workload, 3 * SHORT_RUN_REQUESTS)?);
             per_request = long.saturating_sub(short) / u64::from(2 * SHORT_RUN_REQUESTS);
             eprintln!("{name:28} {per_request:>9}");
-            if !write && baseline.as_ref().is_ok_and(|baseline| baseline.is_close_to(&name, per_request)) {
+            if !write
+                && baseline
+                    .as_ref()
+                    .is_ok_and(|baseline| baseline.is_close_to(&name, per_request))
+            {
                 break;
             }
         }
         measured.insert(&name, per_request);
     }
     if write {
-        let mut table = if filters.is_empty() { InstructionCounts::default() } else { baseline? };
+        let mut table = if filters.is_empty() {
+            InstructionCounts::default()
+        } else {
+            baseline?
+        };
         table.extend(&measured);
         fs::write(BASELINE_PATH, table.to_text())?;
         return Ok(ExitCode::SUCCESS);

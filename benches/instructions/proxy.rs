@@ -1,5 +1,5 @@
-//! The measured process: oncegate on a single-threaded runtime. It prints its addresses to stdout and exits when stdin
-//! closes.
+//! The measured process: oncegate on a single-threaded runtime. It prints its addresses to stdout
+//! and exits when stdin closes.
 
 use std::{
     io::{self, Read, Write},
@@ -17,9 +17,13 @@ use tokio::sync::oneshot;
 use crate::Result;
 
 pub(crate) fn run(file: &Path) -> Result<()> {
-    let loaded = ConfigSource::new(Some(file.to_owned())).load().map_err(|diagnostics| format!("{diagnostics:?}"))?;
+    let loaded = ConfigSource::new(Some(file.to_owned()))
+        .load()
+        .map_err(|diagnostics| format!("{diagnostics:?}"))?;
     let (_, _flush_guard) = log::install(loaded.settings.log)?;
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     runtime.block_on(async {
         let app = App::start(loaded.settings).await?;
         let admin = app.admin_address().ok_or("there is no admin listener")?;

@@ -19,7 +19,16 @@ impl Redis {
     pub(crate) fn start(directory: &Path) -> Result<Self> {
         let socket = directory.join("redis.sock");
         let child = Command::new("redis-server")
-            .args(["--port", "0", "--save", "", "--appendonly", "no", "--maxmemory-policy", "noeviction"])
+            .args([
+                "--port",
+                "0",
+                "--save",
+                "",
+                "--appendonly",
+                "no",
+                "--maxmemory-policy",
+                "noeviction",
+            ])
             .arg("--dir")
             .arg(directory)
             .arg("--unixsocket")

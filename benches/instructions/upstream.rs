@@ -26,7 +26,10 @@ struct State {
 impl Upstream {
     pub(crate) fn start() -> Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
-        let upstream = Self { address: listener.local_addr()?, state: Arc::default() };
+        let upstream = Self {
+            address: listener.local_addr()?,
+            state: Arc::default(),
+        };
         let server = upstream.clone();
         thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -45,11 +48,19 @@ impl Upstream {
     }
 
     pub(crate) fn connection_count(&self) -> u32 {
-        self.state.0.lock().unwrap_or_else(PoisonError::into_inner).connection_count
+        self.state
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .connection_count
     }
 
     pub(crate) fn request_count(&self) -> u32 {
-        self.state.0.lock().unwrap_or_else(PoisonError::into_inner).request_count
+        self.state
+            .0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .request_count
     }
 
     /// Blocks until `request_count` requests have arrived.
@@ -77,8 +88,9 @@ impl Upstream {
         stream.set_nodelay(true)?;
         let mut stream = BufReader::new(stream);
         let response = format!(
-            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nDate: Tue, 01 Dec 2026 00:00:00 GMT\r\n\
-             Server: api\r\nContent-Length: 200\r\n\r\n{{\"id\":\"{}\"}}",
+            "HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n\
+             Date: Tue, 01 Dec 2026 00:00:00 GMT\r\nServer: api\r\nContent-Length: 200\r\n\r\n\
+             {{\"id\":\"{}\"}}",
             "x".repeat(191)
         );
         loop {

@@ -29,21 +29,28 @@ pub(crate) struct Workload {
 }
 
 /// A 100-byte payment request.
-const BODY: &str =
-    r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
+const BODY: &str = r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
 /// The upstream blocks on this path until [`Upstream::release`] is called.
 const HELD_PATH: &str = "/held";
 
-/// The proxy reuses upstream connections once one has stayed idle for `upstream.idle_reuse`, which is one second.
+/// The proxy reuses upstream connections once one has stayed idle for `upstream.idle_reuse`, which
+/// is one second.
 const WARM_UP: Duration = Duration::from_secs(2);
 
 impl Workload {
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let unprotected = Self { store: Store::Memory, kind: RequestKind::Unprotected };
+        let unprotected = Self {
+            store: Store::Memory,
+            kind: RequestKind::Unprotected,
+        };
         let protected = [Store::Memory, Store::Redis].into_iter().flat_map(|store| {
-            [RequestKind::FirstExecution, RequestKind::Replay, RequestKind::Conflict]
-                .into_iter()
-                .map(move |kind| Self { store, kind })
+            [
+                RequestKind::FirstExecution,
+                RequestKind::Replay,
+                RequestKind::Conflict,
+            ]
+            .into_iter()
+            .map(move |kind| Self { store, kind })
         });
         std::iter::once(unprotected).chain(protected)
     }
@@ -62,8 +69,15 @@ impl Workload {
         format!("{kind}, {store}")
     }
 
-    /// Sends `requests` requests sequentially and checks how many reach the upstream, and that they share connections.
-    pub(crate) fn run(self, address: &str, idle_waiter: IdleWaiter, upstream: &Upstream, requests: u32) -> Result<()> {
+    /// Sends `requests` requests sequentially and checks how many reach the upstream, and that they
+    /// share connections.
+    pub(crate) fn run(
+        self,
+        address: &str,
+        idle_waiter: IdleWaiter,
+        upstream: &Upstream,
+        requests: u32,
+    ) -> Result<()> {
         let mut client = Client::connect(address, Some(idle_waiter))?;
         let mut other = Client::connect(address, Some(idle_waiter))?;
         let before = upstream.request_count();
@@ -85,12 +99,18 @@ impl Workload {
         let after_setup = upstream.request_count();
         for number in 1..=requests {
             match self.kind {
-                RequestKind::Unprotected => client.expect(&request("/payments", None), 200, None)?,
+                RequestKind::Unprotected => {
+                    client.expect(&request("/payments", None), 200, None)?
+                }
                 RequestKind::FirstExecution => {
                     client.expect(&request("/payments", Some(number)), 200, Some("executed"))?
                 }
-                RequestKind::Replay => client.expect(&request("/payments", Some(0)), 200, Some("replayed"))?,
-                RequestKind::Conflict => client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?,
+                RequestKind::Replay => {
+                    client.expect(&request("/payments", Some(0)), 200, Some("replayed"))?
+                }
+                RequestKind::Conflict => {
+                    client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?
+                }
             }
         }
         let expected = match self.kind {
@@ -99,13 +119,19 @@ impl Workload {
         };
         let received = upstream.request_count() - after_setup;
         if received != expected {
-            return Err(
-                format!("{}: the upstream received {received} requests, expected {expected}", self.name()).into()
-            );
+            return Err(format!(
+                "{}: the upstream received {received} requests, expected {expected}",
+                self.name()
+            )
+            .into());
         }
         let connections = upstream.connection_count();
         if connections * 100 > requests * 5 {
-            return Err(format!("{}: {connections} upstream connections for {requests} requests", self.name()).into());
+            return Err(format!(
+                "{}: {connections} upstream connections for {requests} requests",
+                self.name()
+            )
+            .into());
         }
         if self.kind == RequestKind::Conflict {
             upstream.release();
@@ -117,13 +143,17 @@ impl Workload {
 
 fn request(caller: u16, path: &str, key: Option<u32>) -> String {
     let mut text = format!(
-        "POST {path} HTTP/1.1\r\nHost: api.example.com\r\nAuthorization: Bearer 0123456789{caller:06}\r\n\
-         Content-Type: application/json\r\nUser-Agent: client/1.0\r\nAccept: */*\r\nContent-Length: {}\r\n",
+        "POST {path} HTTP/1.1\r\nHost: api.example.com\r\n\
+         Authorization: Bearer 0123456789{caller:06}\r\nContent-Type: application/json\r\n\
+         User-Agent: client/1.0\r\nAccept: */*\r\nContent-Length: {}\r\n",
         BODY.len()
     );
     if let Some(key) = key {
         // Writing to a `String` cannot fail.
-        let _ = write!(text, "Idempotency-Key: 8e03978e-40d5-43e8-bc93-{key:012}\r\n");
+        let _ = write!(
+            text,
+            "Idempotency-Key: 8e03978e-40d5-43e8-bc93-{key:012}\r\n"
+        );
     }
     text + "\r\n" + BODY
 }

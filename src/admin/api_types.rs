@@ -37,7 +37,18 @@ pub(crate) struct RecordPage {
 }
 
 /// The state of a record. A claim whose lease has expired is `Unknown`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum, strum::AsRefStr)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    Serialize,
+    Deserialize,
+    clap::ValueEnum,
+    strum::AsRefStr,
+)]
 #[serde(rename_all = "lowercase")]
 #[strum(serialize_all = "lowercase")]
 pub(crate) enum RecordState {
@@ -93,7 +104,8 @@ pub(crate) struct RecordInfo {
     pub(crate) problem: Option<String>,
 }
 
-/// The response to `GET /records/{id}`. If the record is unreadable, it has only the members of `info`.
+/// The response to `GET /records/{id}`. If the record is unreadable, it has only the members of
+/// `info`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct RecordDetails {
@@ -117,7 +129,8 @@ pub(crate) struct ResponseInfo {
     pub(crate) reason: Option<String>,
 }
 
-/// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the response to replay.
+/// The body of `POST /records/{id}/resolve`. `status`, `body` and `content_type` describe the
+/// response to replay.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ResolveRequest {
@@ -138,8 +151,8 @@ pub(crate) struct ReleaseRequest {
     pub(crate) reason: Option<String>,
 }
 
-/// The response to a resolve or release request, called `Transition` in `openapi.json`. `after` is `completed`, or
-/// `free` if the record was deleted.
+/// The response to a resolve or release request, called `Transition` in `openapi.json`. `after` is
+/// `completed`, or `free` if the record was deleted.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct StateChange {
     pub(crate) id: String,

@@ -1,7 +1,7 @@
 //! The audit log: one line for each operator action, successful or not, regardless of `log.level`.
 //!
-//! The logger escapes and truncates field values. Idempotency keys, caller credentials and stored responses are never
-//! logged.
+//! The logger escapes and truncates field values. Idempotency keys, caller credentials and stored
+//! responses are never logged.
 
 use std::{
     net::SocketAddr,
@@ -37,7 +37,15 @@ pub(super) struct AuditEntry<'a> {
 impl AuditEntry<'_> {
     /// Logs a successful change. `after` describes the record's new state.
     pub(super) fn changed(&self, after: &str) {
-        let Self { peer, action, record_id, route, before, force, reason } = self;
+        let Self {
+            peer,
+            action,
+            record_id,
+            route,
+            before,
+            force,
+            reason,
+        } = self;
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, after, force, reason,
             "record changed by operator"
@@ -46,7 +54,15 @@ impl AuditEntry<'_> {
 
     /// Logs a change that was rejected, or that the store did not confirm.
     pub(super) fn failed(&self, error: &str) {
-        let Self { peer, action, record_id, route, before, force, reason } = self;
+        let Self {
+            peer,
+            action,
+            record_id,
+            route,
+            before,
+            force,
+            reason,
+        } = self;
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, force, reason, error,
             "operator action failed"
@@ -60,8 +76,20 @@ pub(super) fn requested(peer: SocketAddr, action: &str, message: &str) {
 }
 
 /// Logs one purge request, which deleted `purged` records before it ended or failed with `error`.
-pub(super) fn purge_ended(peer: SocketAddr, request: &PurgeRequest, purged: usize, error: Option<&str>) {
-    let PurgeRequest { route, status, older_than_seconds, newer_than_seconds, reason, .. } = request;
+pub(super) fn purge_ended(
+    peer: SocketAddr,
+    request: &PurgeRequest,
+    purged: usize,
+    error: Option<&str>,
+) {
+    let PurgeRequest {
+        route,
+        status,
+        older_than_seconds,
+        newer_than_seconds,
+        reason,
+        ..
+    } = request;
     let statuses = (!status.is_empty()).then(|| status.join(","));
     tracing::info!(
         target: AUDIT_TARGET, audit = true, %peer, action = "purge", route, statuses, older_than_seconds,
@@ -79,13 +107,21 @@ pub(super) struct RejectionLog {
 }
 
 impl RejectionLog {
-    pub(super) fn log(&self, peer: SocketAddr, method: &http::Method, path: &str, status: StatusCode) {
+    pub(super) fn log(
+        &self,
+        peer: SocketAddr,
+        method: &http::Method,
+        path: &str,
+        status: StatusCode,
+    ) {
         if !self.limiter.allow() {
             self.suppressed.fetch_add(1, Relaxed);
             return;
         }
         let suppressed_lines = self.suppressed.swap(0, Relaxed);
-        let path = path.get(..path.floor_char_boundary(MAX_LOGGED_PATH_BYTES)).unwrap_or_default();
+        let path = path
+            .get(..path.floor_char_boundary(MAX_LOGGED_PATH_BYTES))
+            .unwrap_or_default();
         tracing::info!(
             target: AUDIT_TARGET, audit = true, %peer, %method, path, status = status.as_u16(), suppressed_lines,
             "unauthorized admin request"

@@ -31,41 +31,51 @@ pub(super) struct Auth {
 
 impl Auth {
     pub(super) fn set_token(&self, token: Option<&str>) {
-        self.token_hash.store(token.map(|token| Arc::new(Sha256::digest(token).into())));
+        self.token_hash
+            .store(token.map(|token| Arc::new(Sha256::digest(token).into())));
     }
 
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
         let Some(expected) = self.token_hash.load_full() else {
-            let detail = "This endpoint is disabled because `admin.token` is not set. Only health checks and \
-                /metrics work without a token.";
+            let detail = "This endpoint is disabled because `admin.token` is not set. Only health \
+                 checks and /metrics work without a token.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         };
-        let is_correct = |token| verify_slices_are_equal(&Sha256::digest(token), &*expected).is_ok();
+        let is_correct =
+            |token| verify_slices_are_equal(&Sha256::digest(token), &*expected).is_ok();
         if !bearer_token(headers).ok().flatten().is_some_and(is_correct) {
-            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` as \
-                `Authorization: Bearer TOKEN`.";
+            let detail = "The admin token is missing or incorrect. Send the value of `admin.token` \
+                 as `Authorization: Bearer TOKEN`.";
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, detail));
         }
-        // Reject requests from other sites, even with a valid token. DNS rebinding is not a threat, because browsers
-        // never attach a bearer token automatically, so any `Host` is accepted.
+        // Reject requests from other sites, even with a valid token. DNS rebinding is not a threat,
+        // because browsers never attach a bearer token automatically, so any `Host` is accepted.
         if is_cross_origin(headers) {
-            let detail =
-                "Cross-origin requests are not allowed. Use the console at /ui/, or remove the `Origin` header.";
+            let detail = "Cross-origin requests are not allowed. Use the console at /ui/, or \
+                 remove the `Origin` header.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         }
         Ok(())
     }
 }
 
-/// Prefers `Sec-Fetch-Site`, which stays correct behind a proxy that rewrites `Host`. Browsers send that header only
-/// to HTTPS and loopback addresses, so the fallback compares `Origin` with `Host`.
+/// Prefers `Sec-Fetch-Site`, which stays correct behind a proxy that rewrites `Host`. Browsers send
+/// that header only to HTTPS and loopback addresses, so the fallback compares `Origin` with `Host`.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
-    let Some(origin) = headers.get(header::ORIGIN) else { return false };
+    let Some(origin) = headers.get(header::ORIGIN) else {
+        return false;
+    };
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin";
     }
-    let authority = origin.to_str().ok().and_then(|origin| origin.split_once("://")).map(|(_, authority)| authority);
-    let (Some(authority), Some(host)) = (authority, headers.get(header::HOST)) else { return true };
+    let authority = origin
+        .to_str()
+        .ok()
+        .and_then(|origin| origin.split_once("://"))
+        .map(|(_, authority)| authority);
+    let (Some(authority), Some(host)) = (authority, headers.get(header::HOST)) else {
+        return true;
+    };
     host != authority
 }
 
@@ -75,8 +85,10 @@ pub(super) async fn require_token(
     Extension(peer): Extension<SocketAddr>,
     request: Request,
 ) -> Result<Request, ApiError> {
-    auth.check(request.headers())
-        .inspect_err(|error| auth.rejections.log(peer, request.method(), request.uri().path(), error.status))?;
+    auth.check(request.headers()).inspect_err(|error| {
+        auth.rejections
+            .log(peer, request.method(), request.uri().path(), error.status)
+    })?;
     Ok(request)
 }
 
@@ -98,7 +110,8 @@ pub(crate) fn read_token(path: &Path) -> io::Result<String> {
     let text = fs::read_to_string(path)?;
     let token = text.trim();
     if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message = "expected one line of printable ASCII without spaces; delete the file to get a new token";
+        let message = "expected one line of printable ASCII without spaces; delete the file to get \
+             a new token";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     Ok(token.to_owned())
@@ -107,7 +120,8 @@ pub(crate) fn read_token(path: &Path) -> io::Result<String> {
 /// Like [`read_token`], but first creates a missing file, readable only by its owner.
 pub(super) fn read_or_create_token(path: &Path) -> io::Result<String> {
     if !path.try_exists()? {
-        // Rename a complete file into place, so that instances that start together all read the same token.
+        // Rename a complete file into place, so that instances that start together all read the
+        // same token.
         let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
         writeln!(file, "{}", generate_token()?)?;
         file.as_file().sync_all()?;

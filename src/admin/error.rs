@@ -12,7 +12,8 @@ use crate::{
     store::StoreError,
 };
 
-/// An error response. Its problem type is `about:blank` and its title is the reason phrase of `status`.
+/// An error response. Its problem type is `about:blank` and its title is the reason phrase of
+/// `status`.
 #[derive(Debug)]
 pub(super) struct ApiError {
     pub(super) status: StatusCode,
@@ -21,7 +22,10 @@ pub(super) struct ApiError {
 
 impl ApiError {
     pub(super) fn new(status: StatusCode, detail: impl Into<String>) -> Self {
-        Self { status, detail: detail.into() }
+        Self {
+            status,
+            detail: detail.into(),
+        }
     }
 
     pub(super) fn bad_request(detail: impl Into<String>) -> Self {
@@ -41,8 +45,12 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let Self { status, detail } = self;
         let title = status.canonical_reason();
-        let code = title.unwrap_or_default().to_ascii_lowercase().replace(' ', "-");
-        // `error` repeats the problem in the format that Stripe SDKs expect, as in the proxy's own error responses.
+        let code = title
+            .unwrap_or_default()
+            .to_ascii_lowercase()
+            .replace(' ', "-");
+        // `error` repeats the problem in the format that Stripe SDKs expect, as in the proxy's own
+        // error responses.
         let body = json!({
             "type": "about:blank",
             "title": title,
@@ -50,9 +58,15 @@ impl IntoResponse for ApiError {
             "detail": detail,
             "error": SdkError { category: status.into(), code: &code, message: &detail },
         });
-        let challenge =
-            (status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);
-        (status, challenge, [(header::CONTENT_TYPE, "application/problem+json")], format!("{body}\n")).into_response()
+        let challenge = (status == StatusCode::UNAUTHORIZED)
+            .then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);
+        (
+            status,
+            challenge,
+            [(header::CONTENT_TYPE, "application/problem+json")],
+            format!("{body}\n"),
+        )
+            .into_response()
     }
 }
 
@@ -63,13 +77,15 @@ impl From<QueryRejection> for ApiError {
 }
 
 impl From<StoreError> for ApiError {
-    /// Includes the store's own message, so use this conversion only in endpoints that require the token.
+    /// Includes the store's own message, so use this conversion only in endpoints that require the
+    /// token.
     fn from(error: StoreError) -> Self {
-        let detail = if let StoreError::Unreachable(cause) | StoreError::Indeterminate(cause) = &error {
-            format!("{error}: {cause}")
-        } else {
-            error.to_string()
-        };
+        let detail =
+            if let StoreError::Unreachable(cause) | StoreError::Indeterminate(cause) = &error {
+                format!("{error}: {cause}")
+            } else {
+                error.to_string()
+            };
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     }
 }
@@ -82,16 +98,18 @@ impl From<ActionError> for ApiError {
                 "No record has this ID. The key was never used, was released, or has expired.",
             ),
             ActionError::InProgress => Self::conflict(
-                "The request is still in progress. Wait until it completes or its lease expires. Alternatively, \
-                 `release` with `\"force\": true` frees the key now, but a retry may then execute the operation a \
-                 second time.",
+                "The request is still in progress. Wait until it completes or its lease expires. \
+                 Alternatively, `release` with `\"force\": true` frees the key now, but a retry \
+                 may then execute the operation a second time.",
             ),
             ActionError::AlreadyCompleted => Self::conflict(
-                "The outcome is already known, so the record cannot be resolved. Use `release` to delete it.",
+                "The outcome is already known, so the record cannot be resolved. Use `release` to \
+                 delete it.",
             ),
             ActionError::Unreadable => Self::conflict(
-                "The record cannot be read. If its `problem` is that it needs a newer release or another key, use \
-                 that. Otherwise `release` with `\"force\": true` deletes it, and a retry then executes again.",
+                "The record cannot be read. If its `problem` is that it needs a newer release or \
+                 another key, use that. Otherwise `release` with `\"force\": true` deletes it, and \
+                 a retry then executes again.",
             ),
         }
     }

@@ -13,8 +13,9 @@ use crate::idempotency::RecordId;
 
 /// A JSON request or response body.
 ///
-/// Unlike `axum::Json`, it ends responses with a newline and accepts any `Content-Type`, which suits `curl`. Checking
-/// that header would only block cross-site requests, which already fail because they lack the admin token.
+/// Unlike `axum::Json`, it ends responses with a newline and accepts any `Content-Type`, which
+/// suits `curl`. Checking that header would only block cross-site requests, which already fail
+/// because they lack the admin token.
 pub(super) struct Json<T>(pub(super) T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
@@ -22,14 +23,21 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
         let body = Bytes::from_request(request, state).await.map_err(|_| {
-            ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "The request body is incomplete or larger than 1 MiB.")
+            ApiError::new(
+                StatusCode::PAYLOAD_TOO_LARGE,
+                "The request body is incomplete or larger than 1 MiB.",
+            )
         })?;
         // serde would also accept an array and map its elements to the fields by position.
         if !body.trim_ascii_start().starts_with(b"{") {
-            return Err(ApiError::bad_request("The request body must be a JSON object."));
+            return Err(ApiError::bad_request(
+                "The request body must be a JSON object.",
+            ));
         }
         let parsed = serde_json::from_slice(&body);
-        parsed.map(Self).map_err(|error| ApiError::bad_request(format!("Invalid JSON request body: {error}.")))
+        parsed
+            .map(Self)
+            .map_err(|error| ApiError::bad_request(format!("Invalid JSON request body: {error}.")))
     }
 }
 
@@ -37,12 +45,14 @@ impl<T: Serialize> IntoResponse for Json<T> {
     fn into_response(self) -> Response {
         match serde_json::to_string(&self.0) {
             Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text + "\n").into_response(),
-            Err(error) => ApiError::internal(format!("Cannot serialize the response: {error}.")).into_response(),
+            Err(error) => ApiError::internal(format!("Cannot serialize the response: {error}."))
+                .into_response(),
         }
     }
 }
 
-/// The ID in `/records/{id}`. Rejects a query string, so that a parameter such as `?force=true` is not ignored.
+/// The ID in `/records/{id}`. Rejects a query string, so that a parameter such as `?force=true` is
+/// not ignored.
 pub(super) struct RecordPath(pub(super) RecordId);
 
 impl<S: Send + Sync> FromRequestParts<S> for RecordPath {
@@ -50,8 +60,13 @@ impl<S: Send + Sync> FromRequestParts<S> for RecordPath {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         // A segment that is not UTF-8 gets the same error as any other malformed ID.
-        let text = Path::<String>::from_request_parts(parts, state).await.map(|path| path.0).unwrap_or_default();
-        let id = text.parse().map_err(|error| ApiError::bad_request(format!("Invalid record ID: {error}.")))?;
+        let text = Path::<String>::from_request_parts(parts, state)
+            .await
+            .map(|path| path.0)
+            .unwrap_or_default();
+        let id = text
+            .parse()
+            .map_err(|error| ApiError::bad_request(format!("Invalid record ID: {error}.")))?;
         match parts.uri.query() {
             None | Some("") => Ok(Self(id)),
             Some(query) => Err(ApiError::bad_request(format!(

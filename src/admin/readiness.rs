@@ -1,8 +1,9 @@
-//! The `/readyz` check: whether this instance should receive new requests. Also `/startupz`: whether a new instance may
-//! replace an old one.
+//! The `/readyz` check: whether this instance should receive new requests. Also `/startupz`:
+//! whether a new instance may replace an old one.
 //!
-//! A store outage fails readiness but never liveness, because restarting oncegate would not fix the store.
-//! Instances that share a store would all fail together, so load balancers use `/readyz?exclude=store`.
+//! A store outage fails readiness but never liveness, because restarting oncegate would not fix the
+//! store. Instances that share a store would all fail together, so load balancers use
+//! `/readyz?exclude=store`.
 
 use std::{
     sync::{
@@ -26,8 +27,8 @@ use crate::{
 /// How long a ping result is reused, so that frequent probes do not load the store.
 const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 
-/// The timeout for pinging the store. It applies even if `store.timeout` is longer, because readiness probes typically
-/// time out after 1 to 3 seconds.
+/// The timeout for pinging the store. It applies even if `store.timeout` is longer, because
+/// readiness probes typically time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why an instance is not ready.
@@ -42,7 +43,8 @@ pub(super) enum NotReady {
 }
 
 impl NotReady {
-    /// Returns a fixed text, because `/readyz` is unauthenticated and must not leak addresses or store error messages.
+    /// Returns a fixed text, because `/readyz` is unauthenticated and must not leak addresses or
+    /// store error messages.
     pub(super) fn description(self) -> &'static str {
         match self {
             Self::Draining => "draining",
@@ -59,12 +61,14 @@ impl NotReady {
 pub(super) struct ReadinessCheck {
     store: Arc<Store>,
     shutdown: Shutdown,
-    /// The time and result of the last ping. The lock is held during a ping so that only one runs at a time.
+    /// The time and result of the last ping. The lock is held during a ping so that only one runs
+    /// at a time.
     last_ping: Mutex<Option<(Instant, Result<(), NotReady>)>>,
     /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
-    /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow mode), a store
-    /// outage does not affect clients and must not take the instance out of the load balancer.
+    /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow
+    /// mode), a store outage does not affect clients and must not take the instance out of the load
+    /// balancer.
     has_protected_routes: AtomicBool,
 }
 
@@ -80,7 +84,8 @@ impl ReadinessCheck {
     }
 
     pub(super) fn configure(&self, has_protected_routes: bool, verifier: Option<Arc<Verifier>>) {
-        self.has_protected_routes.store(has_protected_routes, Relaxed);
+        self.has_protected_routes
+            .store(has_protected_routes, Relaxed);
         self.verifier.store(verifier);
     }
 
@@ -96,20 +101,34 @@ impl ReadinessCheck {
         if !exclude_store && let Err(reason) = self.ping_store().await {
             reasons.push(reason);
         }
-        if self.verifier.load().as_ref().is_some_and(|verifier| verifier.readiness().is_err()) {
+        if self
+            .verifier
+            .load()
+            .as_ref()
+            .is_some_and(|verifier| verifier.readiness().is_err())
+        {
             reasons.push(NotReady::NoSigningKeys);
         }
         reasons
     }
 
-    /// Returns the reason if this instance has not shown that it can use its store, whatever the routes' modes.
+    /// Returns the reason if this instance has not shown that it can use its store, whatever the
+    /// routes' modes.
     pub(super) async fn startup_reason(&self) -> Option<NotReady> {
         // These come from a store that has accepted the login, and affect the old instances too.
-        const SHARED: [SuspendReason; 3] = [SuspendReason::Full, SuspendReason::LowDisk, SuspendReason::DataLoss];
+        const SHARED: [SuspendReason; 3] = [
+            SuspendReason::Full,
+            SuspendReason::LowDisk,
+            SuspendReason::DataLoss,
+        ];
         let reason = self.ping_store().await.err()?;
-        let NotReady::Suspended(reported) = reason else { return Some(reason) };
-        // A full store may be unable to save the ID settings, and that suspension is the one that a ping reports.
-        let is_shared = |shared: &SuspendReason| *shared == reported || self.store.is_suspended_for(*shared);
+        let NotReady::Suspended(reported) = reason else {
+            return Some(reason);
+        };
+        // A full store may be unable to save the ID settings, and that suspension is the one that a
+        // ping reports.
+        let is_shared =
+            |shared: &SuspendReason| *shared == reported || self.store.is_suspended_for(*shared);
         (!SHARED.iter().any(is_shared)).then_some(reason)
     }
 
@@ -122,18 +141,28 @@ impl ReadinessCheck {
             return result;
         }
         let previous = last_ping.map(|(_, result)| result);
-        let ping = tokio::time::timeout(PING_TIMEOUT, self.store.ping()).await.ok();
+        let ping = tokio::time::timeout(PING_TIMEOUT, self.store.ping())
+            .await
+            .ok();
         let result = ping
             .as_ref()
-            .map_or(Err(NotReady::StoreNoResponse), |ping| ping.as_ref().map_err(not_ready_reason).copied());
+            .map_or(Err(NotReady::StoreNoResponse), |ping| {
+                ping.as_ref().map_err(not_ready_reason).copied()
+            });
         match (ping, previous) {
             _ if previous == Some(result) => {}
             (Some(Ok(())), Some(Err(reason))) => {
-                tracing::info!(previous_reason = reason.description(), "store is healthy again");
+                tracing::info!(
+                    previous_reason = reason.description(),
+                    "store is healthy again"
+                );
             }
             (Some(Ok(())), _) => {}
             (Some(Err(error)), _) => {
-                tracing::warn!(error = with_sources(&error), "not ready: store health check failed")
+                tracing::warn!(
+                    error = with_sources(&error),
+                    "not ready: store health check failed"
+                )
             }
             (None, _) => tracing::warn!("not ready: store health check timed out"),
         }
@@ -142,12 +171,15 @@ impl ReadinessCheck {
     }
 }
 
-/// Parses the query of `/readyz`. Anything but `exclude=store` is an error, so that a typo is found before an outage.
+/// Parses the query of `/readyz`. Anything but `exclude=store` is an error, so that a typo is found
+/// before an outage.
 pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
     let mut excludes_store = false;
     for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
         if name != "exclude" || value != "store" {
-            return Err(ApiError::bad_request("The only query that /readyz accepts is `exclude=store`."));
+            return Err(ApiError::bad_request(
+                "The only query that /readyz accepts is `exclude=store`.",
+            ));
         }
         excludes_store = true;
     }
@@ -163,7 +195,9 @@ fn not_ready_reason(error: &StoreError) -> NotReady {
         | StoreError::Corrupt(_)
         | StoreError::NotLoaded(_)
         | StoreError::Busy => NotReady::StoreRefused,
-        StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => NotReady::Suspended(*reason),
+        StoreError::Suspended(reason) | StoreError::UnsafeClaim(reason) => {
+            NotReady::Suspended(*reason)
+        }
         StoreError::Indeterminate(_) => NotReady::StoreNoResponse,
     }
 }

@@ -1,8 +1,9 @@
-//! The routes and handlers of the `/records` endpoints: list, show, resolve, release, purge and reindex.
+//! The routes and handlers of the `/records` endpoints: list, show, resolve, release, purge and
+//! reindex.
 //!
-//! Responses never include credentials, the fingerprint, the fencing token, or stored headers and body. The caller
-//! appears only as a hash, and the key only if it is a reference. The rules for which changes are allowed are in
-//! `idempotency::protocol::operator`.
+//! Responses never include credentials, the fingerprint, the fencing token, or stored headers and
+//! body. The caller appears only as a hash, and the key only if it is a reference. The rules for
+//! which changes are allowed are in `idempotency::protocol::operator`.
 
 mod list;
 mod purge;
@@ -21,7 +22,9 @@ use axum::{
 use self::resolve_release::Change;
 use super::{
     Admin,
-    api_types::{ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange},
+    api_types::{
+        ListQuery, PurgePage, PurgeRequest, RecordPage, ReleaseRequest, ResolveRequest, StateChange,
+    },
     audit,
     error::ApiError,
     extract::{Json, RecordPath},
@@ -39,8 +42,14 @@ pub(super) fn router() -> Router<Arc<Admin>> {
         .route("/records/reindex", post(reindex))
         .route("/records/purge", post(purge))
         .route("/records/{id}", get(show))
-        .route("/records/{id}/resolve", post(resolve_or_release::<ResolveRequest>))
-        .route("/records/{id}/release", post(resolve_or_release::<ReleaseRequest>))
+        .route(
+            "/records/{id}/resolve",
+            post(resolve_or_release::<ResolveRequest>),
+        )
+        .route(
+            "/records/{id}/release",
+            post(resolve_or_release::<ReleaseRequest>),
+        )
 }
 
 async fn list(
@@ -56,13 +65,17 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::requested(peer, "reindex", "index rebuild requested");
-    // Only marks the index of unresolved records as incomplete. `store::unresolved` then rebuilds it.
+    // Only marks the index of unresolved records as incomplete. `store::unresolved` then rebuilds
+    // it.
     let restart = true;
     let rebuilding = admin.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
 }
 
-async fn show(State(admin): State<Arc<Admin>>, RecordPath(id): RecordPath) -> Result<Response, ApiError> {
+async fn show(
+    State(admin): State<Arc<Admin>>,
+    RecordPath(id): RecordPath,
+) -> Result<Response, ApiError> {
     let now = timestamp::now();
     match admin.store.read(&id).await {
         Ok(Some(stored)) => Ok(Json(view::details(&id, &stored, now)).into_response()),
@@ -80,7 +93,9 @@ async fn purge(
 ) -> Result<Json<PurgePage>, ApiError> {
     // Ignoring a parameter such as `?dry_run=true` would delete records.
     if query.is_some_and(|query| !query.is_empty()) {
-        return Err(ApiError::bad_request("This endpoint takes no query parameters. Put them in the JSON body."));
+        return Err(ApiError::bad_request(
+            "This endpoint takes no query parameters. Put them in the JSON body.",
+        ));
     }
     purge::page(&admin.store, peer, &request).await.map(Json)
 }
@@ -92,7 +107,10 @@ async fn resolve_or_release<R: TryInto<Change, Error = String>>(
     Json(request): Json<R>,
 ) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    change.apply(&admin.store, &admin.metrics, peer, id).await.map(Json)
+    change
+        .apply(&admin.store, &admin.metrics, peer, id)
+        .await
+        .map(Json)
 }
 
 #[cfg(test)]
@@ -113,17 +131,30 @@ mod tests {
         list::cursor_and_limit(&query).map(drop)
     }
 
-    fn parse<R: DeserializeOwned + TryInto<Change, Error = String>>(body: &str) -> Result<Change, String> {
-        let extracted = Json::<R>::from_request(Request::new(body.to_owned().into()), &()).now_or_never();
-        extracted.expect("the body is in memory").map_err(|error| error.detail)?.0.try_into()
+    fn parse<R: DeserializeOwned + TryInto<Change, Error = String>>(
+        body: &str,
+    ) -> Result<Change, String> {
+        let extracted =
+            Json::<R>::from_request(Request::new(body.to_owned().into()), &()).now_or_never();
+        extracted
+            .expect("the body is in memory")
+            .map_err(|error| error.detail)?
+            .0
+            .try_into()
     }
 
     #[test]
     fn query_error_names_invalid_parameter() {
         let id = "00".repeat(32);
-        for good in
-            ["", "&", "state=unknown", "state=unreadable&limit=500", "route=a+b%2Fc", "cursor=", "cursor=s0-1f&limit=1"]
-        {
+        for good in [
+            "",
+            "&",
+            "state=unknown",
+            "state=unreadable&limit=500",
+            "route=a+b%2Fc",
+            "cursor=",
+            "cursor=s0-1f&limit=1",
+        ] {
             parse_query(good).unwrap_or_else(|error| panic!("{good}: {error:?}"));
         }
         parse_query(&format!("cursor=b{id}")).unwrap();
@@ -157,21 +188,54 @@ mod tests {
             (r#"{"executed": true, "reason": null}"#, "reason"),
             (r#"{"executed": true, "reason": 1}"#, "JSON"),
             (r#"{"executed": "yes", "reason": "r"}"#, "JSON"),
-            (r#"{"executed": true, "reason": "r", "executed": false}"#, "executed"),
-            (r#"{"executed": true, "reason": "r", "force": true}"#, "`force`"),
-            (r#"{"executed": true, "reason": "r", "body": "x"}"#, "status"),
-            (r#"{"executed": true, "reason": "r", "content_type": "a/b"}"#, "status"),
+            (
+                r#"{"executed": true, "reason": "r", "executed": false}"#,
+                "executed",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "force": true}"#,
+                "`force`",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "body": "x"}"#,
+                "status",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "content_type": "a/b"}"#,
+                "status",
+            ),
             (r#"{"executed": true, "reason": "r", "status": 99}"#, "99"),
             (r#"{"executed": true, "reason": "r", "status": 103}"#, "103"),
             (r#"{"executed": true, "reason": "r", "status": 600}"#, "600"),
-            (r#"{"executed": true, "reason": "r", "status": 70000}"#, "JSON"),
+            (
+                r#"{"executed": true, "reason": "r", "status": 70000}"#,
+                "JSON",
+            ),
             (r#"{"executed": true, "reason": "r", "status": -1}"#, "JSON"),
-            (r#"{"executed": true, "reason": "r", "status": 204, "body": "x"}"#, "204"),
-            (r#"{"executed": true, "reason": "r", "status": 304, "content_type": "a/b"}"#, "304"),
-            (r#"{"executed": true, "reason": "r", "status": 200, "content_type": "a/b\r\nx: y"}"#, "content_type"),
-            (r#"{"executed": true, "reason": "r", "status": 200, "content_type": "text"}"#, "content_type"),
-            (r#"{"executed": false, "reason": "r", "status": 200}"#, "not executed"),
-            (r#"{"executed": false, "reason": "r", "body": "x"}"#, "status"),
+            (
+                r#"{"executed": true, "reason": "r", "status": 204, "body": "x"}"#,
+                "204",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "status": 304, "content_type": "a/b"}"#,
+                "304",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "status": 200, "content_type": "a/b\r\nx: y"}"#,
+                "content_type",
+            ),
+            (
+                r#"{"executed": true, "reason": "r", "status": 200, "content_type": "text"}"#,
+                "content_type",
+            ),
+            (
+                r#"{"executed": false, "reason": "r", "status": 200}"#,
+                "not executed",
+            ),
+            (
+                r#"{"executed": false, "reason": "r", "body": "x"}"#,
+                "status",
+            ),
         ] {
             let error = parse::<ResolveRequest>(bad).map(|_| ()).expect_err(bad);
             assert!(error.contains(part), "{bad}: {error}");
@@ -201,7 +265,13 @@ mod tests {
         assert_eq!(response.status, Some(StatusCode::CREATED));
         assert_eq!(response.headers.len(), 1);
         assert_eq!(response.headers[0].1, "application/json");
-        assert_eq!(response.body, StoredBody::Full { bytes: r#"{"id":1}"#.into(), trailers: Vec::new() });
+        assert_eq!(
+            response.body,
+            StoredBody::Full {
+                bytes: r#"{"id":1}"#.into(),
+                trailers: Vec::new()
+            }
+        );
 
         let parse_action = |text: &str| parse::<ResolveRequest>(text).unwrap().action;
         assert_eq!(
@@ -217,9 +287,18 @@ mod tests {
         else {
             panic!("expected a stored response")
         };
-        assert_eq!((empty.status, empty.headers.len()), (Some(StatusCode::NO_CONTENT), 0));
-        for (text, force) in [(r#"{"reason": "r"}"#, false), (r#"{"reason": "r", "force": true}"#, true)] {
-            assert_eq!(parse::<ReleaseRequest>(text).unwrap().action, OperatorAction::Release { force });
+        assert_eq!(
+            (empty.status, empty.headers.len()),
+            (Some(StatusCode::NO_CONTENT), 0)
+        );
+        for (text, force) in [
+            (r#"{"reason": "r"}"#, false),
+            (r#"{"reason": "r", "force": true}"#, true),
+        ] {
+            assert_eq!(
+                parse::<ReleaseRequest>(text).unwrap().action,
+                OperatorAction::Release { force }
+            );
         }
     }
 }

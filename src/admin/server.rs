@@ -1,7 +1,7 @@
 //! The admin API's HTTP server, which serves one request per connection.
 //!
-//! At the connection limit it closes the oldest incomplete request, so slow clients cannot block health probes.
-//! `axum::serve` is not used because it has no timeouts or connection limit.
+//! At the connection limit it closes the oldest incomplete request, so slow clients cannot block
+//! health probes. `axum::serve` is not used because it has no timeouts or connection limit.
 
 use std::{
     convert::Infallible,
@@ -50,15 +50,21 @@ const SHUTDOWN_GRACE: Duration = Duration::from_millis(150);
 const MAX_HEAD_BYTES: usize = 16 * 1024;
 /// Large enough for a resolve request that includes a response body to replay.
 const MAX_AUTHORIZED_BODY_BYTES: usize = 1 << 20;
-/// The body limit for requests without a valid token. Their body is unused but must still be read: closing a socket
-/// with unread data resets the connection, and the client may lose the response.
+/// The body limit for requests without a valid token. Their body is unused but must still be read:
+/// closing a socket with unread data resets the connection, and the client may lose the response.
 const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 << 10;
-/// An oversized body is read and discarded up to this multiple of its limit, so that the client receives the error
-/// response instead of a connection reset.
+/// An oversized body is read and discarded up to this multiple of its limit, so that the client
+/// receives the error response instead of a connection reset.
 const BODY_DISCARD_FACTOR: usize = 4;
 
-/// Serves `router` until `stop` completes. `auth` only selects the body limit: the router rejects invalid tokens.
-pub(super) async fn serve(listener: TcpListener, router: Router, auth: Arc<Auth>, stop: impl Future<Output = ()>) {
+/// Serves `router` until `stop` completes. `auth` only selects the body limit: the router rejects
+/// invalid tokens.
+pub(super) async fn serve(
+    listener: TcpListener,
+    router: Router,
+    auth: Arc<Auth>,
+    stop: impl Future<Output = ()>,
+) {
     let tracker = TaskTracker::new();
     tokio::select! {
         () = accept(listener, router, auth, &tracker) => {}
@@ -76,31 +82,48 @@ async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker:
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Usually the process is temporarily out of file descriptors. Back off to avoid a busy loop.
-                tracing::warn!(error = with_sources(&error), "failed to accept an admin connection");
+                // Usually the process is temporarily out of file descriptors. Back off to avoid a
+                // busy loop.
+                tracing::warn!(
+                    error = with_sources(&error),
+                    "failed to accept an admin connection"
+                );
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }
         };
         open.retain(|connection| connection.strong_count() > 0);
-        // At the limit, evict the oldest connection that is still receiving its request. `swap` clears its flag, so it
-        // is chosen only once. If there is none, all are already being served, so one will close soon anyway.
+        // At the limit, evict the oldest connection that is still receiving its request. `swap`
+        // clears its flag, so it is chosen only once. If there is none, all are already being
+        // served, so one will close soon anyway.
         if permits.available_permits() == 0
-            && let Some(oldest) = open.iter().filter_map(Weak::upgrade).find(|open| open.evictable.swap(false, Relaxed))
+            && let Some(oldest) = open
+                .iter()
+                .filter_map(Weak::upgrade)
+                .find(|open| open.evictable.swap(false, Relaxed))
         {
             tracing::debug!(peer = %oldest.peer, "admin connection limit reached, closed oldest incomplete request");
             oldest.evicted.notify_one();
         }
-        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
+            return;
+        };
         let (router, auth) = (router.clone(), Arc::clone(&auth));
-        let connection = Arc::new(Connection { peer, router, auth, evictable: true.into(), evicted: Notify::new() });
+        let connection = Arc::new(Connection {
+            peer,
+            router,
+            auth,
+            evictable: true.into(),
+            evicted: Notify::new(),
+        });
         open.push(Arc::downgrade(&connection));
         tracker.spawn(async move {
             tokio::select! {
                 _ = timeout(CONNECTION_TIMEOUT, connection.serve(stream)) => {}
                 () = connection.evicted.notified() => {}
             }
-            // Leave `open` before freeing the permit. Otherwise `accept` could evict this connection and free nothing.
+            // Leave `open` before freeing the permit. Otherwise `accept` could evict this
+            // connection and free nothing.
             drop(connection);
             drop(permit);
         });
@@ -123,7 +146,10 @@ impl Connection {
             .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(MAX_HEAD_BYTES)
             .keep_alive(false)
-            .serve_connection(TokioIo::new(stream), service_fn(|request| self.respond(request)))
+            .serve_connection(
+                TokioIo::new(stream),
+                service_fn(|request| self.respond(request)),
+            )
             .await;
         if let Err(error) = result {
             tracing::debug!(peer = %self.peer, error = with_sources(&error), "admin connection failed");
@@ -134,20 +160,33 @@ impl Connection {
         let (mut head, body) = request.into_parts();
         head.extensions.insert(self.peer);
         let authorized = self.auth.check(&head.headers).is_ok();
-        let limit = if authorized { MAX_AUTHORIZED_BODY_BYTES } else { MAX_UNAUTHORIZED_BODY_BYTES };
-        // A read error is passed on in the body, so that authentication and routing errors take precedence over it.
+        let limit = if authorized {
+            MAX_AUTHORIZED_BODY_BYTES
+        } else {
+            MAX_UNAUTHORIZED_BODY_BYTES
+        };
+        // A read error is passed on in the body, so that authentication and routing errors take
+        // precedence over it.
         let body = Body::from_stream(stream::iter([read_body(body, limit).await]));
         self.evictable.store(false, Relaxed);
-        // Spawned so that an operator's change is completed and audited even if the client disconnects.
-        let handler = tokio::spawn(TowerToHyperService::new(self.router.clone()).call(Request::from_parts(head, body)));
-        let result =
-            handler.await.map_err(|_| ApiError::internal("The request handler panicked. See the oncegate log."));
-        let headers = [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        // Spawned so that an operator's change is completed and audited even if the client
+        // disconnects.
+        let handler = tokio::spawn(
+            TowerToHyperService::new(self.router.clone()).call(Request::from_parts(head, body)),
+        );
+        let result = handler
+            .await
+            .map_err(|_| ApiError::internal("The request handler panicked. See the oncegate log."));
+        let headers = [
+            (header::CACHE_CONTROL, "no-store"),
+            (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        ];
         Ok((headers, result).into_response())
     }
 }
 
-/// Reads the whole body. Fails if it is incomplete or exceeds `limit` bytes, after discarding some of the excess.
+/// Reads the whole body. Fails if it is incomplete or exceeds `limit` bytes, after discarding some
+/// of the excess.
 async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
     let mut body = Limited::new(body, limit * BODY_DISCARD_FACTOR);
     let (mut collected, mut length) = (Vec::new(), 0);
@@ -158,5 +197,9 @@ async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
             collected.extend_from_slice(&data);
         }
     }
-    if length <= limit { Ok(collected) } else { Err("the request body is too large".into()) }
+    if length <= limit {
+        Ok(collected)
+    } else {
+        Err("the request body is too large".into())
+    }
 }

@@ -1,4 +1,5 @@
-//! Reloads the listener's TLS certificate when its files change, and reports certificate expiry times.
+//! Reloads the listener's TLS certificate when its files change, and reports certificate expiry
+//! times.
 
 use std::time::Duration;
 
@@ -17,8 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Polls the files named in `server.tls`.
 ///
-/// The file contents are polled. Unlike file system events, polling detects in-place writes, renames and the symlink
-/// swaps that Kubernetes uses.
+/// The file contents are polled. Unlike file system events, polling detects in-place writes,
+/// renames and the symlink swaps that Kubernetes uses.
 #[derive(Debug)]
 pub(super) struct CertificateWatcher {
     ticks: Interval,
@@ -30,11 +31,15 @@ impl CertificateWatcher {
     pub(super) fn new() -> Self {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Self { ticks, last_error: None }
+        Self {
+            ticks,
+            last_error: None,
+        }
     }
 
-    /// Waits until the files differ from `current` and are valid, then returns the new TLS configuration. Never
-    /// completes if `current` is `None`, which means that the listener does not use TLS. Cancel-safe.
+    /// Waits until the files differ from `current` and are valid, then returns the new TLS
+    /// configuration. Never completes if `current` is `None`, which means that the listener does
+    /// not use TLS. Cancel-safe.
     pub(super) async fn changed(&mut self, current: Option<Server>) -> Server {
         loop {
             self.ticks.tick().await;
@@ -42,7 +47,8 @@ impl CertificateWatcher {
                 self.last_error = None;
                 continue;
             };
-            // Read on a blocking thread, because a network file system can hang. The next poll waits for this read.
+            // Read on a blocking thread, because a network file system can hang. The next poll
+            // waits for this read.
             match tokio::task::spawn_blocking(move || current.reload()).await {
                 Ok(Ok(None)) => self.last_error = None,
                 Ok(Ok(Some(new))) => {
@@ -50,13 +56,15 @@ impl CertificateWatcher {
                     return new;
                 }
                 Ok(Err(error)) => self.report_error(error),
-                Err(error) => tracing::error!(%error, "failed to check the server.tls files for changes"),
+                Err(error) => {
+                    tracing::error!(%error, "failed to check the server.tls files for changes")
+                }
             }
         }
     }
 
-    /// Logs an error once it has occurred in two consecutive polls. The certificate and key are separate files, so they
-    /// briefly mismatch during a normal rotation.
+    /// Logs an error once it has occurred in two consecutive polls. The certificate and key are
+    /// separate files, so they briefly mismatch during a normal rotation.
     fn report_error(&mut self, error: ReloadError) {
         match &mut self.last_error {
             Some((previous, true)) if *previous == error => {}
@@ -76,13 +84,25 @@ impl CertificateWatcher {
 /// Returns the section and validity period of each certificate that oncegate presents to a peer.
 pub(super) fn configured(settings: &Settings) -> impl Iterator<Item = (&'static str, Validity)> {
     let all = [
-        ("server.tls", settings.proxy.tls.as_ref().and_then(Server::validity)),
-        ("upstream.tls", settings.upstream.tls.as_ref().and_then(Client::validity)),
-        ("store.tls", settings.store.tls.as_ref().and_then(Client::validity)),
+        (
+            "server.tls",
+            settings.proxy.tls.as_ref().and_then(Server::validity),
+        ),
+        (
+            "upstream.tls",
+            settings.upstream.tls.as_ref().and_then(Client::validity),
+        ),
+        (
+            "store.tls",
+            settings.store.tls.as_ref().and_then(Client::validity),
+        ),
     ];
-    all.into_iter().filter_map(|(section, validity)| Some((section, validity?)))
+    all.into_iter()
+        .filter_map(|(section, validity)| Some((section, validity?)))
 }
 
 pub(super) fn publish_expiry(settings: &Settings, metrics: &Metrics) {
-    metrics.set_certificate_expiry(configured(settings).map(|(section, validity)| (section, validity.not_after)));
+    metrics.set_certificate_expiry(
+        configured(settings).map(|(section, validity)| (section, validity.not_after)),
+    );
 }

@@ -1,4 +1,5 @@
-//! The checks behind `oncegate doctor`. They do not start the proxy, modify records or send requests upstream.
+//! The checks behind `oncegate doctor`. They do not start the proxy, modify records or send
+//! requests upstream.
 
 use std::time::{Duration, Instant};
 
@@ -16,21 +17,30 @@ use crate::{
     upstream,
 };
 
-/// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and the admin settings.
-/// Also returns whether the store is reachable.
+/// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and
+/// the admin settings. Also returns whether the store is reachable.
 pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
-    // Run sequentially: the checks measure latency, and the store's disk sync would distort concurrent measurements.
+    // Run sequentially: the checks measure latency, and the store's disk sync would distort
+    // concurrent measurements.
     let mut results = vec![check_upstream(settings).await];
     for (url, service) in &settings.proxy.lookup_services {
         results.push(check_lookup_service(url, service).await);
     }
     let store_findings = open::inspect(&settings.store).await;
-    let is_reachable = store_findings.iter().all(|finding| finding.severity != CheckStatus::Unreachable);
+    let is_reachable = store_findings
+        .iter()
+        .all(|finding| finding.severity != CheckStatus::Unreachable);
     results.extend(store_findings);
     if is_reachable && settings.store.location != Location::Memory {
-        results.push(id_settings::diagnose(&settings.id_settings(), open::read_settings(&settings.store).await));
+        results.push(id_settings::diagnose(
+            &settings.id_settings(),
+            open::read_settings(&settings.store).await,
+        ));
     }
-    results.extend(certificates::configured(settings).map(|(section, validity)| check_certificate(section, validity)));
+    results.extend(
+        certificates::configured(settings)
+            .map(|(section, validity)| check_certificate(section, validity)),
+    );
     results.push(check_fd_limit(settings));
     results.push(check_admin(settings));
     (results, is_reachable)
@@ -40,14 +50,28 @@ pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
 async fn check_upstream(settings: &Settings) -> Finding {
     let (started, targets) = (Instant::now(), &settings.upstream.targets);
     for target in targets {
-        let single_target = upstream::Settings { targets: vec![target.clone()], ..settings.upstream.clone() };
+        let single_target = upstream::Settings {
+            targets: vec![target.clone()],
+            ..settings.upstream.clone()
+        };
         if let Err(error) = upstream::check_connectivity(&single_target).await {
-            let message = if targets.len() > 1 { format!("{target}: {error}") } else { error.to_string() };
-            let remedy = "check upstream.url and that your API is running; clients get 502 while it is unreachable";
+            let message = if targets.len() > 1 {
+                format!("{target}: {error}")
+            } else {
+                error.to_string()
+            };
+            let remedy = "check upstream.url and that your API is running; clients get 502 while \
+                 it is unreachable";
             return Finding::unreachable("upstream", message, remedy);
         }
     }
-    Finding::ok("upstream", format!("connected in {:.1} ms", started.elapsed().as_secs_f64() * 1000.0))
+    Finding::ok(
+        "upstream",
+        format!(
+            "connected in {:.1} ms",
+            started.elapsed().as_secs_f64() * 1000.0
+        ),
+    )
 }
 
 async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {
@@ -55,8 +79,12 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
     let Err(error) = upstream::check_connectivity(service).await else {
         return Finding::ok(check, format!("connected to {url}"));
     };
-    let message = format!("{url}: {}", error.to_string().replace("upstream.url", "probe.upstream"));
-    let remedy = "check probe.upstream and that the service is running; outcomes stay unknown while it is unreachable";
+    let message = format!(
+        "{url}: {}",
+        error.to_string().replace("upstream.url", "probe.upstream")
+    );
+    let remedy = "check probe.upstream and that the service is running; outcomes stay unknown \
+         while it is unreachable";
     Finding::unreachable(check, message, remedy)
 }
 
@@ -66,8 +94,12 @@ fn check_certificate(section: &str, validity: Validity) -> Finding {
     let remedy = format!("replace {section}.cert and {section}.key");
     match validity.status_at(timestamp::now_seconds()) {
         ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
-        ExpiryStatus::NotYetValid => Finding::error(check, format!("not valid before {from}"), remedy),
-        ExpiryStatus::ExpiringSoon => Finding::warning(check, format!("expires soon, at {until}"), remedy),
+        ExpiryStatus::NotYetValid => {
+            Finding::error(check, format!("not valid before {from}"), remedy)
+        }
+        ExpiryStatus::ExpiringSoon => {
+            Finding::warning(check, format!("expires soon, at {until}"), remedy)
+        }
         ExpiryStatus::Expired => Finding::error(check, format!("expired at {until}"), remedy),
     }
 }
@@ -78,7 +110,8 @@ fn check_fd_limit(settings: &Settings) -> Finding {
     match allowed {
         Some(allowed) if allowed < needed => {
             let message = format!("limit is {allowed}, but up to {needed} may be needed");
-            let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower server.max_connections";
+            let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower \
+                 server.max_connections";
             Finding::warning(check, message, remedy)
         }
         Some(allowed) => Finding::ok(check, format!("limit is {allowed}, up to {needed} needed")),
@@ -88,23 +121,33 @@ fn check_fd_limit(settings: &Settings) -> Finding {
 
 fn check_admin(settings: &Settings) -> Finding {
     let check = "admin";
-    let can_create =
-        |path: &std::path::Path| rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).is_ok();
+    let can_create = |path: &std::path::Path| {
+        rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).is_ok()
+    };
     match (&settings.admin.listen, &settings.admin.token) {
         (None, _) => {
-            let message = "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
+            let message =
+                "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
             Finding::warning(check, message, "set admin.listen")
         }
-        (Some(address), None) if let Some(path) = &settings.admin.token_file => match auth::read_token(path) {
-            Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound && can_create(path) => {
-                Finding::ok(check, format!("{address}, `oncegate run` will write a token to {}", path.display()))
+        (Some(address), None) if let Some(path) = &settings.admin.token_file => {
+            match auth::read_token(path) {
+                Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound && can_create(path) => {
+                    Finding::ok(
+                        check,
+                        format!(
+                            "{address}, `oncegate run` will write a token to {}",
+                            path.display()
+                        ),
+                    )
+                }
+                Err(error) => {
+                    let message = format!("cannot read or create {}: {error}", path.display());
+                    Finding::warning(check, message, "fix admin.token_file, or set admin.token")
+                }
             }
-            Err(error) => {
-                let message = format!("cannot read or create {}: {error}", path.display());
-                Finding::warning(check, message, "fix admin.token_file, or set admin.token")
-            }
-        },
+        }
         (Some(_), None) => {
             let message = "no token: `oncegate keys` and `oncegate drain` will not work";
             let remedy = "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"";
@@ -114,16 +157,29 @@ fn check_admin(settings: &Settings) -> Finding {
     }
 }
 
-/// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no instance is running.
-/// Returns `None` if the server is unusable, and for the stores that only the running instance can open.
+/// Counts the unknown records in the index of a PostgreSQL or Redis store, which works even if no
+/// instance is running. Returns `None` if the server is unusable, and for the stores that only the
+/// running instance can open.
 pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
         Location::Memory | Location::File(_) => None,
-        // Opening an unused database would create the schema. Without stored ID settings, it has no records to count.
-        Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => None,
-        Location::Postgres(_) | Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
-            // Counting needs no replication, and a wait for replicas would write a dummy key to Redis.
-            let store = open(&store::Settings { wait_replicas: 0, ..settings.clone() }).await.ok()?;
+        // Opening an unused database would create the schema. Without stored ID settings, it has no
+        // records to count.
+        Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => {
+            None
+        }
+        Location::Postgres(_)
+        | Location::Redis(_)
+        | Location::Sentinel(_)
+        | Location::Cluster(_) => {
+            // Counting needs no replication, and a wait for replicas would write a dummy key to
+            // Redis.
+            let store = open(&store::Settings {
+                wait_replicas: 0,
+                ..settings.clone()
+            })
+            .await
+            .ok()?;
             let (totals, is_complete) = unresolved::count(&store).await;
             Some(describe_unknown_totals(totals, is_complete))
         }
@@ -138,18 +194,22 @@ pub(crate) fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) 
         // This is the normal state of a store that has never been used.
         (0, false) => Finding::ok(
             check,
-            "none indexed, but the index is not built yet; `oncegate keys list --state unknown` checks all records",
+            "none indexed, but the index is not built yet; `oncegate keys list --state unknown` \
+             checks all records",
         ),
         (count, _) => {
-            let format = |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
+            let format =
+                |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
             let message = format!(
-                "{}{count} unresolved, {} near the end of retention; the oldest is {} old, and the first expires in {}",
+                "{}{count} unresolved, {} near the end of retention; the oldest is {} old, and the \
+                 first expires in {}",
                 if is_complete { "" } else { "at least " },
                 totals.expiring,
                 format(totals.oldest_age),
                 format(totals.earliest_expiry),
             );
-            let remedy = "resolve them before they expire: see `oncegate keys list --state unknown`";
+            let remedy =
+                "resolve them before they expire: see `oncegate keys list --state unknown`";
             Finding::warning(check, message, remedy)
         }
     }

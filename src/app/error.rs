@@ -57,7 +57,9 @@ pub(super) enum ReloadError {
 impl ReloadError {
     /// Returns the message followed by any diagnostics, which the log has as separate events.
     pub(super) fn with_diagnostics(&self) -> String {
-        let Self::Invalid(diagnostics) = self else { return self.to_string() };
+        let Self::Invalid(diagnostics) = self else {
+            return self.to_string();
+        };
         format!("{self}\n\n{}", diagnostics.render(false).trim_end())
     }
 }
@@ -65,10 +67,11 @@ impl ReloadError {
 fn bind_hint(error: &io::Error) -> &'static str {
     let kind = error.kind();
     if kind == io::ErrorKind::AddrInUse {
-        "Stop the process that is using this address, or choose another address in the configuration file or with \
-         --listen or --admin"
+        "Stop the process that is using this address, or choose another address in the \
+         configuration file or with --listen or --admin"
     } else if kind == io::ErrorKind::PermissionDenied {
-        "Use a port above 1023 or grant CAP_NET_BIND_SERVICE. A Unix socket needs a writable directory"
+        "Use a port above 1023 or grant CAP_NET_BIND_SERVICE. A Unix socket needs a writable \
+         directory"
     } else if kind == io::ErrorKind::AddrNotAvailable {
         "Use an address of this machine, or 0.0.0.0 or [::] for all interfaces"
     } else {
@@ -83,10 +86,24 @@ mod tests {
     #[test]
     fn store_open_errors_map_to_app_errors() {
         let file = std::path::PathBuf::from("oncegate.db");
-        assert!(matches!(AppError::from(OpenError::Unusable("evicts".to_owned())), AppError::StoreUnusable(_)));
-        assert!(matches!(AppError::from(OpenError::InUse(file.clone())), AppError::StoreFile(_)));
-        let broken = OpenError::File { path: file, source: "broken".into() };
-        let AppError::StoreFile(text) = AppError::from(broken) else { panic!("expected a store file error") };
-        assert_eq!(text, "the store oncegate.db (store.url) cannot be opened: broken");
+        assert!(matches!(
+            AppError::from(OpenError::Unusable("evicts".to_owned())),
+            AppError::StoreUnusable(_)
+        ));
+        assert!(matches!(
+            AppError::from(OpenError::InUse(file.clone())),
+            AppError::StoreFile(_)
+        ));
+        let broken = OpenError::File {
+            path: file,
+            source: "broken".into(),
+        };
+        let AppError::StoreFile(text) = AppError::from(broken) else {
+            panic!("expected a store file error")
+        };
+        assert_eq!(
+            text,
+            "the store oncegate.db (store.url) cannot be opened: broken"
+        );
     }
 }

@@ -13,13 +13,20 @@ const FDS_PER_WORKER: usize = 8;
 /// An allowance for idle upstream connections and for connections used by unprotected requests.
 const UPSTREAM_POOL_FDS: usize = 512;
 
-/// Raises the soft limit to the hard limit. Warns if the configured connections could still exhaust it, because that
-/// would also make health checks fail.
+/// Raises the soft limit to the hard limit. Warns if the configured connections could still exhaust
+/// it, because that would also make health checks fail.
 pub(super) fn raise(settings: &Settings) {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    let raised = Rlimit {
+        current: limit.maximum,
+        maximum: limit.maximum,
+    };
     // `None` means unlimited.
-    let allowed = if setrlimit(Resource::Nofile, raised).is_ok() { limit.maximum } else { limit.current };
+    let allowed = if setrlimit(Resource::Nofile, raised).is_ok() {
+        limit.maximum
+    } else {
+        limit.current
+    };
     let needed = needed(settings);
     if let Some(allowed) = allowed
         && allowed < needed
@@ -27,8 +34,8 @@ pub(super) fn raise(settings: &Settings) {
         tracing::warn!(
             allowed,
             needed,
-            "too few file descriptors for the configured connections: raise the limit (ulimit -n, LimitNOFILE) or \
-             lower server.max_connections"
+            "too few file descriptors for the configured connections: raise the limit (ulimit -n, \
+             LimitNOFILE) or lower server.max_connections"
         );
     }
 }
@@ -36,9 +43,15 @@ pub(super) fn raise(settings: &Settings) {
 /// Estimates the peak number of open descriptors.
 pub(super) fn needed(settings: &Settings) -> u64 {
     let worker_fds = workers::default_count().saturating_mul(FDS_PER_WORKER);
-    let connections =
-        [settings.proxy.max_connections, settings.upstream.max_connections, UPSTREAM_POOL_FDS, worker_fds];
-    connections.iter().fold(RESERVED_FDS, |sum, &count| sum.saturating_add(u64::try_from(count).unwrap_or(u64::MAX)))
+    let connections = [
+        settings.proxy.max_connections,
+        settings.upstream.max_connections,
+        UPSTREAM_POOL_FDS,
+        worker_fds,
+    ];
+    connections.iter().fold(RESERVED_FDS, |sum, &count| {
+        sum.saturating_add(u64::try_from(count).unwrap_or(u64::MAX))
+    })
 }
 
 /// Returns the hard limit, or `None` if it is unlimited.

@@ -8,8 +8,8 @@ use crate::{
     telemetry::metrics::{Metrics, Sample},
 };
 
-/// Registers the store's usage, its count of data losses, and a gauge for each reason why it can temporarily stop
-/// accepting new keys.
+/// Registers the store's usage, its count of data losses, and a gauge for each reason why it can
+/// temporarily stop accepting new keys.
 pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
     // A strong reference would keep the store open for as long as the metrics exist.
     let store = Arc::downgrade(store);
@@ -20,7 +20,9 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
             let help = "1 if new keys are being rejected for this reason, otherwise 0";
             Sample::gauge("oncegate_store_claims_suspended", help, suspended).with_label("reason", reason.label())
         };
-        let help = "Fraction of the store's size limit that is in use; in a cluster, on the fullest primary";
+        let help =
+            "Fraction of the store's size limit that is in use; in a cluster, on the fullest \
+             primary";
         let usage = store.measured_usage().map(|ratio| Sample::gauge("oncegate_store_usage_ratio", help, ratio));
         let help = "Times that the store was found to have lost records";
         let losses = Sample::counter("oncegate_store_data_loss", help, store.data_loss_count() as f64);
@@ -32,5 +34,10 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
 pub(super) fn server(metrics: &Metrics, server: &Arc<Server>) {
     // The server owns the metrics, so a strong reference would form a cycle.
     let server = Arc::downgrade(server);
-    metrics.register_sampler(move || server.upgrade().map(|server| server.samples()).unwrap_or_default());
+    metrics.register_sampler(move || {
+        server
+            .upgrade()
+            .map(|server| server.samples())
+            .unwrap_or_default()
+    });
 }

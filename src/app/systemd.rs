@@ -31,7 +31,8 @@ pub(super) struct SystemdNotifier {
 }
 
 impl SystemdNotifier {
-    /// Connects to `$NOTIFY_SOCKET` if it is set. On failure, logs a warning and disables notifications.
+    /// Connects to `$NOTIFY_SOCKET` if it is set. On failure, logs a warning and disables
+    /// notifications.
     pub(super) fn from_environment() -> Self {
         let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
             return Self::default();
@@ -45,7 +46,8 @@ impl SystemdNotifier {
                 tracing::warn!(
                     socket = %name.display(),
                     %error,
-                    "cannot connect to NOTIFY_SOCKET; systemd will not be notified that oncegate is ready"
+                    "cannot connect to NOTIFY_SOCKET; systemd will not be notified that oncegate \
+                     is ready"
                 );
                 Self::default()
             }
@@ -64,11 +66,14 @@ impl SystemdNotifier {
 
     /// Reports that shutdown has started and extends systemd's stop timeout to `within`.
     pub(super) fn stopping(&self, within: Duration) {
-        self.send(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={}\nSTATUS=draining", within.as_micros()));
+        self.send(&format!(
+            "STOPPING=1\nEXTEND_TIMEOUT_USEC={}\nSTATUS=draining",
+            within.as_micros()
+        ));
     }
 
-    /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a stalled runtime. Drop
-    /// the result to stop it.
+    /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a
+    /// stalled runtime. Drop the result to stop it.
     pub(super) fn spawn_watchdog(&self) -> Option<AbortOnDropHandle<()>> {
         let socket = self.socket.as_ref()?.try_clone().ok()?;
         let mut ticks = tokio::time::interval(self.watchdog_timeout? / 2);
@@ -96,7 +101,12 @@ fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
     let address = match name.as_bytes() {
         [b'@', abstract_name @ ..] => SocketAddr::from_abstract_name(abstract_name)?,
         [b'/', ..] => SocketAddr::from_pathname(name)?,
-        _ => return Err(io::Error::new(io::ErrorKind::InvalidInput, "expected an absolute path or @name")),
+        _ => {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidInput,
+                "expected an absolute path or @name",
+            ));
+        }
     };
     let socket = UnixDatagram::unbound()?;
     socket.connect_addr(&address)?;
@@ -108,14 +118,16 @@ fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
 fn watchdog_timeout(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Option<Duration> {
     let number = |name| variable(name)?.to_str()?.parse::<u64>().ok();
     let micros = number("WATCHDOG_USEC").filter(|&micros| micros > 0)?;
-    let is_this_process = variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
+    let is_this_process =
+        variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
     // Enforce a 1 ms minimum, because half of this value is used as a timer period.
     is_this_process.then_some(Duration::from_micros(micros.max(1000)))
 }
 
 #[cfg(test)]
 mod tests {
-    //! Tests for parsing systemd's environment variables. Integration tests cover the notifications.
+    //! Tests for parsing systemd's environment variables. Integration tests cover the
+    //! notifications.
 
     use super::*;
 

@@ -25,13 +25,16 @@ use crate::{
 const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate admin API?";
 
 /// A page of 500 records is at most about 4 MiB. The timeout allows for a slow store.
-const LIMITS: Limits = Limits { timeout: std::time::Duration::from_secs(10), max_body_bytes: 8 << 20 };
+const LIMITS: Limits = Limits {
+    timeout: std::time::Duration::from_secs(10),
+    max_body_bytes: 8 << 20,
+};
 
 /// Options for connecting to the admin API.
 #[derive(Debug, clap::Args)]
 pub(super) struct AdminArgs {
-    /// Configuration file to read admin.listen and admin.token from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
-    /// /etc/oncegate/oncegate.toml]
+    /// Configuration file to read admin.listen and admin.token from [default: $ONCEGATE_CONFIG,
+    /// ./oncegate.toml, then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
 
@@ -39,9 +42,14 @@ pub(super) struct AdminArgs {
     #[arg(long, value_name = "ADDR", value_parser = parse_address)]
     admin: Option<String>,
 
-    /// Admin token. Prefer the environment variable, because other users can see command lines [default: admin.token,
-    /// then admin.token_file]
-    #[arg(long, value_name = "TOKEN", env = "ONCEGATE_ADMIN_TOKEN", hide_env_values = true)]
+    /// Admin token. Prefer the environment variable, because other users can see command lines
+    /// [default: admin.token, then admin.token_file]
+    #[arg(
+        long,
+        value_name = "TOKEN",
+        env = "ONCEGATE_ADMIN_TOKEN",
+        hide_env_values = true
+    )]
     token: Option<String>,
 }
 
@@ -55,8 +63,9 @@ pub(super) struct AdminClient {
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum OnError {
     Fail,
-    /// Print the error and use the default, unless `--config` names the file. This suits probes and hooks: the instance
-    /// keeps its last valid configuration, so a bad edit must not get it restarted or stopped without draining.
+    /// Print the error and use the default, unless `--config` names the file. This suits probes and
+    /// hooks: the instance keeps its last valid configuration, so a bad edit must not get it
+    /// restarted or stopped without draining.
     UseDefault,
 }
 
@@ -65,12 +74,16 @@ impl AdminArgs {
         self.client_or(OnError::Fail)
     }
 
-    /// Creates a client. Reads only those settings from the configuration that the options do not give.
+    /// Creates a client. Reads only those settings from the configuration that the options do not
+    /// give.
     pub(super) fn client_or(&self, on_error: OnError) -> Result<AdminClient, CliError> {
         let token = self.token.clone().filter(|token| !token.is_empty());
         let keys: &[&str] = match (&self.admin, &token) {
             (Some(address), Some(token)) => {
-                return Ok(AdminClient { address: connect_address(address), token: token.clone() });
+                return Ok(AdminClient {
+                    address: connect_address(address),
+                    token: token.clone(),
+                });
             }
             (Some(_), None) => &["token", "token_file"],
             (None, Some(_)) => &["listen"],
@@ -78,20 +91,32 @@ impl AdminArgs {
         };
         let settings = load_settings(self.config.as_deref(), keys, on_error)?;
         let address = select_address(self.admin.as_deref(), &settings)?;
-        Ok(AdminClient { address, token: token.map_or_else(|| configured_token(settings), Ok)? })
+        Ok(AdminClient {
+            address,
+            token: token.map_or_else(|| configured_token(settings), Ok)?,
+        })
     }
 }
 
-/// Loads these `keys` of `[admin]`, given the value of `--config`. The rest of the configuration may be invalid.
-pub(super) fn load_settings(file: Option<&Path>, keys: &[&str], on_error: OnError) -> Result<Settings, CliError> {
+/// Loads these `keys` of `[admin]`, given the value of `--config`. The rest of the configuration
+/// may be invalid.
+pub(super) fn load_settings(
+    file: Option<&Path>,
+    keys: &[&str],
+    on_error: OnError,
+) -> Result<Settings, CliError> {
     let (settings, diagnostics) = config_lookup::locate(file, Flags::default()).load_admin(keys);
-    let has_errors = diagnostics.iter().any(|diagnostic| diagnostic.severity == Severity::Error);
+    let has_errors = diagnostics
+        .iter()
+        .any(|diagnostic| diagnostic.severity == Severity::Error);
     if has_errors && (on_error == OnError::Fail || file.is_some()) {
         return Err(Diagnostics(diagnostics).into());
     }
     output::print_stderr(&output::diagnostics(&diagnostics));
     if has_errors {
-        output::print_stderr("warning: the configuration is not valid, trying the default address and token\n");
+        output::print_stderr(
+            "warning: the configuration is not valid, trying the default address and token\n",
+        );
     }
     Ok(settings)
 }
@@ -103,22 +128,25 @@ pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
         (Some(token), _) => Ok(token),
         (None, Some(file)) => auth::read_token(&file).map_err(|error| {
             CliError::unavailable(format!(
-                "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this file. Run this command \
-                 in the same directory and as the same user, or set admin.token, \
-                 $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE",
+                "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this \
+                 file. Run this command in the same directory and as the same user, or set \
+                 admin.token, $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE",
                 file.display()
             ))
         }),
         (None, None) => Err(CliError::unavailable(
-            "no admin token: admin.token and admin.token_file are empty\n  hint: set $ONCEGATE_ADMIN_TOKEN as for \
-             `oncegate run`, or remove `token_file = \"\"` and send oncegate SIGHUP to have one generated",
+            "no admin token: admin.token and admin.token_file are empty\n  hint: set \
+             $ONCEGATE_ADMIN_TOKEN as for `oncegate run`, or remove `token_file = \"\"` and send \
+             oncegate SIGHUP to have one generated",
         )),
     }
 }
 
 /// Validates the `HOST:PORT` value of `--admin`.
 pub(super) fn parse_address(text: &str) -> Result<String, &'static str> {
-    let is_valid = |address: Authority| !address.host().is_empty() && address.port().is_some() && !text.contains('@');
+    let is_valid = |address: Authority| {
+        !address.host().is_empty() && address.port().is_some() && !text.contains('@')
+    };
     if text.parse().is_ok_and(is_valid) {
         Ok(text.to_owned())
     } else {
@@ -126,9 +154,12 @@ pub(super) fn parse_address(text: &str) -> Result<String, &'static str> {
     }
 }
 
-/// Converts a listen address to one that a client can connect to, replacing a wildcard IP with loopback.
+/// Converts a listen address to one that a client can connect to, replacing a wildcard IP with
+/// loopback.
 pub(super) fn connect_address(address: &str) -> String {
-    let Some((host, port)) = address.rsplit_once(':') else { return address.to_owned() };
+    let Some((host, port)) = address.rsplit_once(':') else {
+        return address.to_owned();
+    };
     let bare = host.trim_start_matches('[').trim_end_matches(']');
     match bare.parse::<IpAddr>() {
         Ok(IpAddr::V4(ip)) if ip.is_unspecified() => format!("127.0.0.1:{port}"),
@@ -140,7 +171,8 @@ pub(super) fn connect_address(address: &str) -> String {
 /// Returns the address to connect to: the value of `--admin`, else `admin.listen`.
 pub(super) fn select_address(flag: Option<&str>, settings: &Settings) -> Result<String, CliError> {
     let address = flag.or(settings.listen.as_deref()).map(connect_address);
-    address.ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
+    address
+        .ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
 }
 
 impl AdminClient {
@@ -148,13 +180,22 @@ impl AdminClient {
         self.request(Method::GET, path, None)
     }
 
-    pub(super) fn post<T: DeserializeOwned>(&self, path: &str, body: Option<&Value>) -> Result<T, CliError> {
+    pub(super) fn post<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, CliError> {
         self.request(Method::POST, path, body)
     }
 
-    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors that quote the `detail`
-    /// member of the response.
-    fn request<T: DeserializeOwned>(&self, method: Method, path: &str, body: Option<&Value>) -> Result<T, CliError> {
+    /// Sends a request and returns the JSON body of a 200 or 202. Other responses become errors
+    /// that quote the `detail` member of the response.
+    fn request<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, CliError> {
         match self.exchange(method, path, body)? {
             (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
@@ -162,7 +203,10 @@ impl AdminClient {
     }
 
     /// Returns the record, or `None` if it does not exist.
-    pub(super) fn find_record<T: DeserializeOwned>(&self, record_id: RecordId) -> Result<Option<T>, CliError> {
+    pub(super) fn find_record<T: DeserializeOwned>(
+        &self,
+        record_id: RecordId,
+    ) -> Result<Option<T>, CliError> {
         match self.exchange(Method::GET, &format!("/records/{record_id}"), None)? {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
@@ -171,12 +215,19 @@ impl AdminClient {
     }
 
     /// Returns the pages of `GET /records` with these filters. A record may appear more than once.
-    pub(super) fn record_pages(&self, filters: ListQuery) -> impl Iterator<Item = Result<RecordPage, CliError>> {
-        let mut next = Some(ListQuery { limit: Some(MAX_PAGE_SIZE), ..filters });
+    pub(super) fn record_pages(
+        &self,
+        filters: ListQuery,
+    ) -> impl Iterator<Item = Result<RecordPage, CliError>> {
+        let mut next = Some(ListQuery {
+            limit: Some(MAX_PAGE_SIZE),
+            ..filters
+        });
         std::iter::from_fn(move || {
             let query = next.take()?;
             let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed);
-            let page: Result<RecordPage, _> = encoded.and_then(|encoded| self.get(&format!("/records?{encoded}")));
+            let page: Result<RecordPage, _> =
+                encoded.and_then(|encoded| self.get(&format!("/records?{encoded}")));
             let cursor = page.as_ref().ok().and_then(|page| page.cursor.clone());
             next = cursor.is_some().then_some(ListQuery { cursor, ..query });
             Some(page)
@@ -191,24 +242,32 @@ impl AdminClient {
         body: Option<&Value>,
     ) -> Result<(StatusCode, Option<Value>), CliError> {
         let Ok(bearer) = HeaderValue::try_from(format!("Bearer {}", self.token)) else {
-            return Err(CliError::usage("the admin token contains characters that are not allowed in an HTTP header"));
+            return Err(CliError::usage(
+                "the admin token contains characters that are not allowed in an HTTP header",
+            ));
         };
         let request = Request::builder()
             .method(method)
             .uri(format!("http://{}{path}", self.address))
             .header(header::AUTHORIZATION, bearer)
             .header(header::CONTENT_TYPE, "application/json");
-        let body = body.map(|body| Bytes::from(body.to_string())).unwrap_or_default();
+        let body = body
+            .map(|body| Bytes::from(body.to_string()))
+            .unwrap_or_default();
         let (status, text) = block_on(send(request, body, LIMITS))?
             .map_err(|error| CliError::unavailable(describe_error(&self.address, &error)))?;
         Ok((status, serde_json::from_str(&text).ok()))
     }
 }
 
-/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any async code.
+/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any
+/// async code.
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime
+        .map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
     let output = runtime.block_on(future);
     // Do not wait for a pending DNS lookup.
     runtime.shutdown_background();
@@ -216,23 +275,42 @@ pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError
 }
 
 /// Sends a GET request without a token, and returns the status and body.
-pub(super) async fn get(address: &str, path: &str, limits: Limits) -> Result<(StatusCode, String), RequestError> {
-    send(Request::get(format!("http://{address}{path}")), Bytes::new(), limits).await
+pub(super) async fn get(
+    address: &str,
+    path: &str,
+    limits: Limits,
+) -> Result<(StatusCode, String), RequestError> {
+    send(
+        Request::get(format!("http://{address}{path}")),
+        Bytes::new(),
+        limits,
+    )
+    .await
 }
 
-/// Sends a request on a new connection. Control characters are removed so that the response body is safe to print.
-async fn send(head: http::request::Builder, body: Bytes, limits: Limits) -> Result<(StatusCode, String), RequestError> {
+/// Sends a request on a new connection. Control characters are removed so that the response body is
+/// safe to print.
+async fn send(
+    head: http::request::Builder,
+    body: Bytes,
+    limits: Limits,
+) -> Result<(StatusCode, String), RequestError> {
     let response = HttpClient::new(None, limits).send(head.body(body)?).await?;
-    let text = String::from_utf8_lossy(response.body()).chars().filter(|&c| c == '\n' || !c.is_control()).collect();
+    let text = String::from_utf8_lossy(response.body())
+        .chars()
+        .filter(|&c| c == '\n' || !c.is_control())
+        .collect();
     Ok((response.status(), text))
 }
 
 /// Returns the message for a failed request to the admin API at `address`.
 pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
-    let RequestError::Connect(reason) = error else { return format!("no valid response from {address}: {error}") };
+    let RequestError::Connect(reason) = error else {
+        return format!("no valid response from {address}: {error}");
+    };
     format!(
-        "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, or pass --admin \
-         HOST:PORT"
+        "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, \
+         or pass --admin HOST:PORT"
     )
 }
 
@@ -241,15 +319,21 @@ fn from_json<T: DeserializeOwned>(json: Value) -> Result<T, CliError> {
 }
 
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
-    let detail = problem.and_then(|problem| problem["detail"].as_str()).unwrap_or(UNEXPECTED_RESPONSE);
+    let detail = problem
+        .and_then(|problem| problem["detail"].as_str())
+        .unwrap_or(UNEXPECTED_RESPONSE);
     // These mean a rejected token, an unavailable store, or a 200 without JSON (some other server).
     let exit = match status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN | StatusCode::SERVICE_UNAVAILABLE | StatusCode::OK => {
-            Exit::Unavailable
-        }
+        StatusCode::UNAUTHORIZED
+        | StatusCode::FORBIDDEN
+        | StatusCode::SERVICE_UNAVAILABLE
+        | StatusCode::OK => Exit::Unavailable,
         // The instance has refused to reload.
         StatusCode::UNPROCESSABLE_ENTITY => Exit::Config,
         _ => Exit::Failed,
     };
-    CliError::new(exit, format!("{address} returned {}: {detail}", status.as_u16()))
+    CliError::new(
+        exit,
+        format!("{address} returned {}: {detail}", status.as_u16()),
+    )
 }

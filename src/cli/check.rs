@@ -11,12 +11,13 @@ use crate::config::{self, ConfigSource, Diagnostic, Flags, Severity};
 
 /// Validate configuration files
 ///
-/// Reports all errors and warnings with line numbers and hints. Applies ONCEGATE_* variables and expands `${VAR}` and
-/// `${file:…}` as `run` does, but does not open the store or bind ports. Exits with 0 if all files are valid,
-/// otherwise 78.
+/// Reports all errors and warnings with line numbers and hints. Applies ONCEGATE_* variables and
+/// expands `${VAR}` and `${file:…}` as `run` does, but does not open the store or bind ports. Exits
+/// with 0 if all files are valid, otherwise 78.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
+    /// Files to validate [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
 
@@ -24,15 +25,17 @@ pub(super) struct Args {
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Diagnostic format: text goes to standard error; json goes to standard output as an array of {file, line, column,
-    /// severity, message, hint}
+    /// Diagnostic format: text goes to standard error; json goes to standard output as an array of
+    /// {file, line, column, severity, message, hint}
     #[arg(long, value_enum, default_value_t = Format::Text)]
     format: Format,
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let files = args.config.iter().chain(&args.files);
-    let mut sources: Vec<_> = files.map(|file| ConfigSource::new(Some(file.clone()))).collect();
+    let mut sources: Vec<_> = files
+        .map(|file| ConfigSource::new(Some(file.clone())))
+        .collect();
     if sources.is_empty() {
         sources.push(config_lookup::require(None, Flags::default(), "check")?);
     }
@@ -50,25 +53,44 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             Format::Json => json_diagnostics.extend(diagnostics),
             Format::Text => {
                 output::print_stderr(&output::diagnostics(&diagnostics));
-                let printed = output::print(&format!("{}: {}\n", source.name(), summary(routes, &diagnostics)));
+                let printed = output::print(&format!(
+                    "{}: {}\n",
+                    source.name(),
+                    summary(routes, &diagnostics)
+                ));
                 // `Exit::or` keeps the first failure.
                 exit = exit.or(printed);
             }
         }
     }
     Ok(match args.format {
-        Format::Json => exit.or(output::print(&format!("{:#}\n", config::to_json(&json_diagnostics)))),
+        Format::Json => exit.or(output::print(&format!(
+            "{:#}\n",
+            config::to_json(&json_diagnostics)
+        ))),
         Format::Text => exit,
     })
 }
 
 /// `routes` is the number of routes, or `None` if the file is not valid.
 fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {
-    let count = |severity| diagnostics.iter().filter(|diagnostic| diagnostic.severity == severity).count();
+    let count = |severity| {
+        diagnostics
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == severity)
+            .count()
+    };
     let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
-    let warnings = if warnings == 0 { String::new() } else { format!(", {}", output::pluralize(warnings, "warning")) };
+    let warnings = if warnings == 0 {
+        String::new()
+    } else {
+        format!(", {}", output::pluralize(warnings, "warning"))
+    };
     match routes {
         Some(routes) => format!("valid, {}{warnings}", output::pluralize(routes, "route")),
-        None => format!("not valid, {}{warnings}", output::pluralize(errors, "error")),
+        None => format!(
+            "not valid, {}{warnings}",
+            output::pluralize(errors, "error")
+        ),
     }
 }

@@ -1,4 +1,5 @@
-//! Derives record IDs from a key and a caller in the same way as the proxy. Used by `explain` and `keys`.
+//! Derives record IDs from a key and a caller in the same way as the proxy. Used by `explain` and
+//! `keys`.
 
 use std::path::Path;
 
@@ -14,24 +15,36 @@ use crate::{
     jwt,
 };
 
-/// Parses `Name: value` arguments. An error identifies the argument by `label` and position, because its text may
-/// contain a credential.
+/// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
+/// because its text may contain a credential.
 pub(super) fn parse_headers(lines: &[String], label: &str) -> Result<HeaderMap, CliError> {
     let parse = |line: &str| -> Option<(HeaderName, HeaderValue)> {
         let (name, value) = line.split_once(':')?;
-        Some((name.parse().ok()?, value.trim_matches([' ', '\t']).parse().ok()?))
+        Some((
+            name.parse().ok()?,
+            value.trim_matches([' ', '\t']).parse().ok()?,
+        ))
     };
-    let invalid = |number| CliError::usage(format!("{label} {number} is not of the form 'Name: value'"));
-    lines.iter().zip(1_usize..).map(|(line, number)| parse(line).ok_or_else(|| invalid(number))).collect()
+    let invalid =
+        |number| CliError::usage(format!("{label} {number} is not of the form 'Name: value'"));
+    lines
+        .iter()
+        .zip(1_usize..)
+        .map(|(line, number)| parse(line).ok_or_else(|| invalid(number)))
+        .collect()
 }
 
-/// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the certificate.
+/// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the
+/// certificate.
 ///
 /// # Errors
 /// Fails if the file cannot be read or parsed.
-pub(super) fn read_certificate_name(file: Option<&Path>) -> Result<Option<CertificateName>, CliError> {
+pub(super) fn read_certificate_name(
+    file: Option<&Path>,
+) -> Result<Option<CertificateName>, CliError> {
     let Some(file) = file else { return Ok(None) };
-    let with_context = |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
+    let with_context =
+        |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
     jwt::certificate_name(&pem).map_err(with_context)
 }
@@ -46,6 +59,7 @@ pub(super) fn caller_and_id(
     key: &IdempotencyKey,
 ) -> Result<(Caller, RecordId), CallerError> {
     let caller = Caller::identify(&policy.scope, headers, query, credentials)?;
-    let record_id = RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
+    let record_id =
+        RecordId::derive(&settings.proxy.namespace, &caller, key).keyed(&settings.store.hash_key);
     Ok((caller, record_id))
 }

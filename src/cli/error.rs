@@ -14,7 +14,10 @@ pub(super) struct CliError {
 
 impl CliError {
     pub(super) fn new(exit: Exit, text: impl Display) -> Self {
-        Self { exit, text: format!("error: {text}\n") }
+        Self {
+            exit,
+            text: format!("error: {text}\n"),
+        }
     }
 
     pub(super) fn failed(text: impl Display) -> Self {
@@ -38,7 +41,10 @@ impl CliError {
 
 impl From<Diagnostics> for CliError {
     fn from(diagnostics: Diagnostics) -> Self {
-        Self { exit: Exit::Config, text: output::diagnostics(&diagnostics.0) }
+        Self {
+            exit: Exit::Config,
+            text: output::diagnostics(&diagnostics.0),
+        }
     }
 }
 
@@ -95,7 +101,11 @@ mod tests {
 
     #[test]
     fn app_errors_map_to_exit_codes() {
-        let bind = AppError::Bind { key: "server.listen", address: "x".to_owned(), source: io::Error::other("no") };
+        let bind = AppError::Bind {
+            key: "server.listen",
+            address: "x".to_owned(),
+            source: io::Error::other("no"),
+        };
         for (failure, code) in [
             (AppError::StoreUnusable("evicts".to_owned()), 69),
             (bind, 71),

@@ -1,4 +1,5 @@
-//! `oncegate explain`: shows how a request would be handled, without executing it or contacting the store.
+//! `oncegate explain`: shows how a request would be handled, without executing it or contacting the
+//! store.
 
 mod report;
 
@@ -25,11 +26,13 @@ use crate::{
 
 /// Show how oncegate would handle a request
 ///
-/// Prints the matching route and its policy, whether the request is protected, how the caller is identified, the
-/// fingerprint and the record ID. Does not send the request or print credentials. Only --probe can print the key.
+/// Prints the matching route and its policy, whether the request is protected, how the caller is
+/// identified, the fingerprint and the record ID. Does not send the request or print credentials.
+/// Only --probe can print the key.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
@@ -45,7 +48,8 @@ pub(super) struct Args {
     #[arg(short = 'H', long = "header", value_name = "HEADER")]
     headers: Vec<String>,
 
-    /// Client certificate (PEM) that identifies the caller if `scope` lists client-cert. It is not verified
+    /// Client certificate (PEM) that identifies the caller if `scope` lists client-cert. It is not
+    /// verified
     #[arg(long, value_name = "FILE")]
     client_cert: Option<PathBuf>,
 
@@ -57,8 +61,9 @@ pub(super) struct Args {
     #[arg(short, long, value_name = "BODY|@FILE")]
     data: Option<String>,
 
-    /// Also send the route's probe for this request to the upstream, and print its URL, its response and what a retry
-    /// would get. Sends only GET requests and stores nothing. Exits with 1 if the probe is inconclusive
+    /// Also send the route's probe for this request to the upstream, and print its URL, its
+    /// response and what a retry would get. Sends only GET requests and stores nothing. Exits with
+    /// 1 if the probe is inconclusive
     #[arg(long)]
     probe: bool,
 
@@ -66,25 +71,45 @@ pub(super) struct Args {
     #[arg(long, value_name = "UUID", requires = "probe")]
     stamp: Option<String>,
 
-    /// With --probe, when the request was first sent: RFC 3339 with an offset, or Unix seconds [default: now]
+    /// With --probe, when the request was first sent: RFC 3339 with an offset, or Unix seconds
+    /// [default: now]
     #[arg(long, value_name = "TIME", requires = "probe", value_parser = parse_time)]
     time: Option<WallMillis>,
 }
 
 fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
-    let millis = verdict::parse_time(text).and_then(|seconds| u64::try_from(seconds).ok()?.checked_mul(1000));
-    millis.map(WallMillis).ok_or("expected a time such as 2026-12-01T04:18:48Z")
+    let millis = verdict::parse_time(text)
+        .and_then(|seconds| u64::try_from(seconds).ok()?.checked_mul(1000));
+    millis
+        .map(WallMillis)
+        .ok_or("expected a time such as 2026-12-01T04:18:48Z")
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let certificate = derive_id::read_certificate_name(args.client_cert.as_deref())?;
     let upstream = args.identity.as_deref().map(UpstreamIdentity::new);
-    let request = ExplainRequest::parse(&args.method, &args.target, &args.headers, args.data.as_deref())?;
+    let request = ExplainRequest::parse(
+        &args.method,
+        &args.target,
+        &args.headers,
+        args.data.as_deref(),
+    )?;
     let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
-    let request = ExplainRequest { credentials: VerifiedIdentity { token: None, certificate, upstream }, ..request };
+    let request = ExplainRequest {
+        credentials: VerifiedIdentity {
+            token: None,
+            certificate,
+            upstream,
+        },
+        ..request
+    };
     let (text, protected) = report::explain(&loaded.settings, &request);
     let print_exit = output::print(&text);
-    let probe_exit = if args.probe { send_probe(args, &loaded.settings, &request, protected)? } else { Exit::Ok };
+    let probe_exit = if args.probe {
+        send_probe(args, &loaded.settings, &request, protected)?
+    } else {
+        Exit::Ok
+    };
     Ok(print_exit.or(probe_exit))
 }
 
@@ -95,14 +120,29 @@ fn send_probe(
     request: &ExplainRequest,
     found: Option<Protected<'_>>,
 ) -> Result<Exit, CliError> {
-    let Protected { route, key, record_id } =
-        found.ok_or_else(|| CliError::failed("cannot probe: the request has no record ID; see the lines above"))?;
+    let Protected {
+        route,
+        key,
+        record_id,
+    } = found.ok_or_else(|| {
+        CliError::failed("cannot probe: the request has no record ID; see the lines above")
+    })?;
     let (head, body, stamp) = (request.head(), &request.body, args.stamp.as_deref());
-    let probe = TrialProbe { route, head, body, key: &key, record_id, stamp, started_at: args.time };
+    let probe = TrialProbe {
+        route,
+        head,
+        body,
+        key: &key,
+        record_id,
+        stamp,
+        started_at: args.time,
+    };
     let mut steps = Vec::new();
     let result = admin_client::block_on(probe.run(settings, &mut steps))?;
-    let lines =
-        steps.iter().chain(&result).map(|line| format!("probe        {}\n", line.replace(char::is_control, " ")));
+    let lines = steps
+        .iter()
+        .chain(&result)
+        .map(|line| format!("probe        {}\n", line.replace(char::is_control, " ")));
     let exit = output::print(&lines.collect::<String>());
     result.map(|_| exit).map_err(CliError::failed)
 }
@@ -116,19 +156,31 @@ struct ExplainRequest {
     /// Path and query.
     target: String,
     headers: HeaderMap,
-    /// The identity in the client certificate, and the result to assume for a `forward-auth` lookup.
+    /// The identity in the client certificate, and the result to assume for a `forward-auth`
+    /// lookup.
     credentials: VerifiedIdentity,
     body: Vec<u8>,
 }
 
 impl ExplainRequest {
-    fn parse(method: &str, target: &str, header_lines: &[String], data: Option<&str>) -> Result<Self, CliError> {
-        let wrong_target =
-            || CliError::usage(format!("invalid target `{target}`: expected a URL or a path such as /payments?x=1"));
+    fn parse(
+        method: &str,
+        target: &str,
+        header_lines: &[String],
+        data: Option<&str>,
+    ) -> Result<Self, CliError> {
+        let wrong_target = || {
+            CliError::usage(format!(
+                "invalid target `{target}`: expected a URL or a path such as /payments?x=1"
+            ))
+        };
         let method = Method::from_bytes(method.as_bytes())
             .map_err(|_| CliError::usage(format!("`{method}` is not a valid HTTP method")))?;
         let uri: Uri = target.parse().map_err(|_| wrong_target())?;
-        let path = uri.path_and_query().filter(|path| path.as_str().starts_with('/')).ok_or_else(wrong_target)?;
+        let path = uri
+            .path_and_query()
+            .filter(|path| path.as_str().starts_with('/'))
+            .ok_or_else(wrong_target)?;
         if uri.authority().is_some() != uri.scheme().is_some() {
             return Err(wrong_target());
         }
@@ -140,10 +192,22 @@ impl ExplainRequest {
         };
         let body = data.map_or(Ok(Vec::new()), output::read_body)?;
         let target = path.as_str().to_owned();
-        Ok(Self { method, authority, target, headers, credentials: VerifiedIdentity::default(), body })
+        Ok(Self {
+            method,
+            authority,
+            target,
+            headers,
+            credentials: VerifiedIdentity::default(),
+            body,
+        })
     }
 
     fn head(&self) -> RequestHead<'_> {
-        RequestHead { method: &self.method, authority: &self.authority, target: &self.target, headers: &self.headers }
+        RequestHead {
+            method: &self.method,
+            authority: &self.authority,
+            target: &self.target,
+            headers: &self.headers,
+        }
     }
 }

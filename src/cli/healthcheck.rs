@@ -1,4 +1,5 @@
-//! `oncegate healthcheck`: queries `/livez` or `/readyz`, for container images without a shell or curl.
+//! `oncegate healthcheck`: queries `/livez` or `/readyz`, for container images without a shell or
+//! curl.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -13,17 +14,20 @@ use super::{
 use crate::http_client::{Limits, RequestError};
 
 /// Short enough to report a failure before the container runtime's own probe timeout.
-const LIMITS: Limits = Limits { timeout: Duration::from_secs(2), max_body_bytes: 64 * 1024 };
+const LIMITS: Limits = Limits {
+    timeout: Duration::from_secs(2),
+    max_body_bytes: 64 * 1024,
+};
 
 /// Check whether a running instance is healthy
 ///
-/// For Docker HEALTHCHECK and Kubernetes exec probes. Exits with 0 if healthy, 1 if not, and 69 if the admin API is
-/// unreachable. Without --config or --admin, finds the configuration as `run` does, and uses 127.0.0.1:9180 if
-/// admin.listen cannot be read.
+/// For Docker HEALTHCHECK and Kubernetes exec probes. Exits with 0 if healthy, 1 if not, and 69 if
+/// the admin API is unreachable. Without --config or --admin, finds the configuration as `run`
+/// does, and uses 127.0.0.1:9180 if admin.listen cannot be read.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Configuration file to read admin.listen from [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
-    /// /etc/oncegate/oncegate.toml]
+    /// Configuration file to read admin.listen from [default: $ONCEGATE_CONFIG, ./oncegate.toml,
+    /// then /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
 
@@ -43,7 +47,10 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let address = match &args.admin {
         Some(address) => admin_client::connect_address(address),
-        None => select_address(None, &load_settings(args.config.as_deref(), &["listen"], OnError::UseDefault)?)?,
+        None => select_address(
+            None,
+            &load_settings(args.config.as_deref(), &["listen"], OnError::UseDefault)?,
+        )?,
     };
     let path = match (args.ready, &args.exclude) {
         (true, Some(_)) => "/readyz?exclude=store",
@@ -62,11 +69,16 @@ async fn probe(address: &str, path: &str) -> Result<String, CliError> {
         Ok((StatusCode::OK, body)) => return Ok(body),
         Ok((status, body)) => format!("{status} {}", body.trim_end()),
         Err(error @ RequestError::Connect(_)) => {
-            return Err(CliError::unavailable(admin_client::describe_error(address, &error)));
+            return Err(CliError::unavailable(admin_client::describe_error(
+                address, &error,
+            )));
         }
         Err(error) => error.to_string(),
     };
-    Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") })
+    Err(CliError {
+        exit: Exit::Failed,
+        text: format!("not healthy: {reason}\n"),
+    })
 }
 
 #[cfg(test)]
@@ -80,10 +92,14 @@ mod tests {
     use crate::cli::admin_client::{connect_address, parse_address};
 
     fn unhealthy(reason: &str) -> Result<String, CliError> {
-        Err(CliError { exit: Exit::Failed, text: format!("not healthy: {reason}\n") })
+        Err(CliError {
+            exit: Exit::Failed,
+            text: format!("not healthy: {reason}\n"),
+        })
     }
 
-    /// Starts a server that writes `bytes` to its first connection and closes it. Returns the address.
+    /// Starts a server that writes `bytes` to its first connection and closes it. Returns the
+    /// address.
     async fn serve_once(bytes: &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -100,23 +116,42 @@ mod tests {
     async fn only_200_is_healthy() {
         let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
         assert_eq!(probe(&address, "/livez").await, Ok("ok\n".to_owned()));
-        let address =
-            serve_once(b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n").await;
+        let address = serve_once(
+            b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n",
+        )
+        .await;
         let health = probe(&address, "/readyz").await;
-        assert_eq!(health, unhealthy("503 Service Unavailable {\"ready\":false}"));
+        assert_eq!(
+            health,
+            unhealthy("503 Service Unavailable {\"ready\":false}")
+        );
     }
 
     #[tokio::test]
     async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
         for bytes in [&b"SSH-2.0-hello\r\n"[..], b""] {
             let address = serve_once(bytes).await;
-            assert!(matches!(probe(&address, "/livez").await, Err(CliError { exit: Exit::Failed, .. })));
+            assert!(matches!(
+                probe(&address, "/livez").await,
+                Err(CliError {
+                    exit: Exit::Failed,
+                    ..
+                })
+            ));
         }
         // Bound but not listening: connections are refused, and no other test can take the port.
         let socket = TcpSocket::new_v4().expect("a socket");
-        socket.bind(([127, 0, 0, 1], 0).into()).expect("a free port");
+        socket
+            .bind(([127, 0, 0, 1], 0).into())
+            .expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
-        assert!(matches!(probe(&address, "/livez").await, Err(CliError { exit: Exit::Unavailable, .. })));
+        assert!(matches!(
+            probe(&address, "/livez").await,
+            Err(CliError {
+                exit: Exit::Unavailable,
+                ..
+            })
+        ));
     }
 
     #[tokio::test]
@@ -137,7 +172,14 @@ mod tests {
         for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
             assert_eq!(parse_address(address).as_deref(), Ok(address));
         }
-        for address in ["admin", ":9180", "admin:65536", "http://admin:9180", "other/admin:9180", "user@admin:9180"] {
+        for address in [
+            "admin",
+            ":9180",
+            "admin:65536",
+            "http://admin:9180",
+            "other/admin:9180",
+            "user@admin:9180",
+        ] {
             assert!(parse_address(address).is_err(), "{address}");
         }
     }

@@ -12,8 +12,8 @@ const STARTER_CONFIG: &str = include_str!("init.toml");
 
 /// Generate a starter configuration
 ///
-/// Writes a commented configuration with safe defaults, which works in a terminal, under systemd and, with a store, in
-/// the container image. Never overwrites a file.
+/// Writes a commented configuration with safe defaults, which works in a terminal, under systemd
+/// and, with a store, in the container image. Never overwrites a file.
 ///
 /// Example: oncegate init --out oncegate.toml
 #[derive(Debug, clap::Args)]
@@ -35,11 +35,16 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             format!("cannot write {file}: {error}")
         })
     })?;
-    output::print_stderr(&format!("created {file}; validate it with: oncegate check {file}\n"));
+    output::print_stderr(&format!(
+        "created {file}; validate it with: oncegate check {file}\n"
+    ));
     Ok(Exit::Ok)
 }
 
-/// Creates a file, removing it again if the write fails. Fails if `path` exists, even as a dangling symlink.
+/// Creates a file, removing it again if the write fails. Fails if `path` exists, even as a dangling
+/// symlink.
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
-    File::create_new(path)?.write_all(text.as_bytes()).inspect_err(|_| drop(fs::remove_file(path)))
+    File::create_new(path)?
+        .write_all(text.as_bytes())
+        .inspect_err(|_| drop(fs::remove_file(path)))
 }

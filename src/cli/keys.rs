@@ -18,8 +18,9 @@ use super::{
 
 /// Inspect records and resolve unknown outcomes
 ///
-/// oncegate stores one record for each caller and idempotency key. These commands access the records through the admin
-/// API of a running instance and require the admin token. They never show credentials or response bodies.
+/// oncegate stores one record for each caller and idempotency key. These commands access the
+/// records through the admin API of a running instance and require the admin token. They never show
+/// credentials or response bodies.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(subcommand)]
@@ -34,9 +35,10 @@ enum Command {
     Release(record_commands::Release),
     /// Rebuild the index of unresolved records
     ///
-    /// Starts a background scan of Redis. A missing index is rebuilt automatically, so this is needed only after
-    /// records were written without updating it, for example by an import. No record is changed. The other stores
-    /// update their index together with each record and need no rebuild.
+    /// Starts a background scan of Redis. A missing index is rebuilt automatically, so this is
+    /// needed only after records were written without updating it, for example by an import. No
+    /// record is changed. The other stores update their index together with each record and need no
+    /// rebuild.
     Reindex(AdminArgs),
     Purge(purge::Args),
 }
@@ -55,7 +57,8 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 fn reindex(connection: &AdminArgs) -> Result<Exit, CliError> {
     let reply: serde_json::Value = connection.client()?.post("/records/reindex", None)?;
     Ok(output::print(if reply["rebuilding"] == true {
-        "the index is being rebuilt in the background; listings scan the store until it is complete\n"
+        "the index is being rebuilt in the background; listings scan the store until it is \
+         complete\n"
     } else {
         "the index of this store is always complete; nothing to rebuild\n"
     }))
@@ -75,7 +78,15 @@ mod tests {
     fn show_requires_either_record_id_or_key() {
         let record_id = "0".repeat(64);
         assert!(parses(&["show", &record_id]));
-        assert!(parses(&["show", "--key", "k", "--caller", "Authorization: Bearer a", "--route", "r"]));
+        assert!(parses(&[
+            "show",
+            "--key",
+            "k",
+            "--caller",
+            "Authorization: Bearer a",
+            "--route",
+            "r"
+        ]));
         assert!(!parses(&["show"]));
         assert!(!parses(&["show", &record_id, "--key", "k"]));
     }
@@ -85,24 +96,59 @@ mod tests {
         let record_id = "0".repeat(64);
         let resolve = |rest: &[&str]| parses(&[&["resolve", record_id.as_str()], rest].concat());
         assert!(resolve(&["--executed", "--reason", "r"]));
-        assert!(resolve(&["--executed", "--status", "201", "--body", "x", "--content-type", "a/b", "--reason", "r"]));
+        assert!(resolve(&[
+            "--executed",
+            "--status",
+            "201",
+            "--body",
+            "x",
+            "--content-type",
+            "a/b",
+            "--reason",
+            "r"
+        ]));
         assert!(resolve(&["--not-executed", "--reason", "r"]));
         assert!(!resolve(&["--reason", "r"]));
         assert!(!resolve(&["--executed"]));
         assert!(!resolve(&["--executed", "--not-executed", "--reason", "r"]));
-        assert!(!resolve(&["--not-executed", "--status", "201", "--reason", "r"]));
-        assert!(!resolve(&["--executed", "--content-type", "a/b", "--reason", "r"]));
+        assert!(!resolve(&[
+            "--not-executed",
+            "--status",
+            "201",
+            "--reason",
+            "r"
+        ]));
+        assert!(!resolve(&[
+            "--executed",
+            "--content-type",
+            "a/b",
+            "--reason",
+            "r"
+        ]));
     }
 
     #[test]
     fn resolve_from_file_excludes_the_options_for_one_record() {
         let record_id = "0".repeat(64);
         assert!(parses(&["resolve", "--from", "f", "--dry-run"]));
-        for other in
-            [record_id.as_str(), "--executed", "--key=k", "--status=201", "--body=x", "--route=r", "--attempt=a"]
-        {
+        for other in [
+            record_id.as_str(),
+            "--executed",
+            "--key=k",
+            "--status=201",
+            "--body=x",
+            "--route=r",
+            "--attempt=a",
+        ] {
             assert!(!parses(&["resolve", "--from", "f", other]), "{other}");
         }
-        assert!(!parses(&["resolve", &record_id, "--not-executed", "--reason", "r", "--dry-run"]));
+        assert!(!parses(&[
+            "resolve",
+            &record_id,
+            "--not-executed",
+            "--reason",
+            "r",
+            "--dry-run"
+        ]));
     }
 }

@@ -6,7 +6,8 @@ use clap_mangen::Man;
 use super::{Cli, Exit, error::CliError, output};
 
 pub(super) fn execute() -> Result<Exit, CliError> {
-    let page = render_page().map_err(|error| CliError::failed(format!("cannot generate the man page: {error}")))?;
+    let page = render_page()
+        .map_err(|error| CliError::failed(format!("cannot generate the man page: {error}")))?;
     Ok(output::print(&page))
 }
 
@@ -26,9 +27,17 @@ fn render_page() -> std::io::Result<String> {
 }
 
 /// Appends a section for each subcommand, recursively.
-fn render_subcommands(command: &clap::Command, path: &str, page: &mut Vec<u8>) -> std::io::Result<()> {
-    for sub in command.get_subcommands().filter(|sub| sub.get_name() != "help") {
-        // Each subcommand gets one section (.SH), and its generated sections become subsections (.SS).
+fn render_subcommands(
+    command: &clap::Command,
+    path: &str,
+    page: &mut Vec<u8>,
+) -> std::io::Result<()> {
+    for sub in command
+        .get_subcommands()
+        .filter(|sub| sub.get_name() != "help")
+    {
+        // Each subcommand gets one section (.SH), and its generated sections become subsections
+        // (.SS).
         let path = format!("{path} {}", sub.get_name().to_uppercase());
         page.extend_from_slice(format!(".SH \"{path}\"\n").as_bytes());
         let man = Man::new(sub.clone());
@@ -38,15 +47,26 @@ fn render_subcommands(command: &clap::Command, path: &str, page: &mut Vec<u8>) -
         if sub.get_arguments().next().is_some() {
             man.render_options_section(&mut section)?;
         }
-        page.extend_from_slice(String::from_utf8_lossy(&section).replace(".SH ", ".SS ").as_bytes());
+        page.extend_from_slice(
+            String::from_utf8_lossy(&section)
+                .replace(".SH ", ".SS ")
+                .as_bytes(),
+        );
         render_subcommands(sub, &path, page)?;
     }
     Ok(())
 }
 
-/// Replaces non-ASCII characters with roff escapes, because some roff implementations do not accept UTF-8.
+/// Replaces non-ASCII characters with roff escapes, because some roff implementations do not accept
+/// UTF-8.
 fn escape_non_ascii(page: &str) -> String {
-    let escape = |c: char| if c.is_ascii() { c.to_string() } else { format!("\\[u{:04X}]", u32::from(c)) };
+    let escape = |c: char| {
+        if c.is_ascii() {
+            c.to_string()
+        } else {
+            format!("\\[u{:04X}]", u32::from(c))
+        }
+    };
     page.chars().map(escape).collect()
 }
 
@@ -62,8 +82,14 @@ mod tests {
                 let path = format!("{path} {}", sub.get_name().to_uppercase());
                 let heading = format!(".SH \"{path}\"");
                 assert!(page.contains(&heading), "{heading}");
-                for option in sub.get_arguments().filter_map(|argument| argument.get_long()) {
-                    assert!(page.contains(&format!("\\-\\-{}", option.replace('-', "\\-"))), "{option}");
+                for option in sub
+                    .get_arguments()
+                    .filter_map(|argument| argument.get_long())
+                {
+                    assert!(
+                        page.contains(&format!("\\-\\-{}", option.replace('-', "\\-"))),
+                        "{option}"
+                    );
                 }
                 check(page, sub, &path);
             }
@@ -75,9 +101,15 @@ mod tests {
     #[test]
     fn man_page_is_ascii() {
         let page = render_page().expect("writing to memory does not fail");
-        let non_ascii: Vec<char> = page.chars().filter(|character| !character.is_ascii()).collect();
+        let non_ascii: Vec<char> = page
+            .chars()
+            .filter(|character| !character.is_ascii())
+            .collect();
         assert!(non_ascii.is_empty(), "{non_ascii:?}");
-        assert_eq!(escape_non_ascii("${file:…} é"), "${file:\\[u2026]} \\[u00E9]");
+        assert_eq!(
+            escape_non_ascii("${file:…} é"),
+            "${file:\\[u2026]} \\[u00E9]"
+        );
         // The ellipsis in the help text must be escaped, not dropped.
         assert!(page.contains("\\[u2026]"));
     }

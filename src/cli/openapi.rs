@@ -19,9 +19,9 @@ use super::{Exit, config_lookup, error::CliError, output};
 
 /// Add the idempotency header and errors to an OpenAPI document
 ///
-/// Adds the idempotency key, Idempotency-Status and oncegate's error responses to each protected operation. Values and
-/// their order are preserved, but comments and formatting are not, so the input is never overwritten. Supports OpenAPI
-/// 3.0 to 3.2 in YAML or JSON.
+/// Adds the idempotency key, Idempotency-Status and oncegate's error responses to each protected
+/// operation. Values and their order are preserved, but comments and formatting are not, so the
+/// input is never overwritten. Supports OpenAPI 3.0 to 3.2 in YAML or JSON.
 ///
 /// Example: oncegate openapi --config oncegate.toml openapi.yaml --out public.yaml
 #[derive(Debug, clap::Args)]
@@ -30,12 +30,13 @@ pub(super) struct Args {
     #[arg(value_name = "SPEC")]
     spec: PathBuf,
 
-    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then /etc/oncegate/oncegate.toml]
+    /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
+    /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
     config: Option<PathBuf>,
 
-    /// Base URL used to match operations to routes, such as `https://api.example.com/v1` (repeatable) [default: the
-    /// document's servers]
+    /// Base URL used to match operations to routes, such as `https://api.example.com/v1`
+    /// (repeatable) [default: the document's servers]
     #[arg(long, value_name = "URL")]
     server: Vec<String>,
 
@@ -48,15 +49,23 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let (_file, loaded) = config_lookup::load(args.config.as_deref(), "read routes from")?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
     let document = Document::read(&args.spec).map_err(CliError::failed)?;
-    let augmented = augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
+    let augmented =
+        augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
     if args.out != Path::new("-") {
         let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-        let input = if args.spec == Path::new("-") { Path::new("/dev/stdin") } else { &args.spec };
+        let input = if args.spec == Path::new("-") {
+            Path::new("/dev/stdin")
+        } else {
+            &args.spec
+        };
         if file_id(input).is_some_and(|input| file_id(&args.out) == Some(input)) {
-            return Err(CliError::usage("--out is the input file, whose comments would be lost; choose another file"));
+            return Err(CliError::usage(
+                "--out is the input file, whose comments would be lost; choose another file",
+            ));
         }
-        fs::write(&args.out, &augmented.text)
-            .map_err(|error| CliError::failed(format!("cannot write {}: {error}", args.out.display())))?;
+        fs::write(&args.out, &augmented.text).map_err(|error| {
+            CliError::failed(format!("cannot write {}: {error}", args.out.display()))
+        })?;
     } else if output::print(&augmented.text) != Exit::Ok {
         return Ok(Exit::Failed);
     }
@@ -68,11 +77,16 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn summary(name: &str, augmented: &Augmented) -> String {
-    let Augmented { protected, changed, operations, .. } = augmented;
+    let Augmented {
+        protected,
+        changed,
+        operations,
+        ..
+    } = augmented;
     let total = output::pluralize(*operations, "operation");
     let hint = if *protected == 0 && *operations > 0 {
-        "\n  hint: check route matching with `oncegate explain METHOD PATH`, or set the API's base URL with --server \
-         URL"
+        "\n  hint: check route matching with `oncegate explain METHOD PATH`, or set the API's base \
+         URL with --server URL"
     } else {
         ""
     };

@@ -27,11 +27,14 @@ pub(super) fn print(text: &str) -> Exit {
     exit_for_write(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
 }
 
-/// Converts the result of writing to standard output into an exit code. A broken pipe (`| head`) counts as success.
+/// Converts the result of writing to standard output into an exit code. A broken pipe (`| head`)
+/// counts as success.
 pub(super) fn exit_for_write(result: io::Result<()>) -> Exit {
     match result {
         Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            print_stderr(&format!("error: cannot write to standard output: {error}\n"));
+            print_stderr(&format!(
+                "error: cannot write to standard output: {error}\n"
+            ));
             Exit::Failed
         }
         Ok(()) | Err(_) => Exit::Ok,
@@ -42,15 +45,23 @@ pub(super) fn print_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-/// Returns the contents of the file for `@FILE`, standard input for `@-`, and otherwise the argument itself.
+/// Returns the contents of the file for `@FILE`, standard input for `@-`, and otherwise the
+/// argument itself.
 pub(super) fn read_body(argument: &str) -> Result<Vec<u8>, CliError> {
-    let Some(file) = argument.strip_prefix('@') else { return Ok(argument.into()) };
-    read(Path::new(file)).map_err(|error| CliError::failed(format!("cannot read the body: {error}")))
+    let Some(file) = argument.strip_prefix('@') else {
+        return Ok(argument.into());
+    };
+    read(Path::new(file))
+        .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))
 }
 
 /// Reads a file, or standard input if the path is `-`.
 pub(super) fn read(file: &Path) -> io::Result<Vec<u8>> {
-    if file.as_os_str() == "-" { io::stdin().lock().bytes().collect() } else { fs::read(file) }
+    if file.as_os_str() == "-" {
+        io::stdin().lock().bytes().collect()
+    } else {
+        fs::read(file)
+    }
 }
 
 // ANSI styles (SGR parameters) for `paint`.
@@ -61,7 +72,11 @@ pub(super) const YELLOW: u8 = 33;
 
 /// Applies `style` to `text` if standard output supports it.
 pub(super) fn paint(style: u8, text: &str) -> String {
-    if has_color(&io::stdout()) { format!("\x1b[{style}m{text}\x1b[0m") } else { text.to_owned() }
+    if has_color(&io::stdout()) {
+        format!("\x1b[{style}m{text}\x1b[0m")
+    } else {
+        text.to_owned()
+    }
 }
 
 /// Formats diagnostics for standard error.

@@ -29,12 +29,13 @@ use crate::{
 
 /// Show what each route guarantees, and its problems
 ///
-/// For each route, shows how many requests had a key, what happens after a lost response, and the problems found in
-/// real traffic, each with a remedy. For a shadow route, also shows what enforcing it would have done. With
-/// `log.path = true`, lists the busiest paths that matched no route.
+/// For each route, shows how many requests had a key, what happens after a lost response, and the
+/// problems found in real traffic, each with a remedy. For a shadow route, also shows what
+/// enforcing it would have done. With `log.path = true`, lists the busiest paths that matched no
+/// route.
 ///
-/// By default, asks one instance about the time since its startup. Use --log to add up shadow results and suspected
-/// duplicates over several instances or restarts.
+/// By default, asks one instance about the time since its startup. Use --log to add up shadow
+/// results and suspected duplicates over several instances or restarts.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
@@ -58,13 +59,18 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let mut report: Report =
-        if args.log.is_empty() { args.connection.client()?.get("/report")? } else { read_logs(&args.log)? };
+    let mut report: Report = if args.log.is_empty() {
+        args.connection.client()?.get("/report")?
+    } else {
+        read_logs(&args.log)?
+    };
     if let Some(only) = &args.route {
         report.routes.retain(|route| route.name == *only);
         // A mistyped name must not pass the check.
         if report.routes.is_empty() {
-            return Err(CliError::failed(format!("the report has no route `{only}`; omit --route to see all")));
+            return Err(CliError::failed(format!(
+                "the report has no route `{only}`; omit --route to see all"
+            )));
         }
     }
     let printed = output::print(&match args.format {
@@ -79,13 +85,20 @@ fn render(report: &Report) -> String {
     let mut text = match (&report.since, &report.until) {
         (Some(since), Some(until)) => format!("Routes in the logs, {since} to {until}\n"),
         (Some(since), None) => format!("Routes of this instance, since {since}\n"),
-        (None, _) => "No results: the logs have no request on a route in mode \"shadow\".\n".to_owned(),
+        (None, _) => {
+            "No results: the logs have no request on a route in mode \"shadow\".\n".to_owned()
+        }
     };
     for route in &report.routes {
         let _ = write!(text, "\n{}", route_text(route));
     }
     text.push('\n');
-    text.extend(report.notes.iter().map(|note| finding_text("", "note", note)));
+    text.extend(
+        report
+            .notes
+            .iter()
+            .map(|note| finding_text("", "note", note)),
+    );
     if !report.unmatched.is_empty() {
         text.push_str("\nBusiest paths that matched no route\n");
     }
@@ -100,20 +113,53 @@ fn render(report: &Report) -> String {
 
 fn route_text(route: &RouteReport) -> String {
     let mut text = format!("{} ({})", route.name, route.mode).replace(char::is_control, "");
-    if let Some(Requests { with_key, without_key }) = route.requests {
+    if let Some(Requests {
+        with_key,
+        without_key,
+    }) = route.requests
+    {
         let _ = write!(text, ": {} with a key", requests(with_key));
         text.extend(without_key.map(|count| format!(", {count} without")));
     }
     text.push('\n');
-    text.extend(route.shadow.iter().flat_map(shadow_lines).map(|line| line + "\n"));
-    text.extend(route.lost_response.iter().map(|finding| finding_text("  ", "after a lost response", finding)));
-    text.extend(route.problems.iter().map(|problem| finding_text("  ", "problem", problem)));
-    text.extend(route.notes.iter().map(|note| finding_text("  ", "note", note)));
+    text.extend(
+        route
+            .shadow
+            .iter()
+            .flat_map(shadow_lines)
+            .map(|line| line + "\n"),
+    );
+    text.extend(
+        route
+            .lost_response
+            .iter()
+            .map(|finding| finding_text("  ", "after a lost response", finding)),
+    );
+    text.extend(
+        route
+            .problems
+            .iter()
+            .map(|problem| finding_text("  ", "problem", problem)),
+    );
+    text.extend(
+        route
+            .notes
+            .iter()
+            .map(|note| finding_text("  ", "note", note)),
+    );
     text
 }
 
-fn finding_text(indent: &str, label: &str, Finding { message, remedy, .. }: &Finding) -> String {
-    let remedy = remedy.as_ref().map(|remedy| format!("{indent}  {remedy}\n"));
+fn finding_text(
+    indent: &str,
+    label: &str,
+    Finding {
+        message, remedy, ..
+    }: &Finding,
+) -> String {
+    let remedy = remedy
+        .as_ref()
+        .map(|remedy| format!("{indent}  {remedy}\n"));
     format!("{indent}{label}: {message}\n{}", remedy.unwrap_or_default())
 }
 
@@ -121,28 +167,52 @@ fn shadow_lines(stats: &ShadowStats) -> Vec<String> {
     let (total, mut lines) = (stats.observed(), Vec::new());
     let mut row = |count: u64, description: &str| {
         if count > 0 {
-            lines.push(format!("  {count:>10}  {:5.1} %  {description}", count as f64 * 100.0 / total as f64));
+            lines.push(format!(
+                "  {count:>10}  {:5.1} %  {description}",
+                count as f64 * 100.0 / total as f64
+            ));
         }
     };
-    row(stats.would_execute, "would have been executed (first use of the key)");
+    row(
+        stats.would_execute,
+        "would have been executed (first use of the key)",
+    );
     row(stats.would_replay, "would have been replayed");
-    row(stats.would_block, "would have been blocked (original still in progress)");
+    row(
+        stats.would_block,
+        "would have been blocked (original still in progress)",
+    );
     for (reason, count) in &stats.would_reject {
-        row(*count, format!("would have been rejected: {reason}{}", reason_hint(reason)).trim_end());
+        row(
+            *count,
+            format!("would have been rejected: {reason}{}", reason_hint(reason)).trim_end(),
+        );
     }
     if stats.without_key > 0 {
-        lines.push(format!("  {} had no key and would have been forwarded unprotected", requests(stats.without_key)));
+        lines.push(format!(
+            "  {} had no key and would have been forwarded unprotected",
+            requests(stats.without_key)
+        ));
     }
     if stats.not_observed > 0 {
         let causes = "store slow or unavailable, or too many concurrent requests";
-        lines.push(format!("  {} could not be evaluated ({causes})", requests(stats.not_observed)));
+        lines.push(format!(
+            "  {} could not be evaluated ({causes})",
+            requests(stats.not_observed)
+        ));
     }
     if let count @ 1.. = stats.total_duplicates() {
         let grouping = "grouped by original outcome and duplicate's status";
-        lines.push(format!("  duplicates that reached the API: {count}, {grouping}"));
+        lines.push(format!(
+            "  duplicates that reached the API: {count}, {grouping}"
+        ));
     }
     for (pair, count) in &stats.duplicates {
-        let remark = if is_probable_double_execution(pair) { "   probably executed twice" } else { "" };
+        let remark = if is_probable_double_execution(pair) {
+            "   probably executed twice"
+        } else {
+            ""
+        };
         lines.push(format!("  {count:>10}  {pair}{remark}"));
     }
     lines
@@ -160,10 +230,13 @@ fn reason_hint(reason: &str) -> &'static str {
     }
 }
 
-/// Returns whether the duplicate got a 2xx while the original had succeeded, was running, or had an unknown outcome.
-/// `pair` is the original's outcome and the duplicate's status, such as `running -> 201`.
+/// Returns whether the duplicate got a 2xx while the original had succeeded, was running, or had an
+/// unknown outcome. `pair` is the original's outcome and the duplicate's status, such as
+/// `running -> 201`.
 fn is_probable_double_execution(pair: &str) -> bool {
-    let Some((first, duplicate)) = pair.split_once(" -> ") else { return false };
+    let Some((first, duplicate)) = pair.split_once(" -> ") else {
+        return false;
+    };
     duplicate.starts_with('2') && (first.starts_with('2') || matches!(first, "running" | "unknown"))
 }
 
@@ -196,14 +269,16 @@ struct Line<'a> {
 struct LogTotals {
     /// The first and last timestamp of the lines that were counted.
     period: Option<(String, String)>,
-    /// By route name and mode: the shadow results, and the number of warnings about suspected duplicates.
+    /// By route name and mode: the shadow results, and the number of warnings about suspected
+    /// duplicates.
     routes: BTreeMap<(String, String), (Option<ShadowStats>, u64)>,
     unmatched: UnmatchedPaths,
 }
 
 /// Returns the combined report for `files`.
 ///
-/// Ignores unrelated and truncated lines, and prefixes added by `docker compose logs` or `journalctl`.
+/// Ignores unrelated and truncated lines, and prefixes added by `docker compose logs` or
+/// `journalctl`.
 fn read_logs(files: &[PathBuf]) -> Result<Report, CliError> {
     let mut totals = LogTotals::default();
     let mut has_oncegate_lines = false;
@@ -213,11 +288,13 @@ fn read_logs(files: &[PathBuf]) -> Result<Report, CliError> {
         } else {
             File::open(file).and_then(|file| totals.add_log(BufReader::new(file)))
         };
-        has_oncegate_lines |=
-            result.map_err(|error| CliError::failed(format!("cannot read {}: {error}", file.display())))?;
+        has_oncegate_lines |= result.map_err(|error| {
+            CliError::failed(format!("cannot read {}: {error}", file.display()))
+        })?;
     }
     if !has_oncegate_lines {
-        let hint = "set `log.format = \"json\"` (the default when standard error is not a terminal)";
+        let hint =
+            "set `log.format = \"json\"` (the default when standard error is not a terminal)";
         return Err(CliError::failed(format!(
             "the input contains no oncegate log lines in JSON format\n  hint: {hint}"
         )));
@@ -232,21 +309,42 @@ impl LogTotals {
         let mut has_oncegate_lines = false;
         loop {
             line.clear();
-            if log.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line)? == 0 {
+            if log
+                .by_ref()
+                .take(MAX_LINE_BYTES)
+                .read_until(b'\n', &mut line)?
+                == 0
+            {
                 return Ok(has_oncegate_lines);
             }
-            let Some(json) = line.iter().position(|&byte| byte == b'{').map(|start| &line[start..]) else { continue };
-            // After the first oncegate line, save time by parsing only lines that may be counted. Requests that matched
-            // no route are logged with the route name `RouteName::DEFAULTS`.
+            let Some(json) = line
+                .iter()
+                .position(|&byte| byte == b'{')
+                .map(|start| &line[start..])
+            else {
+                continue;
+            };
+            // After the first oncegate line, save time by parsing only lines that may be counted.
+            // Requests that matched no route are logged with the route name `RouteName::DEFAULTS`.
             let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
-            if has_oncegate_lines && ![LOG_TARGET, SUSPECTED_LOG_TARGET, RouteName::DEFAULTS].into_iter().any(contains)
+            if has_oncegate_lines
+                && ![LOG_TARGET, SUSPECTED_LOG_TARGET, RouteName::DEFAULTS]
+                    .into_iter()
+                    .any(contains)
             {
                 continue;
             }
-            let Ok(event) = serde_json::from_slice::<Line<'_>>(json) else { continue };
-            has_oncegate_lines |= event.target.starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
+            let Ok(event) = serde_json::from_slice::<Line<'_>>(json) else {
+                continue;
+            };
+            has_oncegate_lines |= event
+                .target
+                .starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
             if event.target == LOG_TARGET {
-                let stats = self.route(&event, Mode::Shadow.as_str()).0.get_or_insert_default();
+                let stats = self
+                    .route(&event, Mode::Shadow.as_str())
+                    .0
+                    .get_or_insert_default();
                 // Unrecognized verdicts, which other oncegate versions may write, are ignored.
                 stats.add(event.verdict, &event.reason, event.first, event.status);
             } else if event.target == SUSPECTED_LOG_TARGET {
@@ -260,26 +358,50 @@ impl LogTotals {
     /// Extends the period to `line`, and returns the totals of its route.
     fn route(&mut self, line: &Line<'_>, mode: &str) -> &mut (Option<ShadowStats>, u64) {
         let time = line.timestamp.to_owned();
-        let (since, until) = self.period.take().unwrap_or_else(|| (time.clone(), time.clone()));
+        let (since, until) = self
+            .period
+            .take()
+            .unwrap_or_else(|| (time.clone(), time.clone()));
         // Fixed-width UTC timestamps sort correctly as strings.
         self.period = Some((since.min(time.clone()), until.max(time)));
-        self.routes.entry((line.route.to_string(), mode.to_owned())).or_default()
+        self.routes
+            .entry((line.route.to_string(), mode.to_owned()))
+            .or_default()
     }
 
     fn into_report(self) -> Report {
-        let routes = self.routes.into_iter().map(|((name, mode), (shadow, suspected))| {
-            let mut route = RouteReport { name, mode, ..RouteReport::default() };
-            route.add_suspected_duplicates(suspected);
-            if let Some(stats) = shadow {
-                route.add_shadow(stats);
-            }
-            route.requests = route.requests.map(|requests| Requests { without_key: None, ..requests });
-            route
-        });
-        let limits = "logs show only shadow results and some suspected duplicates, so there may be other problems";
-        let notes = vec![Finding::new("coverage", limits).remedy("run `oncegate report` without --log too")];
+        let routes = self
+            .routes
+            .into_iter()
+            .map(|((name, mode), (shadow, suspected))| {
+                let mut route = RouteReport {
+                    name,
+                    mode,
+                    ..RouteReport::default()
+                };
+                route.add_suspected_duplicates(suspected);
+                if let Some(stats) = shadow {
+                    route.add_shadow(stats);
+                }
+                route.requests = route.requests.map(|requests| Requests {
+                    without_key: None,
+                    ..requests
+                });
+                route
+            });
+        let limits = "logs show only shadow results and some suspected duplicates, so there may be \
+             other problems";
+        let notes = vec![
+            Finding::new("coverage", limits).remedy("run `oncegate report` without --log too"),
+        ];
         let (since, until) = self.period.unzip();
-        Report { since, until, routes: routes.collect(), notes, unmatched: self.unmatched.busiest() }
+        Report {
+            since,
+            until,
+            routes: routes.collect(),
+            notes,
+            unmatched: self.unmatched.busiest(),
+        }
     }
 }
 
@@ -311,14 +433,26 @@ mod tests {
         assert_eq!(report.since.as_deref(), Some("2026-12-01T10:00:01.000Z"));
         assert_eq!(report.until.as_deref(), Some("2026-12-01T10:00:03.000Z"));
         let stats = report.routes[0].shadow.as_ref().unwrap();
-        assert_eq!((stats.would_execute, stats.would_replay, stats.not_observed), (1, 1, 1));
-        assert_eq!((stats.would_reject["key-reused"], stats.duplicates["201 -> 201"]), (1, 1));
+        assert_eq!(
+            (stats.would_execute, stats.would_replay, stats.not_observed),
+            (1, 1, 1)
+        );
+        assert_eq!(
+            (
+                stats.would_reject["key-reused"],
+                stats.duplicates["201 -> 201"]
+            ),
+            (1, 1)
+        );
     }
 
     #[test]
     fn log_collector_prefixes_are_ignored() {
         for prefix in ["oncegate-1  | ", "Dec 22 02:58:11 host oncegate[12]: "] {
-            let log: String = LOG.lines().map(|line| format!("{prefix}{line}\n")).collect();
+            let log: String = LOG
+                .lines()
+                .map(|line| format!("{prefix}{line}\n"))
+                .collect();
             assert_eq!(from_log(&log), from_log(LOG), "{prefix}");
         }
     }
@@ -347,13 +481,21 @@ note: logs show only shadow results and some suspected duplicates, so there may 
     #[test]
     fn missing_required_key_does_not_count_as_a_key() {
         let text = render(&from_log(&LOG.replace("key-reused", "key-missing")));
-        assert!(text.contains("pay (shadow): 3 requests with a key\n"), "{text}");
+        assert!(
+            text.contains("pay (shadow): 3 requests with a key\n"),
+            "{text}"
+        );
     }
 
     #[test]
     fn retry_with_a_changed_credential_is_a_duplicate_that_reached_the_api() {
         let report = from_log(&LOG.replace("key-reused", "caller-changed"));
-        assert!(report.routes[0].problems[0].message.starts_with("2 requests repeated"), "{report:?}");
+        assert!(
+            report.routes[0].problems[0]
+                .message
+                .starts_with("2 requests repeated"),
+            "{report:?}"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! `oncegate run`: validates the configuration, sets up logging and worker threads, and runs the proxy.
+//! `oncegate run`: validates the configuration, sets up logging and worker threads, and runs the
+//! proxy.
 
 use std::{
     path::PathBuf,
@@ -17,9 +18,9 @@ use crate::{
 
 /// Run the proxy
 ///
-/// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is needed: `oncegate run
-/// --upstream http://127.0.0.1:9000` protects every POST and PATCH that has an Idempotency-Key, and stores responses in
-/// a file in the working directory.
+/// A flag overrides an ONCEGATE_* variable, which overrides the configuration file. No file is
+/// needed: `oncegate run --upstream http://127.0.0.1:9000` protects every POST and PATCH that has
+/// an Idempotency-Key, and stores responses in a file in the working directory.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then without --upstream
@@ -36,16 +37,17 @@ pub(super) struct Args {
 
     /// Accept a configuration change that alters record IDs
     ///
-    /// Record IDs depend on `scope`, `forward_auth`, `key.sources`, `key.uniqueness`, `key.per_path`, the matchers of
-    /// routes that override them, and `store.hash_key`.
+    /// Record IDs depend on `scope`, `forward_auth`, `key.sources`, `key.uniqueness`,
+    /// `key.per_path`, the matchers of routes that override them, and `store.hash_key`.
     ///
-    /// Without this flag, oncegate exits with 78 if they differ from the settings
-    /// that the store last accepted. The settings accepted before those also start without it (a rollback).
+    /// Without this flag, oncegate exits with 78 if they differ from the settings that the store
+    /// last accepted. The settings accepted before those also start without it (a rollback).
     ///
-    /// A retry of a request whose record ID changes can execute again. Running instances keep their settings.
+    /// A retry of a request whose record ID changes can execute again. Running instances keep their
+    /// settings.
     ///
-    /// On PostgreSQL and Redis, a change of `store.namespace` is not detected: the new namespace is empty, so retries
-    /// execute again.
+    /// On PostgreSQL and Redis, a change of `store.namespace` is not detected: the new namespace is
+    /// empty, so retries execute again.
     #[arg(long)]
     accept_config_change: bool,
 }
@@ -53,7 +55,14 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(Args { file, config, flags, accept_config_change }: Args) -> Result<Exit, CliError> {
+pub(super) fn execute(
+    Args {
+        file,
+        config,
+        flags,
+        accept_config_change,
+    }: Args,
+) -> Result<Exit, CliError> {
     let source = config_lookup::require(file.or(config).as_deref(), flags, "run with")?;
     let loaded = source.load()?;
     if let Err(message) = source.check_store_is_set(loaded.has_store_url) {
@@ -67,7 +76,11 @@ pub(super) fn execute(Args { file, config, flags, accept_config_change }: Args) 
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
     let runtime = workers::build_runtime().map_err(thread_error)?;
     let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
-    let change = if accept_config_change { ConfigChange::Accepted } else { ConfigChange::RollbackOnly };
+    let change = if accept_config_change {
+        ConfigChange::Accepted
+    } else {
+        ConfigChange::RollbackOnly
+    };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
     Ok(match &result {
@@ -79,16 +92,19 @@ pub(super) fn execute(Args { file, config, flags, accept_config_change }: Args) 
     })
 }
 
-/// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after [`CLOSE_TIMEOUT`]
-/// is safe because shutdown has already persisted all the outcomes it could.
+/// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after
+/// [`CLOSE_TIMEOUT`] is safe because shutdown has already persisted all the outcomes it could.
 fn close(runtime: Runtime, workers: Arc<Workers>) {
     let (closing, closed) = mpsc::channel::<()>();
-    // Use a thread that can be abandoned on timeout. If spawning fails, the runtime is dropped here with no timeout.
-    let _ = thread::Builder::new().name("oncegate-close".to_owned()).spawn(move || {
-        workers.stop();
-        drop(runtime);
-        drop(closing);
-    });
+    // Use a thread that can be abandoned on timeout. If spawning fails, the runtime is dropped here
+    // with no timeout.
+    let _ = thread::Builder::new()
+        .name("oncegate-close".to_owned())
+        .spawn(move || {
+            workers.stop();
+            drop(runtime);
+            drop(closing);
+        });
     // Returns when the thread drops the sender.
     let _ = closed.recv_timeout(CLOSE_TIMEOUT);
 }

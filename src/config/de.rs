@@ -1,10 +1,11 @@
 //! Deserializes the TOML tree into a [`ConfigFile`], reporting every invalid value.
 //!
-//! Defaults and inheritance are applied to the tree: the file is merged over the built-in defaults, and each route over
-//! `[defaults]`. An inherited value therefore keeps the span where it was written.
+//! Defaults and inheritance are applied to the tree: the file is merged over the built-in defaults,
+//! and each route over `[defaults]`. An inherited value therefore keeps the span where it was
+//! written.
 //!
-//! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is added to
-//! `Report::rejected`, and the table is merged and deserialized again without it.
+//! serde stops at the first error. To find the others, the invalid value is *rejected*: its span is
+//! added to `Report::rejected`, and the table is merged and deserialized again without it.
 
 use std::sync::LazyLock;
 
@@ -23,68 +24,108 @@ use super::{
 };
 
 static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA));
-static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA["properties"]["route"]["items"]));
+static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> =
+    LazyLock::new(|| defaults(&SCHEMA["properties"]["route"]["items"]));
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
     ConfigFile::deserialize(deserializer(&FILE_DEFAULTS)).expect("declared defaults are valid")
 }
 
-/// Deserializes a tree that has been checked against the schema. Invalid values are reported and replaced by their
-/// default or inherited values. Returns `None` after reporting an error that cannot be skipped in this way.
+/// Deserializes a tree that has been checked against the schema. Invalid values are reported and
+/// replaced by their default or inherited values. Returns `None` after reporting an error that
+/// cannot be skipped in this way.
 pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Option<ConfigFile> {
     let mut sections = root.as_table()?.clone();
     sections.remove("route");
-    let (mut file, merged) =
-        deserialize_table(&sections, &FILE_DEFAULTS, report, |table| ConfigFile::deserialize(deserializer(table)))?;
+    let (mut file, merged) = deserialize_table(&sections, &FILE_DEFAULTS, report, |table| {
+        ConfigFile::deserialize(deserializer(table))
+    })?;
 
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
     inherited.extend(merged.get("defaults")?.get_ref().as_table()?.clone());
-    let inherits_preset = inherited.get("outcome").is_some_and(|outcome| outcome.get_ref().is_str());
+    let inherits_preset = inherited
+        .get("outcome")
+        .is_some_and(|outcome| outcome.get_ref().is_str());
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
-        if inherits_preset && let Some(lists) = table.get("outcome").filter(|outcome| outcome.get_ref().is_table()) {
+        if inherits_preset
+            && let Some(lists) = table
+                .get("outcome")
+                .filter(|outcome| outcome.get_ref().is_table())
+        {
             let hint = "move the preset from `[defaults]` to the routes that need it";
-            report.reject(lists.span(), "status lists cannot extend an inherited `outcome` preset").hint(hint);
+            report
+                .reject(
+                    lists.span(),
+                    "status lists cannot extend an inherited `outcome` preset",
+                )
+                .hint(hint);
         }
         // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
         let (route, _) = deserialize_table(table, &inherited, report, |table| {
             let selector = RouteSelector::deserialize(deserializer(table))?;
-            Ok(Route { selector, rules: Rules::deserialize(deserializer(table))? })
+            Ok(Route {
+                selector,
+                rules: Rules::deserialize(deserializer(table))?,
+            })
         })?;
         file.routes.push(route);
     }
     Some(file)
 }
 
-/// Reports missing required keys. Uses the tree, because in a [`ConfigFile`] an invalid value is `None` too.
+/// Reports missing required keys. Uses the tree, because in a [`ConfigFile`] an invalid value is
+/// `None` too.
 pub(super) fn check_required(root: &DeValue<'_>, report: &mut Report) {
     let upstream = root.get("upstream");
-    if upstream.and_then(|upstream| upstream.get_ref().get("url")).is_none() {
-        let hint = "set the address of your API in `[upstream]`, for example `url = \"http://127.0.0.1:9000\"`";
-        report.error(upstream.map(Spanned::span), "`upstream.url` is missing").hint(hint);
+    if upstream
+        .and_then(|upstream| upstream.get_ref().get("url"))
+        .is_none()
+    {
+        let hint = "set the address of your API in `[upstream]`, for example `url = \
+             \"http://127.0.0.1:9000\"`";
+        report
+            .error(upstream.map(Spanned::span), "`upstream.url` is missing")
+            .hint(hint);
     }
     for route in routes(root) {
         for (key, hint) in [
-            ("name", "add a name for logs and metrics, for example `name = \"create-payment\"`"),
-            ("path", "add a path such as `path = \"/payments\"`, or `\"/{*rest}\"` to match all paths"),
+            (
+                "name",
+                "add a name for logs and metrics, for example `name = \"create-payment\"`",
+            ),
+            (
+                "path",
+                "add a path such as `path = \"/payments\"`, or `\"/{*rest}\"` to match all paths",
+            ),
         ] {
-            if route.get_ref().as_table().is_some_and(|table| !table.contains_key(key)) {
-                report.error(Some(route.span()), format!("this route has no `{key}`")).hint(hint);
+            if route
+                .get_ref()
+                .as_table()
+                .is_some_and(|table| !table.contains_key(key))
+            {
+                report
+                    .error(Some(route.span()), format!("this route has no `{key}`"))
+                    .hint(hint);
             }
         }
     }
 }
 
 fn routes<'r, 'i>(root: &'r DeValue<'i>) -> impl Iterator<Item = &'r Spanned<DeValue<'i>>> {
-    root.get("route").and_then(|routes| routes.get_ref().as_array()).into_iter().flatten()
+    root.get("route")
+        .and_then(|routes| routes.get_ref().as_array())
+        .into_iter()
+        .flatten()
 }
 
 fn deserializer<'i>(table: &DeTable<'i>) -> ValueDeserializer<'i> {
     Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer()
 }
 
-/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt. Also returns the merged
-/// table. Returns `None` if an error has no span or persists after its value was rejected.
+/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt. Also
+/// returns the merged table. Returns `None` if an error has no span or persists after its value was
+/// rejected.
 fn deserialize_table<'i, T>(
     table: &DeTable<'i>,
     base: &DeTable<'i>,
@@ -95,8 +136,11 @@ fn deserialize_table<'i, T>(
     loop {
         let merged = merge(table, base, lists, report);
         match deserialize(&merged) {
-            Ok(value) if report.rejected.is_empty() || lists == InvalidLists::Replace => return Some((value, merged)),
-            // All errors have been found. Repeat once more, so that the result has no partial lists.
+            Ok(value) if report.rejected.is_empty() || lists == InvalidLists::Replace => {
+                return Some((value, merged));
+            }
+            // All errors have been found. Repeat once more, so that the result has no partial
+            // lists.
             Ok(_) => lists = InvalidLists::Replace,
             Err(error) => {
                 let error = ValueError::from_serde(&error);
@@ -120,22 +164,37 @@ enum InvalidLists {
     Replace,
 }
 
-/// Returns `base` overridden by the values of `table` that are not rejected. Nested tables are merged key by key.
-fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, lists: InvalidLists, report: &Report) -> DeTable<'i> {
+/// Returns `base` overridden by the values of `table` that are not rejected. Nested tables are
+/// merged key by key.
+fn merge<'i>(
+    table: &DeTable<'i>,
+    base: &DeTable<'i>,
+    lists: InvalidLists,
+    report: &Report,
+) -> DeTable<'i> {
     let is_rejected = |value: &Spanned<DeValue<'_>>| report.rejected.contains(&value.span());
     let mut merged = base.clone();
     for (key, written) in table {
         let value = match (written.get_ref(), base.get(key).map(Spanned::get_ref)) {
             (_, base) if is_rejected(written) => base.cloned(),
-            (DeValue::Array(list), base) if lists == InvalidLists::Replace && list.iter().any(is_rejected) => {
+            (DeValue::Array(list), base)
+                if lists == InvalidLists::Replace && list.iter().any(is_rejected) =>
+            {
                 base.cloned()
             }
-            (DeValue::Array(list), _) => {
-                Some(DeValue::Array(list.iter().filter(|element| !is_rejected(element)).cloned().collect()))
-            }
+            (DeValue::Array(list), _) => Some(DeValue::Array(
+                list.iter()
+                    .filter(|element| !is_rejected(element))
+                    .cloned()
+                    .collect(),
+            )),
             (DeValue::Table(table), Some(DeValue::Table(base))) => {
                 // The keys of `probe.match` are data, so a route replaces that table like a list.
-                let base = if key.get_ref() == "match" { &DeTable::new() } else { base };
+                let base = if key.get_ref() == "match" {
+                    &DeTable::new()
+                } else {
+                    base
+                };
                 Some(DeValue::Table(merge(table, base, lists, report)))
             }
             (value, _) => Some(value.clone()),
@@ -148,7 +207,8 @@ fn merge<'i>(table: &DeTable<'i>, base: &DeTable<'i>, lists: InvalidLists, repor
     merged
 }
 
-/// Returns the defaults of `schema`, for a `static`. The spans are cleared, because they are not in the user's file.
+/// Returns the defaults of `schema`, for a `static`. The spans are cleared, because they are not in
+/// the user's file.
 fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
     fn clear_span(value: &mut Spanned<DeValue<'_>>) {
         *value = Spanned::new(NO_SPAN, value.get_ref().clone());
@@ -158,7 +218,9 @@ fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
             list.iter_mut().for_each(clear_span);
         }
     }
-    let mut table = DeTable::parse(defaults_toml(schema).leak()).expect("the defaults are valid TOML").into_inner();
+    let mut table = DeTable::parse(defaults_toml(schema).leak())
+        .expect("the defaults are valid TOML")
+        .into_inner();
     table.iter_mut().for_each(|(_, value)| clear_span(value));
     table
 }

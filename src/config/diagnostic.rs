@@ -52,7 +52,16 @@ impl Diagnostic {
         let offset = span.as_ref().map_or(0, |span| span.start);
         let (line, column) = source.position(offset);
         let file = source.part(offset).1.to_owned();
-        Self { file, line, column, severity, message: message.into(), hint, span, source: Arc::clone(source) }
+        Self {
+            file,
+            line,
+            column,
+            severity,
+            message: message.into(),
+            hint,
+            span,
+            source: Arc::clone(source),
+        }
     }
 
     /// Sets the suggested fix.
@@ -60,9 +69,14 @@ impl Diagnostic {
         self.hint = Some(hint.into());
     }
 
-    /// Renders the message, location, underlined source line and hint for a terminal, without a trailing newline.
+    /// Renders the message, location, underlined source line and hint for a terminal, without a
+    /// trailing newline.
     pub fn render(&self, color: bool) -> String {
-        let renderer = if color { Renderer::styled() } else { Renderer::plain() };
+        let renderer = if color {
+            Renderer::styled()
+        } else {
+            Renderer::plain()
+        };
         let level = match self.severity {
             Severity::Error => Level::ERROR,
             Severity::Warning => Level::WARNING,
@@ -73,8 +87,12 @@ impl Diagnostic {
         let group = match &self.span {
             Some(span) => {
                 let (line, span_in_line) = self.source.line(span);
-                let snippet = Snippet::source(line).path(self.file.as_str()).line_start(self.line);
-                title.element(snippet.annotation(AnnotationKind::Primary.span(span_in_line))).elements(hint)
+                let snippet = Snippet::source(line)
+                    .path(self.file.as_str())
+                    .line_start(self.line);
+                title
+                    .element(snippet.annotation(AnnotationKind::Primary.span(span_in_line)))
+                    .elements(hint)
             }
             None => {
                 let origin = annotate_snippets::Origin::path(self.file.as_str());
@@ -93,7 +111,9 @@ impl fmt::Display for Diagnostic {
             write!(f, "{}:{}:", self.line, self.column)?;
         }
         write!(f, " {}", self.message)?;
-        self.hint.as_ref().map_or(Ok(()), |hint| write!(f, " ({hint})"))
+        self.hint
+            .as_ref()
+            .map_or(Ok(()), |hint| write!(f, " ({hint})"))
     }
 }
 
@@ -109,9 +129,13 @@ impl Diagnostics {
     }
 }
 
-/// Renders diagnostics for a terminal, separated by blank lines. Non-empty output ends with a newline.
+/// Renders diagnostics for a terminal, separated by blank lines. Non-empty output ends with a
+/// newline.
 pub fn render(diagnostics: &[Diagnostic], color: bool) -> String {
-    let rendered: Vec<_> = diagnostics.iter().map(|diagnostic| diagnostic.render(color) + "\n").collect();
+    let rendered: Vec<_> = diagnostics
+        .iter()
+        .map(|diagnostic| diagnostic.render(color) + "\n")
+        .collect();
     rendered.join("\n")
 }
 
@@ -120,7 +144,8 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     serde_json::json!(diagnostics)
 }
 
-/// A configuration file, followed by the variables and flags, with secrets redacted. Created by [`redact::source`].
+/// A configuration file, followed by the variables and flags, with secrets redacted. Created by
+/// [`redact::source`].
 #[derive(Clone, Debug)]
 pub(super) struct Source {
     /// The file name shown in diagnostics.
@@ -145,29 +170,48 @@ impl Source {
 
     /// Returns the start and the name of the part that contains `offset`.
     fn part(&self, offset: usize) -> (usize, &str) {
-        self.appended.iter().rfind(|(start, _)| *start <= offset).copied().unwrap_or((0, &self.name))
+        self.appended
+            .iter()
+            .rfind(|(start, _)| *start <= offset)
+            .copied()
+            .unwrap_or((0, &self.name))
     }
 
-    /// Returns the 1-based line and character column of a byte offset within its part. An offset inside a character or
-    /// line ending is rounded down to its start.
+    /// Returns the 1-based line and character column of a byte offset within its part. An offset
+    /// inside a character or line ending is rounded down to its start.
     pub(super) fn position(&self, offset: usize) -> (usize, usize) {
         let before = &self.redacted[self.part(offset).0..self.redacted.floor_char_boundary(offset)];
         let (line, span_in_line) = self.line(&(offset..offset));
-        (before.matches('\n').count() + 1, line[..span_in_line.start].chars().count() + 1)
+        (
+            before.matches('\n').count() + 1,
+            line[..span_in_line.start].chars().count() + 1,
+        )
     }
 
-    /// Returns the line on which `span` starts, without its line ending, and the span's range within that line.
+    /// Returns the line on which `span` starts, without its line ending, and the span's range
+    /// within that line.
     pub(super) fn line(&self, span: &Range<usize>) -> (&str, Range<usize>) {
         let start = self.redacted.floor_char_boundary(span.start);
-        let line_start = self.redacted[..start].rfind('\n').map_or(0, |newline| newline + 1);
-        let line_end = self.redacted[start..].find('\n').map_or(self.redacted.len(), |newline| start + newline);
+        let line_start = self.redacted[..start]
+            .rfind('\n')
+            .map_or(0, |newline| newline + 1);
+        let line_end = self.redacted[start..]
+            .find('\n')
+            .map_or(self.redacted.len(), |newline| start + newline);
         let line = &self.redacted[line_start..line_end];
         let line = line.strip_suffix('\r').unwrap_or(line);
         let offset_in_line = |offset: usize| {
-            line.floor_char_boundary(self.redacted.floor_char_boundary(offset).saturating_sub(line_start))
+            line.floor_char_boundary(
+                self.redacted
+                    .floor_char_boundary(offset)
+                    .saturating_sub(line_start),
+            )
         };
         let start_in_line = offset_in_line(span.start);
-        (line, start_in_line..offset_in_line(span.end).max(start_in_line))
+        (
+            line,
+            start_in_line..offset_in_line(span.end).max(start_in_line),
+        )
     }
 
     /// Returns the redacted text of `span`.
@@ -184,7 +228,13 @@ mod tests {
 
     fn diagnostic(text: &str, span: Option<Range<usize>>) -> Diagnostic {
         let source = Arc::new(redact::source("a.toml", text));
-        Diagnostic::new(&source, Severity::Warning, span, "bad value", Some("fix it".to_owned()))
+        Diagnostic::new(
+            &source,
+            Severity::Warning,
+            span,
+            "bad value",
+            Some("fix it".to_owned()),
+        )
     }
 
     #[test]
@@ -197,13 +247,19 @@ mod tests {
   |     ^
   |
   = help: fix it";
-        assert_eq!(diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12)).render(false), expected);
+        assert_eq!(
+            diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12)).render(false),
+            expected
+        );
     }
 
     #[test]
     fn whole_file_diagnostic_has_no_source_line() {
         let diagnostic = diagnostic("", None);
-        assert_eq!(diagnostic.render(false), "warning: bad value\n--> a.toml\n = help: fix it");
+        assert_eq!(
+            diagnostic.render(false),
+            "warning: bad value\n--> a.toml\n = help: fix it"
+        );
         assert_eq!((diagnostic.line, diagnostic.column), (1, 1));
         assert_eq!(diagnostic.to_string(), "a.toml: bad value (fix it)");
     }
@@ -228,7 +284,10 @@ mod tests {
         }]);
         assert_eq!(to_json(std::slice::from_ref(&diagnostic)), expected);
         diagnostic.hint = None;
-        assert_eq!(to_json(std::slice::from_ref(&diagnostic))[0]["hint"], serde_json::Value::Null);
+        assert_eq!(
+            to_json(std::slice::from_ref(&diagnostic))[0]["hint"],
+            serde_json::Value::Null
+        );
         assert_eq!(diagnostic.to_string(), "a.toml:2:2: bad value");
     }
 
@@ -238,7 +297,10 @@ mod tests {
         let diagnostics = Diagnostics(vec![one.clone(), one]);
         let rendered = "warning: bad value\n--> a.toml\n = help: fix it\n";
         assert_eq!(diagnostics.render(false), format!("{rendered}\n{rendered}"));
-        assert_eq!(diagnostics.to_string(), "a.toml: bad value (fix it)\na.toml: bad value (fix it)");
+        assert_eq!(
+            diagnostics.to_string(),
+            "a.toml: bad value (fix it)\na.toml: bad value (fix it)"
+        );
         assert_eq!(render(&[], false), "");
     }
 
@@ -256,11 +318,20 @@ mod tests {
     fn positions_are_one_based_and_count_characters() {
         let source = redact::source("a", "ab\r\né€x\n\tz");
         let position = |offset| source.position(offset);
-        assert_eq!([position(0), position(1), position(4)], [(1, 1), (1, 2), (2, 1)]);
+        assert_eq!(
+            [position(0), position(1), position(4)],
+            [(1, 1), (1, 2), (2, 1)]
+        );
         // After é (two bytes) and € (three bytes).
-        assert_eq!([position(6), position(9), position(10)], [(2, 2), (2, 3), (2, 4)]);
+        assert_eq!(
+            [position(6), position(9), position(10)],
+            [(2, 2), (2, 3), (2, 4)]
+        );
         // Inside a character, after a tab, and past the end of the text.
-        assert_eq!([position(7), position(12), position(99)], [(2, 2), (3, 2), (3, 3)]);
+        assert_eq!(
+            [position(7), position(12), position(99)],
+            [(2, 2), (3, 2), (3, 3)]
+        );
     }
 
     #[test]

@@ -1,8 +1,9 @@
-//! Combines the layers of the configuration. A flag overrides a variable, which overrides the file, which overrides the
-//! defaults.
+//! Combines the layers of the configuration. A flag overrides a variable, which overrides the file,
+//! which overrides the defaults.
 //!
-//! The layers are merged into the file's TOML tree, so that later steps treat all values alike. Diagnostics need source
-//! text, so each flag and variable is also appended to the file's text as one line.
+//! The layers are merged into the file's TOML tree, so that later steps treat all values alike.
+//! Diagnostics need source text, so each flag and variable is also appended to the file's text as
+//! one line.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -61,10 +62,13 @@ const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
 /// The directory of a system service's file, to which the service cannot write.
 const SYSTEM_DIR: &str = "/etc/oncegate";
 /// The defaults for a file in [`SYSTEM_DIR`], and in the image.
-const STATE_DEFAULTS: [(&str, &str); 2] =
-    [("store.url", "file:/var/lib/oncegate/oncegate.db"), ("admin.token_file", "/var/lib/oncegate/oncegate.token")];
+const STATE_DEFAULTS: [(&str, &str); 2] = [
+    ("store.url", "file:/var/lib/oncegate/oncegate.db"),
+    ("admin.token_file", "/var/lib/oncegate/oncegate.token"),
+];
 
-/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with `oncegate`.
+/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with
+/// `oncegate`.
 static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
     let pattern = r"^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=\w+://)";
     Regex::new(pattern).expect("the pattern is valid")
@@ -81,19 +85,21 @@ pub struct ConfigSource {
     pub variables: BTreeMap<String, String>,
 }
 
-/// The flags of `oncegate run` that are settings. The doc comments of the fields are their `--help`.
+/// The flags of `oncegate run` that are settings. The doc comments of the fields are their
+/// `--help`.
 #[derive(Clone, Default, clap::Args)]
 pub struct Flags {
     /// The API to proxy to: http://HOST:PORT, https://HOST:PORT or unix:PATH (upstream.url)
     ///
     /// To spread requests over several instances, separate their URLs with commas.
     ///
-    /// With this flag and no file, requests without credentials count as one caller (anonymous = "share"). Otherwise
-    /// they are rejected by default if they have a key.
+    /// With this flag and no file, requests without credentials count as one caller (anonymous =
+    /// "share"). Otherwise they are rejected by default if they have a key.
     #[arg(long, value_name = "URL")]
     pub upstream: Option<String>,
 
-    /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default: 127.0.0.1:8080]
+    /// Address for client connections: HOST:PORT or unix:PATH (server.listen) [default:
+    /// 127.0.0.1:8080]
     #[arg(long, value_name = "ADDR")]
     pub listen: Option<String>,
 
@@ -101,14 +107,15 @@ pub struct Flags {
     #[arg(long, value_name = "ADDR|off")]
     pub admin: Option<String>,
 
-    /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB (store.url)
-    /// [default: file:oncegate.db]
+    /// Record store: file:PATH, memory:, postgres://USER:PASS@HOST/DB or redis://HOST:PORT/DB
+    /// (store.url) [default: file:oncegate.db]
     ///
     /// For Sentinel and Cluster URLs, also set ONCEGATE_WAIT_REPLICAS (store.wait_replicas).
     #[arg(long, value_name = "URL")]
     pub store: Option<String>,
 
-    /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7 (server.trusted_proxies)
+    /// Load balancers whose X-Forwarded-* headers are kept, such as 10.0.0.0/8,192.0.2.7
+    /// (server.trusted_proxies)
     #[arg(long, value_name = "NETWORKS")]
     pub trusted_proxies: Option<String>,
 
@@ -127,9 +134,14 @@ impl Flags {
             ("--listen", "server.listen", &self.listen),
             ("--admin", "admin.listen", &self.admin),
             ("--store", "store.url", &self.store),
-            ("--trusted-proxies", "server.trusted_proxies", &self.trusted_proxies),
+            (
+                "--trusted-proxies",
+                "server.trusted_proxies",
+                &self.trusted_proxies,
+            ),
         ];
-        all.into_iter().filter_map(|(name, key, value)| Some((name, key, value.as_deref()?)))
+        all.into_iter()
+            .filter_map(|(name, key, value)| Some((name, key, value.as_deref()?)))
     }
 }
 
@@ -137,45 +149,71 @@ impl ConfigSource {
     /// Returns a source with `file`, this process's environment and no flags.
     pub fn new(file: Option<PathBuf>) -> Self {
         let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
-        let variables = std::env::vars_os().map(|(name, value)| (text(name), text(value))).collect();
-        Self { file, flags: Flags::default(), variables }
+        let variables = std::env::vars_os()
+            .map(|(name, value)| (text(name), text(value)))
+            .collect();
+        Self {
+            file,
+            flags: Flags::default(),
+            variables,
+        }
     }
 
     /// Returns the name to show in messages.
     pub(crate) fn name(&self) -> String {
-        let without_file = if self.flags.upstream.is_some() { "command line" } else { "environment" };
-        self.file.as_ref().map_or(without_file.to_owned(), |file| file.display().to_string())
+        let without_file = if self.flags.upstream.is_some() {
+            "command line"
+        } else {
+            "environment"
+        };
+        self.file
+            .as_ref()
+            .map_or(without_file.to_owned(), |file| file.display().to_string())
     }
 
-    /// Returns a variable, unless it is empty. Compose files and manifests use an empty value to mean unset.
+    /// Returns a variable, unless it is empty. Compose files and manifests use an empty value to
+    /// mean unset.
     pub(crate) fn variable(&self, name: &str) -> Option<&str> {
-        self.variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
+        self.variables
+            .get(name)
+            .map(String::as_str)
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns whether there is neither a file nor an upstream, which is the one required setting.
     pub(crate) fn is_empty(&self) -> bool {
-        let upstream = self.variable("ONCEGATE_UPSTREAM").or(self.variable(DEFAULTS_VARIABLE));
+        let upstream = self
+            .variable("ONCEGATE_UPSTREAM")
+            .or(self.variable(DEFAULTS_VARIABLE));
         self.file.is_none() && self.flags.upstream.is_none() && upstream.is_none()
     }
 
-    /// Returns whether `anonymous` defaults to `"share"`. That is unsafe for an API with users, so only the quick start
-    /// gets it.
+    /// Returns whether `anonymous` defaults to `"share"`. That is unsafe for an API with users, so
+    /// only the quick start gets it.
     pub(crate) fn is_quick_start(&self) -> bool {
         self.file.is_none() && self.flags.upstream.is_some()
     }
 
     /// Checks that an instance may run, given whether any layer sets `store.url`.
     pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
-        const CONTAINER: &str = "`store.url` must be set in a container: with the default, the records could be lost \
-            with the container or hidden from its replicas, and a retry would execute again\n  hint: set \
-            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL. For a single container with a persistent \
-            volume, use `-v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db`";
-        const KUBERNETES: &str = "`store.url` must be set in Kubernetes: with the default, each pod would keep its \
-            records in its own file, and a retry that reaches another pod would execute again\n  hint: set \
-            $ONCEGATE_STORE or `store.url` to a PostgreSQL or Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on \
-            a persistent volume if there is only one replica";
-        let platforms = [("KUBERNETES_SERVICE_HOST", KUBERNETES), (DEFAULTS_VARIABLE, CONTAINER)];
-        match platforms.into_iter().find(|(variable, _)| self.variable(variable).is_some()) {
+        const CONTAINER: &str = "`store.url` must be set in a container: with the default, the \
+             records could be lost with the container or hidden from its replicas, and a retry \
+             would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
+             Redis URL. For a single container with a persistent volume, use `-v \
+             oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db`";
+        const KUBERNETES: &str = "`store.url` must be set in Kubernetes: with the default, each \
+             pod would keep its records in its own file, and a retry that reaches another pod \
+             would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
+             Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on a persistent volume if there \
+             is only one replica";
+        let platforms = [
+            ("KUBERNETES_SERVICE_HOST", KUBERNETES),
+            (DEFAULTS_VARIABLE, CONTAINER),
+        ];
+        match platforms
+            .into_iter()
+            .find(|(variable, _)| self.variable(variable).is_some())
+        {
             Some((_, message)) if !has_store_url => Err(message),
             _ => Ok(()),
         }
@@ -183,22 +221,34 @@ impl ConfigSource {
 
     /// Returns the directory that the file's relative paths are resolved against.
     pub(super) fn base_dir(&self) -> &Path {
-        self.file.as_deref().and_then(Path::parent).unwrap_or(Path::new(""))
+        self.file
+            .as_deref()
+            .and_then(Path::parent)
+            .unwrap_or(Path::new(""))
     }
 
     /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
     fn is_system_file(&self) -> bool {
         // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
-        let resolve = |dir: &Path| Path::new(".").join(dir).canonicalize().unwrap_or_else(|_| dir.to_owned());
+        let resolve = |dir: &Path| {
+            Path::new(".")
+                .join(dir)
+                .canonicalize()
+                .unwrap_or_else(|_| dir.to_owned())
+        };
         self.file.is_some() && resolve(self.base_dir()) == resolve(Path::new(SYSTEM_DIR))
     }
 
-    /// Merges the other layers into the file's tree, whose references must not have been expanded yet.
+    /// Merges the other layers into the file's tree, whose references must not have been expanded
+    /// yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
         for (name, key) in VARIABLES {
             let has_flag = self.flags.given().any(|(_, flag_key, _)| flag_key == key);
-            let Some(value) = self.variable(name).filter(|_| !has_flag) else { continue };
-            // Like a `${…}` reference, the variable is shown by name, because its value may be a secret.
+            let Some(value) = self.variable(name).filter(|_| !has_flag) else {
+                continue;
+            };
+            // Like a `${…}` reference, the variable is shown by name, because its value may be a
+            // secret.
             let span = append_variable(name, report);
             report.expanded.insert(span.clone(), name.to_owned());
             if value.contains(char::REPLACEMENT_CHARACTER) {
@@ -208,7 +258,8 @@ impl ConfigSource {
             // A token takes precedence over a token file, but only within one layer.
             if key == "admin.token_file"
                 && self.variable("ONCEGATE_ADMIN_TOKEN").is_none()
-                && let Some(written) = section_of(root, "admin.token").and_then(|(admin, token)| admin.remove(token))
+                && let Some(written) =
+                    section_of(root, "admin.token").and_then(|(admin, token)| admin.remove(token))
             {
                 warn_overridden(&written, "admin.token", name, report);
             }
@@ -218,75 +269,135 @@ impl ConfigSource {
             Some("container") => &CONTAINER_DEFAULTS,
             Some(_) => {
                 let span = append_variable(DEFAULTS_VARIABLE, report);
-                report.error(Some(span), format!("{DEFAULTS_VARIABLE} must be `container` or empty"));
+                report.error(
+                    Some(span),
+                    format!("{DEFAULTS_VARIABLE} must be `container` or empty"),
+                );
                 &[]
             }
         };
         for (name, key, value) in self.flags.given() {
-            self.set(root, key, name, Spanned::new(append_flag(name, value, report), value), report);
+            self.set(
+                root,
+                key,
+                name,
+                Spanned::new(append_flag(name, value, report), value),
+                report,
+            );
         }
-        let state = if !profile.is_empty() || self.is_system_file() { &STATE_DEFAULTS[..] } else { &[] };
-        let anonymous = self.is_quick_start().then_some(("defaults.anonymous", "share"));
+        let state = if !profile.is_empty() || self.is_system_file() {
+            &STATE_DEFAULTS[..]
+        } else {
+            &[]
+        };
+        let anonymous = self
+            .is_quick_start()
+            .then_some(("defaults.anonymous", "share"));
         for (key, value) in profile.iter().chain(state).copied().chain(anonymous) {
             if let Some((section, key)) = section_of(root, key) {
                 let value = Spanned::new(NO_SPAN, DeValue::String(value.into()));
-                section.entry(Spanned::new(NO_SPAN, key.into())).or_insert(value);
+                section
+                    .entry(Spanned::new(NO_SPAN, key.into()))
+                    .or_insert(value);
             }
         }
     }
 
-    /// Sets `key` to the `value` of the flag or variable `name`, and warns if that replaces a value of the file.
-    fn set(&self, root: &mut DeTable<'_>, key: &'static str, name: &str, value: Spanned<&str>, report: &mut Report) {
-        let Some((section, last)) = section_of(root, key) else { return };
+    /// Sets `key` to the `value` of the flag or variable `name`, and warns if that replaces a value
+    /// of the file.
+    fn set(
+        &self,
+        root: &mut DeTable<'_>,
+        key: &'static str,
+        name: &str,
+        value: Spanned<&str>,
+        report: &mut Report,
+    ) {
+        let Some((section, last)) = section_of(root, key) else {
+            return;
+        };
         // The value is literal: a password may contain `${`.
-        let text = self.with_absolute_paths(key, value.get_ref()).replace("${", "$${");
+        let text = self
+            .with_absolute_paths(key, value.get_ref())
+            .replace("${", "$${");
         let value = Spanned::new(value.span(), DeValue::String(text.into()));
         if let Some(written) = section.insert(Spanned::new(NO_SPAN, last.into()), value) {
             warn_overridden(&written, key, name, report);
         }
     }
 
-    /// Resolves the relative paths in a flag or variable against the working directory. Validation would resolve them
-    /// against the file's directory.
+    /// Resolves the relative paths in a flag or variable against the working directory. Validation
+    /// would resolve them against the file's directory.
     fn with_absolute_paths(&self, key: &str, value: &str) -> String {
         let resolve = |prefix: &str, text: &str| {
-            let path = text.trim_start().strip_prefix(prefix).filter(|path| Path::new(path).is_relative())?;
-            Some(format!("{prefix}{}", std::path::absolute(path).ok()?.display()))
+            let path = text
+                .trim_start()
+                .strip_prefix(prefix)
+                .filter(|path| Path::new(path).is_relative())?;
+            Some(format!(
+                "{prefix}{}",
+                std::path::absolute(path).ok()?.display()
+            ))
         };
         let resolve_socket = |text: &str| resolve("unix:", text).unwrap_or_else(|| text.to_owned());
         let resolved = match key {
             _ if self.base_dir().as_os_str().is_empty() => None,
             "admin.token_file" => resolve("", value),
-            "store.url" => ["file:", "redis+unix:", "valkey+unix:"].iter().find_map(|scheme| resolve(scheme, value)),
+            "store.url" => ["file:", "redis+unix:", "valkey+unix:"]
+                .iter()
+                .find_map(|scheme| resolve(scheme, value)),
             "server.listen" => resolve("unix:", value),
-            "upstream.url" => Some(value.split(',').map(resolve_socket).collect::<Vec<_>>().join(",")),
+            "upstream.url" => Some(
+                value
+                    .split(',')
+                    .map(resolve_socket)
+                    .collect::<Vec<_>>()
+                    .join(","),
+            ),
             _ => None,
         };
         resolved.unwrap_or_else(|| value.to_owned())
     }
 
-    /// Reports each `ONCEGATE_*` variable that has no effect. `root` is the file, which may refer to any variable.
+    /// Reports each `ONCEGATE_*` variable that has no effect. `root` is the file, which may refer
+    /// to any variable.
     pub(super) fn check_variable_names(&self, root: &DeTable<'_>, report: &mut Report) {
-        let known = || VARIABLES.iter().map(|(name, _)| *name).chain([FILE_VARIABLE, DEFAULTS_VARIABLE]);
+        let known = || {
+            VARIABLES
+                .iter()
+                .map(|(name, _)| *name)
+                .chain([FILE_VARIABLE, DEFAULTS_VARIABLE])
+        };
         for (name, value) in &self.variables {
-            let Some(suffix) = name.strip_prefix("ONCEGATE_").filter(|_| !value.is_empty()) else { continue };
-            let is_used = known().any(|known| known == name) || root.values().any(|value| refers_to(value, name));
+            let Some(suffix) = name.strip_prefix("ONCEGATE_").filter(|_| !value.is_empty()) else {
+                continue;
+            };
+            let is_used = known().any(|known| known == name)
+                || root.values().any(|value| refers_to(value, name));
             if is_used || SERVICE_VARIABLE.is_match(&format!("{name}={value}")) {
                 continue;
             }
             let span = Some(append_variable(name, report));
-            // Without one of these, oncegate could run with another store or API than the intended one.
+            // Without one of these, oncegate could run with another store or API than the intended
+            // one.
             if let Some((section @ ("STORE" | "UPSTREAM"), key)) = suffix.split_once('_') {
-                report.error(span, format!("unknown variable {name}")).hint(variable_hint(section, key));
+                report
+                    .error(span, format!("unknown variable {name}"))
+                    .hint(variable_hint(section, key));
                 continue;
             }
             // The common prefix would make all names look similar.
-            let suggestion = closest_match(suffix, known().map(|known| known.trim_start_matches("ONCEGATE_")));
+            let suggestion = closest_match(
+                suffix,
+                known().map(|known| known.trim_start_matches("ONCEGATE_")),
+            );
             let hint = suggestion.map_or_else(
                 || "see \"Layers\" in docs/reference/configuration.md".to_owned(),
                 |suffix| format!("did you mean ONCEGATE_{suffix}?"),
             );
-            report.warning(span, format!("unknown variable {name} is ignored")).hint(hint);
+            report
+                .warning(span, format!("unknown variable {name} is ignored"))
+                .hint(hint);
         }
     }
 
@@ -297,12 +408,21 @@ impl ConfigSource {
         for text in &self.flags.require {
             let span = append_flag("--require", text, report);
             if has_routes {
-                let hint = "its route would lose the rules of a wider one; set `key.required = true` in the file";
-                report.error(Some(span), "--require cannot be used with a file that has routes").hint(hint);
+                let hint = "its route would lose the rules of a wider one; set `key.required = \
+                     true` in the file";
+                report
+                    .error(
+                        Some(span),
+                        "--require cannot be used with a file that has routes",
+                    )
+                    .hint(hint);
                 continue;
             }
-            let parsed = parse_value(text, Some(span.clone())).map_err(|error| report.value_error(error));
-            let Ok(RequiredRoute { method, path }) = parsed else { continue };
+            let parsed =
+                parse_value(text, Some(span.clone())).map_err(|error| report.value_error(error));
+            let Ok(RequiredRoute { method, path }) = parsed else {
+                continue;
+            };
             let name = format!("{method} {path}");
             if !names.insert(name.clone()) {
                 continue;
@@ -325,43 +445,72 @@ impl ConfigSource {
 /// Names the variable to use instead of `ONCEGATE_{section}_{key}`.
 fn variable_hint(section: &str, key: &str) -> String {
     let prefix = format!("{}.", section.to_lowercase());
-    let by_key: BTreeMap<_, _> =
-        VARIABLES.iter().filter_map(|(name, key)| Some((key.strip_prefix(&prefix)?, *name))).collect();
+    let by_key: BTreeMap<_, _> = VARIABLES
+        .iter()
+        .filter_map(|(name, key)| Some((key.strip_prefix(&prefix)?, *name)))
+        .collect();
     match closest_match(key, by_key.keys().copied()) {
         Some(key) => format!("did you mean {}?", by_key[key]),
         None => {
-            let all: Vec<_> = by_key.iter().map(|(key, name)| format!("{name} for `{prefix}{key}`")).collect();
+            let all: Vec<_> = by_key
+                .iter()
+                .map(|(key, name)| format!("{name} for `{prefix}{key}`"))
+                .collect();
             format!("use {}; set other keys in the file", all.join(", "))
         }
     }
 }
 
-/// Splits `SECTION.KEY`, and returns the section's table, which is created if necessary, and the key. Returns `None` if
-/// the file has another type of value in its place, which is reported later.
-fn section_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<(&'r mut DeTable<'i>, &'static str)> {
+/// Splits `SECTION.KEY`, and returns the section's table, which is created if necessary, and the
+/// key. Returns `None` if the file has another type of value in its place, which is reported later.
+fn section_of<'r, 'i>(
+    root: &'r mut DeTable<'i>,
+    key: &'static str,
+) -> Option<(&'r mut DeTable<'i>, &'static str)> {
     let (section, key) = key.split_once('.')?;
     let empty = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
-    let section = root.entry(Spanned::new(NO_SPAN, section.into())).or_insert(empty);
-    if let DeValue::Table(table) = section.get_mut() { Some((table, key)) } else { None }
+    let section = root
+        .entry(Spanned::new(NO_SPAN, section.into()))
+        .or_insert(empty);
+    if let DeValue::Table(table) = section.get_mut() {
+        Some((table, key))
+    } else {
+        None
+    }
 }
 
-/// Warns that the flag or variable `name` replaces the file's value of `key`, unless that refers to it.
+/// Warns that the flag or variable `name` replaces the file's value of `key`, unless that refers to
+/// it.
 fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, report: &mut Report) {
-    if !(written.get_ref().as_str().is_some_and(|text| text.starts_with("${")) && refers_to(written, name)) {
+    if !(written
+        .get_ref()
+        .as_str()
+        .is_some_and(|text| text.starts_with("${"))
+        && refers_to(written, name))
+    {
         let hint = format!("remove it from the file, or do not set {name}");
-        report.warning(Some(written.span()), format!("`{key}` is overridden by {name}")).hint(hint);
+        report
+            .warning(
+                Some(written.span()),
+                format!("`{key}` is overridden by {name}"),
+            )
+            .hint(hint);
     }
 }
 
 /// Returns whether a string in `value` contains `${NAME}` or `${NAME:-…}`.
 fn refers_to(value: &Spanned<DeValue<'_>>, name: &str) -> bool {
     match value.get_ref() {
-        DeValue::String(text) => {
-            text.replace("$${", "").split(&format!("${{{name}")).skip(1).any(|rest| rest.starts_with(['}', ':']))
-        }
+        DeValue::String(text) => text
+            .replace("$${", "")
+            .split(&format!("${{{name}"))
+            .skip(1)
+            .any(|rest| rest.starts_with(['}', ':'])),
         DeValue::Array(list) => list.iter().any(|element| refers_to(element, name)),
         DeValue::Table(table) => table.values().any(|member| refers_to(member, name)),
-        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => false,
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
+            false
+        }
     }
 }
 
@@ -392,7 +541,10 @@ impl FromText for RequiredRoute {
             let error = ParseError::new(format!("`{text}` is not a method and a path"));
             return Err(error.hint("for example --require 'POST /payments'"));
         };
-        Ok(Self { method: FromText::parse(method)?, path: FromText::parse(path.trim_start())? })
+        Ok(Self {
+            method: FromText::parse(method)?,
+            path: FromText::parse(path.trim_start())?,
+        })
     }
 }
 
@@ -414,31 +566,67 @@ mod tests {
     const ROUTE: &str = "[[route]]\nname = 'pay'\npath = '/pay/{id}'\nretention = '7d'\n";
 
     /// Loads the layers. `text` is the content of `/etc/a.toml`.
-    fn load(text: Option<&str>, variables: &[(&str, &str)], flags: Flags) -> Result<LoadedConfig, Diagnostics> {
-        let variables = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
-        ConfigSource { file: text.map(|_| "/etc/a.toml".into()), flags, variables }.load_text(text.unwrap_or_default())
+    fn load(
+        text: Option<&str>,
+        variables: &[(&str, &str)],
+        flags: Flags,
+    ) -> Result<LoadedConfig, Diagnostics> {
+        let variables = variables
+            .iter()
+            .map(|&(name, value)| (name.to_owned(), value.to_owned()))
+            .collect();
+        ConfigSource {
+            file: text.map(|_| "/etc/a.toml".into()),
+            flags,
+            variables,
+        }
+        .load_text(text.unwrap_or_default())
     }
 
     fn upstream_flag(url: &str, require: &[&str]) -> Flags {
         let require = require.iter().map(|&text| text.to_owned()).collect();
-        Flags { upstream: Some(url.to_owned()), require, ..Flags::default() }
+        Flags {
+            upstream: Some(url.to_owned()),
+            require,
+            ..Flags::default()
+        }
     }
 
     fn warnings(loaded: &LoadedConfig) -> Vec<&str> {
-        let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
-        warnings.map(|diagnostic| diagnostic.message.as_str()).collect()
+        let warnings = loaded
+            .warnings
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == Severity::Warning);
+        warnings
+            .map(|diagnostic| diagnostic.message.as_str())
+            .collect()
     }
 
     #[test]
     fn upstream_flag_alone_protects_post_and_patch() {
         let loaded = load(None, &[], upstream_flag("http://127.0.0.1:9000", &[])).unwrap();
         let settings = &loaded.settings;
-        assert_eq!(settings.upstream.targets, [Target::Tcp { host: "127.0.0.1".to_owned(), port: 9000 }]);
-        assert_eq!(settings.store.location, Location::File("oncegate.db".into()));
+        assert_eq!(
+            settings.upstream.targets,
+            [Target::Tcp {
+                host: "127.0.0.1".to_owned(),
+                port: 9000
+            }]
+        );
+        assert_eq!(
+            settings.store.location,
+            Location::File("oncegate.db".into())
+        );
         assert_eq!(settings.admin.token_file, Some("oncegate.token".into()));
-        assert_eq!(settings.proxy.listen, ListenAddress::Tcp("127.0.0.1:8080".to_owned()));
+        assert_eq!(
+            settings.proxy.listen,
+            ListenAddress::Tcp("127.0.0.1:8080".to_owned())
+        );
         let policy = &settings.routes.defaults.policy;
-        assert_eq!((policy.mode, policy.scope.anonymous), (Mode::Enforce, Anonymous::Share));
+        assert_eq!(
+            (policy.mode, policy.scope.anonymous),
+            (Mode::Enforce, Anonymous::Share)
+        );
         assert_eq!(policy.methods, [Method::POST, Method::PATCH]);
         assert_eq!(warnings(&loaded), [""; 0]);
     }
@@ -450,38 +638,81 @@ mod tests {
             load(None, &[CONTAINER], Flags::default()),
             load(Some(""), &[], upstream_flag("http://a", &[])),
         ] {
-            assert_eq!(loaded.unwrap().settings.routes.defaults.policy.scope.anonymous, Anonymous::Reject);
+            assert_eq!(
+                loaded
+                    .unwrap()
+                    .settings
+                    .routes
+                    .defaults
+                    .policy
+                    .scope
+                    .anonymous,
+                Anonymous::Reject
+            );
         }
     }
 
     #[test]
     fn each_layer_overrides_those_below_it() {
         let listen = |file, variable, flag: Option<&str>| {
-            let flags = Flags { listen: flag.map(str::to_owned), ..Flags::default() };
-            let loaded = load(Some(file), &[CONTAINER, ("ONCEGATE_LISTEN", variable)], flags).unwrap();
-            let ListenAddress::Tcp(address) = &loaded.settings.proxy.listen else { panic!("a TCP address") };
+            let flags = Flags {
+                listen: flag.map(str::to_owned),
+                ..Flags::default()
+            };
+            let loaded = load(
+                Some(file),
+                &[CONTAINER, ("ONCEGATE_LISTEN", variable)],
+                flags,
+            )
+            .unwrap();
+            let ListenAddress::Tcp(address) = &loaded.settings.proxy.listen else {
+                panic!("a TCP address")
+            };
             format!("{address} {}", warnings(&loaded).concat())
         };
         let file = "server.listen = 'file:1'";
-        assert_eq!(listen(file, "variable:1", Some("flag:1")), "flag:1 `server.listen` is overridden by --listen");
-        assert_eq!(listen(file, "variable:1", None), "variable:1 `server.listen` is overridden by ONCEGATE_LISTEN");
+        assert_eq!(
+            listen(file, "variable:1", Some("flag:1")),
+            "flag:1 `server.listen` is overridden by --listen"
+        );
+        assert_eq!(
+            listen(file, "variable:1", None),
+            "variable:1 `server.listen` is overridden by ONCEGATE_LISTEN"
+        );
         assert_eq!(listen("", "not used", Some("flag:1")), "flag:1 ");
         assert_eq!(listen(file, "", None), "file:1 ");
         assert_eq!(listen("", "", None), "0.0.0.0:8080 ");
-        assert_eq!(listen("server.listen = '${ONCEGATE_LISTEN:-file:1}'", "variable:1", None), "variable:1 ");
+        assert_eq!(
+            listen(
+                "server.listen = '${ONCEGATE_LISTEN:-file:1}'",
+                "variable:1",
+                None
+            ),
+            "variable:1 "
+        );
     }
 
     #[test]
     fn every_variable_sets_its_key_and_is_never_quoted() {
         for (name, key) in VARIABLES {
             let text = format!("{key} = '${{UNSET}}'");
-            let output = match load(Some(&text), &[CONTAINER, (name, "S3 CRET")], Flags::default()) {
+            let output = match load(
+                Some(&text),
+                &[CONTAINER, (name, "S3 CRET")],
+                Flags::default(),
+            ) {
                 Ok(loaded) => crate::config::render(&loaded.warnings, false),
                 Err(diagnostics) => diagnostics.render(false),
             };
-            assert!(output.contains(&format!("`{key}` is overridden by {name}")), "{output}");
+            assert!(
+                output.contains(&format!("`{key}` is overridden by {name}")),
+                "{output}"
+            );
             for unexpected in ["S3", "unknown", "not set"] {
-                assert!(!output.replace("do not set", "").contains(unexpected), "{output}");
+                assert!(
+                    !output.replace("do not set", "").contains(unexpected),
+                    "{output}"
+                );
             }
         }
     }
@@ -499,7 +730,16 @@ mod tests {
         assert_eq!(warnings(&loaded).len(), 3);
         assert!(!crate::config::render(&loaded.warnings, false).contains("S3"));
         // References in variables are not expanded.
-        assert_eq!(loaded.settings.store.location.credentials().password.as_deref(), Some("a@${file:b}/$${c}"));
+        assert_eq!(
+            loaded
+                .settings
+                .store
+                .location
+                .credentials()
+                .password
+                .as_deref(),
+            Some("a@${file:b}/$${c}")
+        );
         assert_eq!(loaded.settings.admin.token.as_deref(), Some("${d}"));
     }
 
@@ -508,18 +748,42 @@ mod tests {
         let variables = [UPSTREAM, ("ONCEGATE_ADMIN_TOKEN_FILE", "t")];
         let loaded = load(Some("admin.token = 'old'"), &variables, Flags::default()).unwrap();
         assert_eq!(loaded.settings.admin.token, None);
-        assert_eq!(warnings(&loaded), ["`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN_FILE"]);
+        assert_eq!(
+            warnings(&loaded),
+            ["`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN_FILE"]
+        );
     }
 
     #[test]
     fn container_defaults_complete_a_file_of_routes() {
         let loaded = load(Some(ROUTE), &[CONTAINER], Flags::default()).unwrap();
-        assert_eq!(loaded.settings.store.location, Location::File("/var/lib/oncegate/oncegate.db".into()));
-        assert_eq!(loaded.settings.admin.token_file, Some("/var/lib/oncegate/oncegate.token".into()));
+        assert_eq!(
+            loaded.settings.store.location,
+            Location::File("/var/lib/oncegate/oncegate.db".into())
+        );
+        assert_eq!(
+            loaded.settings.admin.token_file,
+            Some("/var/lib/oncegate/oncegate.token".into())
+        );
         assert!(!loaded.has_store_url);
-        let loaded = load(Some("store.url = 'file:a.db'"), &[CONTAINER], Flags::default()).unwrap();
-        assert_eq!((loaded.settings.store.location, loaded.has_store_url), (Location::File("/etc/a.db".into()), true));
-        assert!(load(Some(ROUTE), &[UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")], Flags::default()).is_err());
+        let loaded = load(
+            Some("store.url = 'file:a.db'"),
+            &[CONTAINER],
+            Flags::default(),
+        )
+        .unwrap();
+        assert_eq!(
+            (loaded.settings.store.location, loaded.has_store_url),
+            (Location::File("/etc/a.db".into()), true)
+        );
+        assert!(
+            load(
+                Some(ROUTE),
+                &[UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")],
+                Flags::default()
+            )
+            .is_err()
+        );
     }
 
     #[test]
@@ -530,24 +794,43 @@ mod tests {
             ("/etc/oncegate-2/oncegate.toml", "/etc/oncegate-2"),
             ("oncegate.toml", ""),
         ] {
-            let source = ConfigSource { file: Some(file.into()), ..ConfigSource::default() };
+            let source = ConfigSource {
+                file: Some(file.into()),
+                ..ConfigSource::default()
+            };
             let loaded = source.load_text("upstream.url = 'http://a'").unwrap();
-            assert_eq!(loaded.settings.store.location, Location::File(Path::new(dir).join("oncegate.db")));
-            assert_eq!(loaded.settings.admin.token_file, Some(Path::new(dir).join("oncegate.token")));
+            assert_eq!(
+                loaded.settings.store.location,
+                Location::File(Path::new(dir).join("oncegate.db"))
+            );
+            assert_eq!(
+                loaded.settings.admin.token_file,
+                Some(Path::new(dir).join("oncegate.token"))
+            );
             assert!(!loaded.has_store_url);
-            let loaded = source.load_text("upstream.url = 'http://a'\nadmin.token_file = ''").unwrap();
+            let loaded = source
+                .load_text("upstream.url = 'http://a'\nadmin.token_file = ''")
+                .unwrap();
             assert_eq!(loaded.settings.admin.token_file, None);
         }
     }
 
     #[test]
     fn relative_paths_outside_the_file_start_at_the_working_directory() {
-        let variables = [("ONCEGATE_STORE", "file:a.db"), ("ONCEGATE_ADMIN_TOKEN_FILE", "token")];
-        let settings = load(Some(""), &variables, upstream_flag("unix:/a, unix:b", &[])).unwrap().settings;
+        let variables = [
+            ("ONCEGATE_STORE", "file:a.db"),
+            ("ONCEGATE_ADMIN_TOKEN_FILE", "token"),
+        ];
+        let settings = load(Some(""), &variables, upstream_flag("unix:/a, unix:b", &[]))
+            .unwrap()
+            .settings;
         let dir = std::env::current_dir().unwrap();
         assert_eq!(settings.store.location, Location::File(dir.join("a.db")));
         assert_eq!(settings.admin.token_file, Some(dir.join("token")));
-        assert_eq!(settings.upstream.targets, [Target::Unix("/a".into()), Target::Unix(dir.join("b"))]);
+        assert_eq!(
+            settings.upstream.targets,
+            [Target::Unix("/a".into()), Target::Unix(dir.join("b"))]
+        );
     }
 
     #[test]
@@ -569,15 +852,30 @@ mod tests {
             ("ONCEGATE_REDIS_PORT_6379_TCP", "tcp://10.0.0.2:6379"),
             ("ONCEGATE_REDIS_PORT_6379_TCP_ADDR", "10.0.0.2"),
         ];
-        let loaded =
-            load(Some("store.namespace = '${ONCEGATE_NAME}${ONCEGATE_STORE_NAME:-a}'"), &variables, Flags::default())
-                .unwrap();
+        let loaded = load(
+            Some("store.namespace = '${ONCEGATE_NAME}${ONCEGATE_STORE_NAME:-a}'"),
+            &variables,
+            Flags::default(),
+        )
+        .unwrap();
         assert_eq!(
             warnings(&loaded),
-            ["unknown variable ONCEGATE_PORT is ignored", "unknown variable ONCEGATE_STORES is ignored"]
+            [
+                "unknown variable ONCEGATE_PORT is ignored",
+                "unknown variable ONCEGATE_STORES is ignored"
+            ]
         );
-        let errors = load(Some(""), &[("ONCEGATE_UPSTRAEM", "http://a")], Flags::default()).unwrap_err().to_string();
-        assert!(errors.ends_with("ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)"), "{errors}");
+        let errors = load(
+            Some(""),
+            &[("ONCEGATE_UPSTRAEM", "http://a")],
+            Flags::default(),
+        )
+        .unwrap_err()
+        .to_string();
+        assert!(
+            errors.ends_with("ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)"),
+            "{errors}"
+        );
     }
 
     #[test]
@@ -587,13 +885,24 @@ mod tests {
         for (name, hint) in [
             ("ONCEGATE_STORE_URL", "did you mean ONCEGATE_STORE?"),
             ("ONCEGATE_UPSTREAM_URL", "did you mean ONCEGATE_UPSTREAM?"),
-            ("ONCEGATE_STORE_PASSWD", "did you mean ONCEGATE_STORE_PASSWORD?"),
+            (
+                "ONCEGATE_STORE_PASSWD",
+                "did you mean ONCEGATE_STORE_PASSWORD?",
+            ),
             ("ONCEGATE_STORE_HASH_KEY", "did you mean ONCEGATE_HASH_KEY?"),
             ("ONCEGATE_STORE_PORT", "ONCEGATE_STORE for `store.url`"),
-            ("ONCEGATE_UPSTREAM_HOST", "ONCEGATE_UPSTREAM for `upstream.url`"),
+            (
+                "ONCEGATE_UPSTREAM_HOST",
+                "ONCEGATE_UPSTREAM for `upstream.url`",
+            ),
         ] {
-            let errors = load(Some(text), &[UPSTREAM, (name, "S3")], Flags::default()).unwrap_err().render(false);
-            assert!(errors.starts_with(&format!("error: unknown variable {name}\n")), "{errors}");
+            let errors = load(Some(text), &[UPSTREAM, (name, "S3")], Flags::default())
+                .unwrap_err()
+                .render(false);
+            assert!(
+                errors.starts_with(&format!("error: unknown variable {name}\n")),
+                "{errors}"
+            );
             assert!(errors.contains(hint) && !errors.contains("S3"), "{errors}");
         }
     }
@@ -602,37 +911,72 @@ mod tests {
     fn list_flags_are_comma_separated() {
         let load = |networks: &str| {
             let trusted_proxies = Some(networks.to_owned());
-            load(None, &[], Flags { trusted_proxies, ..upstream_flag("http://a,http://b", &[]) })
+            load(
+                None,
+                &[],
+                Flags {
+                    trusted_proxies,
+                    ..upstream_flag("http://a,http://b", &[])
+                },
+            )
         };
         let LoadedConfig { settings, .. } = load("10.0.0.0/8, ::1").unwrap();
         assert_eq!(settings.upstream.targets.len(), 2);
-        assert_eq!(settings.proxy.trusted_proxies, ["10.0.0.0/8", "::1/128"].map(|text| text.parse().unwrap()));
+        assert_eq!(
+            settings.proxy.trusted_proxies,
+            ["10.0.0.0/8", "::1/128"].map(|text| text.parse().unwrap())
+        );
         let error = load("10.0.0.0/8,balancer").unwrap_err().to_string();
-        assert!(error.starts_with("command line:2:19: `balancer` is not a network"), "{error}");
+        assert!(
+            error.starts_with("command line:2:19: `balancer` is not a network"),
+            "{error}"
+        );
     }
 
     #[test]
     fn require_flag_adds_route() {
         let flags = upstream_flag("http://a", &["POST /payments/{id}", "PUT  /b", "PUT /b"]);
         let LoadedConfig { settings, .. } = load(None, &[], flags).unwrap();
-        let [payments, put] = settings.routes.routes.as_slice() else { panic!("two routes") };
+        let [payments, put] = settings.routes.routes.as_slice() else {
+            panic!("two routes")
+        };
         assert_eq!(payments.name.to_string(), "POST /payments/{id}");
         assert_eq!(payments.policy.methods, [Method::POST]);
         assert!(payments.policy.key.required);
         assert_eq!(payments.policy.scope.anonymous, Anonymous::Share);
-        assert_eq!((put.matcher.path.as_str(), put.policy.methods.as_slice()), ("/b", [Method::PUT].as_slice()));
+        assert_eq!(
+            (put.matcher.path.as_str(), put.policy.methods.as_slice()),
+            ("/b", [Method::PUT].as_slice())
+        );
         assert!(!settings.routes.defaults.policy.key.required);
-        assert!(settings.routes.find(&Method::POST, "x", "/payments/1").policy.key.required);
+        assert!(
+            settings
+                .routes
+                .find(&Method::POST, "x", "/payments/1")
+                .policy
+                .key
+                .required
+        );
     }
 
     #[test]
     fn require_flag_inherits_the_defaults_of_a_file_but_refuses_its_routes() {
         let flags = || upstream_flag("http://a", &["POST /pay/1"]);
         let loaded = load(Some("defaults.retention = '7d'"), &[], flags()).unwrap();
-        let policy = &loaded.settings.routes.find(&Method::POST, "x", "/pay/1").policy;
-        assert_eq!((policy.key.required, policy.retention), (true, Duration::from_secs(7 * 86_400)));
+        let policy = &loaded
+            .settings
+            .routes
+            .find(&Method::POST, "x", "/pay/1")
+            .policy;
+        assert_eq!(
+            (policy.key.required, policy.retention),
+            (true, Duration::from_secs(7 * 86_400))
+        );
         let errors = load(Some(ROUTE), &[], flags()).unwrap_err().to_string();
-        assert!(errors.contains("--require cannot be used with a file that has routes"), "{errors}");
+        assert!(
+            errors.contains("--require cannot be used with a file that has routes"),
+            "{errors}"
+        );
     }
 
     #[test]
@@ -642,7 +986,12 @@ mod tests {
             store: Some("redis://:hunter2@".to_owned()),
             ..upstream_flag("ftp://a", &["/a", "post /b"])
         };
-        let diagnostics = load(Some("log.path = 1"), &[("ONCEGATE_ADMIN_TOKEN", "two words")], flags).unwrap_err();
+        let diagnostics = load(
+            Some("log.path = 1"),
+            &[("ONCEGATE_ADMIN_TOKEN", "two words")],
+            flags,
+        )
+        .unwrap_err();
         let expected = "\
 error: expected true or false, found integer
  --> /etc/a.toml:1:12
@@ -704,9 +1053,24 @@ error: method `post` must be uppercase
     #[test]
     fn wait_replicas_is_read_and_reported_once() {
         let load = |store, replicas| {
-            load(None, &[UPSTREAM, ("ONCEGATE_STORE", store), ("ONCEGATE_WAIT_REPLICAS", replicas)], Flags::default())
+            load(
+                None,
+                &[
+                    UPSTREAM,
+                    ("ONCEGATE_STORE", store),
+                    ("ONCEGATE_WAIT_REPLICAS", replicas),
+                ],
+                Flags::default(),
+            )
         };
-        assert_eq!(load("redis+cluster://localhost", "1").unwrap().settings.store.wait_replicas, 1);
+        assert_eq!(
+            load("redis+cluster://localhost", "1")
+                .unwrap()
+                .settings
+                .store
+                .wait_replicas,
+            1
+        );
         for (store, replicas) in [
             ("redis+cluster://localhost", ""),
             ("redis+cluster://localhost", "two"),

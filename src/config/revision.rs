@@ -16,8 +16,8 @@ pub(crate) struct Key {
     pub(crate) path: String,
 }
 
-/// Hashes of the file and of each value that is set, after references have been expanded. Values may be secrets, so
-/// they are not kept.
+/// Hashes of the file and of each value that is set, after references have been expanded. Values
+/// may be secrets, so they are not kept.
 #[derive(Clone, Debug, Default)]
 pub struct Revision {
     file: u64,
@@ -26,14 +26,24 @@ pub struct Revision {
 
 impl Revision {
     pub(super) fn new(text: &str, root: &DeValue<'_>) -> Self {
-        let mut revision = Self { file: hash(text), values: BTreeMap::new() };
+        let mut revision = Self {
+            file: hash(text),
+            values: BTreeMap::new(),
+        };
         for (name, section) in root.as_table().into_iter().flatten() {
             let Some(routes) = section.get_ref().as_array() else {
                 revision.add(None, name.get_ref(), section.get_ref());
                 continue;
             };
             for route in routes {
-                revision.add(route.get_ref().get("name").and_then(|name| name.get_ref().as_str()), "", route.get_ref());
+                revision.add(
+                    route
+                        .get_ref()
+                        .get("name")
+                        .and_then(|name| name.get_ref().as_str()),
+                    "",
+                    route.get_ref(),
+                );
             }
         }
         revision
@@ -41,11 +51,21 @@ impl Revision {
 
     fn add(&mut self, route: Option<&str>, path: &str, value: &DeValue<'_>) {
         let Some(table) = value.as_table() else {
-            self.values.insert(Key { route: route.map(str::to_owned), path: path.to_owned() }, hash_value(value));
+            self.values.insert(
+                Key {
+                    route: route.map(str::to_owned),
+                    path: path.to_owned(),
+                },
+                hash_value(value),
+            );
             return;
         };
         for (key, value) in table {
-            self.add(route, format!("{path}.{}", key.get_ref()).trim_start_matches('.'), value.get_ref());
+            self.add(
+                route,
+                format!("{path}.{}", key.get_ref()).trim_start_matches('.'),
+                value.get_ref(),
+            );
         }
     }
 
@@ -57,14 +77,20 @@ impl Revision {
     /// Returns the keys that only one of the two sets, or whose values differ.
     pub(crate) fn changed_keys(&self, other: &Self) -> BTreeSet<Key> {
         let keys = self.values.keys().chain(other.values.keys());
-        keys.filter(|key| self.values.get(*key) != other.values.get(*key)).cloned().collect()
+        keys.filter(|key| self.values.get(*key) != other.values.get(*key))
+            .cloned()
+            .collect()
     }
 }
 
 /// Hashes a value without its position in the file.
 fn hash_value(value: &DeValue<'_>) -> u64 {
     match value.as_array() {
-        Some(list) => hash(list.iter().map(|element| hash_value(element.get_ref())).collect::<Vec<_>>()),
+        Some(list) => hash(
+            list.iter()
+                .map(|element| hash_value(element.get_ref()))
+                .collect::<Vec<_>>(),
+        ),
         None => hash(format!("{value:?}")),
     }
 }

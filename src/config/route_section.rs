@@ -1,4 +1,5 @@
-//! The keys of `[defaults]` and `[[route]]`. As in `file`, the doc comment of a field is its user documentation.
+//! The keys of `[defaults]` and `[[route]]`. As in `file`, the doc comment of a field is its user
+//! documentation.
 
 use std::collections::BTreeMap;
 
@@ -18,8 +19,8 @@ use crate::{
         FieldSource, RouteName,
         message::{JsonPointer, ParseSourceError},
         policy::{
-            Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown, ReferenceSource,
-            ScopeSource, StatusPattern, Uniqueness,
+            Anonymous, AuthorizeRequest, BodyFormat, KeyPattern, KeySource, Mode, OnStoreDown,
+            ReferenceSource, ScopeSource, StatusPattern, Uniqueness,
             condition::Condition,
             probe_plan::{ProbePath, Template},
         },
@@ -28,7 +29,8 @@ use crate::{
     upstream::Target,
 };
 
-/// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in every store.
+/// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in
+/// every store.
 const MAX_BODY_BYTES: u64 = 256 << 20;
 
 /// One `[[route]]`.
@@ -54,16 +56,16 @@ pub(super) struct RouteSelector {
     /// Match the path case-insensitively. Set this if the upstream does.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Located<bool>,
-    /// Conditions on the request, which must all hold: `FIELD` if it is present, or `FIELD=VALUE`. A field is
-    /// `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or `header:NAME`.
+    /// Conditions on the request, which must all hold: `FIELD` if it is present, or `FIELD=VALUE`.
+    /// A field is `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or `header:NAME`.
     pub(super) when: List<Condition>,
 }
 
 /// The keys that are valid in both `[defaults]` and `[[route]]`.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Rules {
-    /// `enforce` protects requests, `shadow` forwards them and counts what `enforce` would have done, and `off` only
-    /// forwards.
+    /// `enforce` protects requests, `shadow` forwards them and counts what `enforce` would have
+    /// done, and `off` only forwards.
     #[schemars(extend("default" = "enforce"))]
     pub(super) mode: Located<Mode>,
     /// Methods to protect. A route matches only these methods.
@@ -71,57 +73,66 @@ pub(super) struct Rules {
     pub(super) methods: List<Method>,
     /// Location and format of the idempotency key.
     pub(super) key: Key,
-    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`, `jwt:CLAIM` (needs `[jwt]`),
-    /// `client-cert` (needs `server.tls`), `trusted-header:NAME` (needs `server.trusted_proxies`) or `forward-auth`
-    /// (needs `forward_auth`). If a request has several of them, they identify the caller together. With an empty list,
-    /// all callers share their keys.
+    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
+    /// `jwt:CLAIM` (needs `[jwt]`), `client-cert` (needs `server.tls`), `trusted-header:NAME`
+    /// (needs `server.trusted_proxies`) or `forward-auth` (needs `forward_auth`). If a request has
+    /// several of them, they identify the caller together. With an empty list, all callers share
+    /// their keys.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
     pub(super) scope: List<ScopeSource>,
-    /// Handling of a request that has an idempotency key but none of the credentials listed in `scope`: `reject` (400)
-    /// or `share` (treat such requests as coming from one caller). Requests with cookies are never shared.
+    /// Handling of a request that has an idempotency key but none of the credentials listed in
+    /// `scope`: `reject` (400) or `share` (treat such requests as coming from one caller). Requests
+    /// with cookies are never shared.
     #[schemars(extend("default" = "reject"))]
     pub(super) anonymous: Located<Anonymous>,
     /// The upstream lookup used by `scope = ["forward-auth"]`.
     pub(super) forward_auth: ForwardAuth,
-    /// Tenant and credential headers that must not differ in a retry. Common names are recognized by default.
+    /// Tenant and credential headers that must not differ in a retry. Common names are recognized
+    /// by default.
     pub(super) caller_headers: CallerHeaders,
     /// Parts of a retry that must match the original request.
     pub(super) fingerprint: Fingerprint,
-    /// Handling of a duplicate while the original is running: `reject` (409) or `wait` for its response.
+    /// Handling of a duplicate while the original is running: `reject` (409) or `wait` for its
+    /// response.
     #[schemars(extend("default" = "reject"))]
     pub(super) in_flight: Located<WhenInFlight>,
     /// Maximum wait with `in_flight = "wait"`.
     #[schemars(extend("default" = "10s"))]
     pub(super) wait_timeout: Located<BoundedDuration<1>>,
-    /// Replaces `upstream.response_timeout` for the requests of this route, with or without a key. Empty keeps it.
+    /// Replaces `upstream.response_timeout` for the requests of this route, with or without a key.
+    /// Empty keeps it.
     pub(super) response_timeout: Located<Option<BoundedDuration<1>>>,
-    /// Time a running request's idempotency key stays reserved unless its instance renews the reservation. A crashed
-    /// instance is detected after this time. At least 1s and four times `store.timeout`.
+    /// Time a running request's idempotency key stays reserved unless its instance renews the
+    /// reservation. A crashed instance is detected after this time. At least 1s and four times
+    /// `store.timeout`.
     #[schemars(extend("default" = "30s"))]
     pub(super) lease: Located<BoundedDuration<1000>>,
-    /// Time a record is retained. After that, the same key executes again. Make it longer than your clients keep
-    /// retrying.
+    /// Time a record is retained. After that, the same key executes again. Make it longer than your
+    /// clients keep retrying.
     #[schemars(extend("default" = "24h"))]
     pub(super) retention: Located<BoundedDuration<1>>,
-    /// Handling of a retry when the outcome is unknown: `hold` (409), `retry` (execute again) or `probe` (query the
-    /// upstream).
+    /// Handling of a retry when the outcome is unknown: `hold` (409), `retry` (execute again) or
+    /// `probe` (query the upstream).
     #[schemars(extend("default" = "hold"))]
     pub(super) unknown: Located<WhenUnknown>,
     /// The upstream lookup used by `unknown = "probe"`.
     pub(super) probe: Probe,
-    /// Field in which a random UUID is added to each forwarded request that has a key, so that a probe or an operator
-    /// can find its operation: `json:/POINTER` or `form:NAME`. Empty adds nothing.
+    /// Field in which a random UUID is added to each forwarded request that has a key, so that a
+    /// probe or an operator can find its operation: `json:/POINTER` or `form:NAME`. Empty adds
+    /// nothing.
     pub(super) stamp: Located<Option<StampField>>,
-    /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`, `xml:/PATH`,
-    /// `header:NAME`, `form:NAME`, `query:NAME`, `path` and `key`. Each value is limited to 255 bytes. Credentials are
-    /// not allowed.
+    /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`,
+    /// `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, `path` and `key`. Each value is
+    /// limited to 255 bytes. Credentials are not allowed.
     pub(super) reference: List<ReferenceSource>,
-    /// Store the request path, without the query, until the record is completed. It is encrypted like a reference, and
-    /// omitted if `reference` has 8 entries. Set to `false` if paths contain secrets.
+    /// Store the request path, without the query, until the record is completed. It is encrypted
+    /// like a reference, and omitted if `reference` has 8 entries. Set to `false` if paths contain
+    /// secrets.
     #[schemars(extend("default" = true))]
     pub(super) keep_path: Located<bool>,
-    /// Which upstream statuses mean that the request was executed, was not executed, or has an unknown outcome: a table
-    /// of status lists, or the preset `stripe`, `success-only` or `webhook`.
+    /// Which upstream statuses mean that the request was executed, was not executed, or has an
+    /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
+    /// `webhook`.
     pub(super) outcome: OutcomeSetting,
     /// Status returned when a key is reused for a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
@@ -134,12 +145,13 @@ pub(super) struct Rules {
     pub(super) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Header filtering and authorization for replayed responses.
     pub(super) replay: Replay,
-    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503. Probes, `forward-auth`
-    /// lookups, `replay.authorize` requests and bypassed requests count too. `"auto"` is 512 on a `[[route]]`, and no
-    /// limit for requests that match no route.
+    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503.
+    /// Probes, `forward-auth` lookups, `replay.authorize` requests and bypassed requests count too.
+    /// `"auto"` is 512 on a `[[route]]`, and no limit for requests that match no route.
     #[schemars(extend("default" = "auto"))]
     pub(super) max_executions: Located<Auto<BoundedInt<0, 1_000_000>>>,
-    /// Handling of requests while the store is unreachable: `reject` (503) or `bypass` (forward unprotected).
+    /// Handling of requests while the store is unreachable: `reject` (503) or `bypass` (forward
+    /// unprotected).
     #[schemars(extend("default" = "reject"))]
     pub(super) store_down: Located<OnStoreDown>,
 }
@@ -150,19 +162,20 @@ pub(super) struct Key {
     /// Name of the request header that carries the key. Shorthand for `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(super) header: Located<HeaderName>,
-    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or, as the
-    /// last entry on a `[[route]]`, `request-hash`. The first one present is used. A nested list combines several
-    /// fields into one key. Set either this or `header`.
+    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME`,
+    /// `query:NAME` or, as the last entry on a `[[route]]`, `request-hash`. The first one present
+    /// is used. A nested list combines several fields into one key. Set either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
-    /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if it is intentional.
+    /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if
+    /// it is intentional.
     #[schemars(extend("default" = "10s"))]
     pub(super) window: Located<BoundedDuration<100>>,
     /// Reject requests without a key with 400.
     #[schemars(extend("default" = false))]
     pub(super) required: Located<bool>,
-    /// Send the key header to the upstream. Set to `false` if Caddy, Traefik or another Go proxy is in front of the
-    /// application, because it may resend such requests. Applies in `enforce` mode.
+    /// Send the key header to the upstream. Set to `false` if Caddy, Traefik or another Go proxy is
+    /// in front of the application, because it may resend such requests. Applies in `enforce` mode.
     #[schemars(extend("default" = true))]
     pub(super) forward: Located<bool>,
     /// Maximum key length in bytes.
@@ -170,12 +183,13 @@ pub(super) struct Key {
     pub(super) max_length: Located<BoundedInt<1, 4096>>,
     /// Regular expression that the whole key must match. Empty disables the check.
     pub(super) pattern: Located<Option<KeyPattern>>,
-    /// `caller` gives each caller separate keys. With `global`, the key alone names the record and any other credential
-    /// gets 409 `caller-changed`; keys must then be random.
+    /// `caller` gives each caller separate keys. With `global`, the key alone names the record and
+    /// any other credential gets 409 `caller-changed`; keys must then be random.
     #[schemars(extend("default" = "caller"))]
     pub(super) uniqueness: Located<Uniqueness>,
-    /// Put the request path into the record ID, so that one key can be used on several paths. A path with a dot segment
-    /// or `%2F` then gets 400. `"auto"` is `true` only with `outcome = "webhook"`.
+    /// Put the request path into the record ID, so that one key can be used on several paths. A
+    /// path with a dot segment or `%2F` then gets 400. `"auto"` is `true` only with
+    /// `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
     pub(super) per_path: Located<Auto<bool>>,
 }
@@ -186,39 +200,44 @@ pub(super) struct Fingerprint {
     /// Body comparison mode: `auto`, `raw`, `json`, `xml`, `form`, `multipart` or `none`.
     #[schemars(extend("default" = "auto"))]
     pub(super) body: Located<BodyFormat>,
-    /// Body parts to exclude from the comparison: JSON Pointers for `json`, paths for `xml`, field names for `form`.
+    /// Body parts to exclude from the comparison: JSON Pointers for `json`, paths for `xml`, field
+    /// names for `form`.
     pub(super) ignore: List<String>,
     /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
     pub(super) headers: List<HeaderName>,
 }
 
-/// A route's `probe` table: how to query the upstream when it is unknown whether a request was executed.
+/// A route's `probe` table: how to query the upstream when it is unknown whether a request was
+/// executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
-    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or `unix:PATH`. It
-    /// receives the caller's credentials. Empty asks your API.
+    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or
+    /// `unix:PATH`. It receives the caller's credentials. Empty asks your API.
     pub(super) upstream: Located<Option<LookupService>>,
-    /// Path and query to `GET` with the caller's credentials, such as `/payments?reference={stamp}`. The placeholders
-    /// are `{stamp}`, `{since}`, `{key}`, `{record_id}`, the route's parameters, `{json:/POINTER}`, `{xml:/PATH}`,
-    /// `{form:NAME}`, `{query:NAME}` and `{header:NAME}`.
+    /// Path and query to `GET` with the caller's credentials, such as
+    /// `/payments?reference={stamp}`. The placeholders are `{stamp}`, `{since}`, `{key}`,
+    /// `{record_id}`, the route's parameters, `{json:/POINTER}`, `{xml:/PATH}`, `{form:NAME}`,
+    /// `{query:NAME}` and `{header:NAME}`.
     pub(super) path: Located<Option<ProbePath>>,
     /// If the response is a list, its array: `json:/POINTER`, or `json:` for the whole body.
     pub(super) results: Located<Option<JsonPointer>>,
-    /// The members that identify the operation's element, or its object if there is no `results`, such as
-    /// `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with a placeholder in the query.
+    /// The members that identify the operation's element, or its object if there is no `results`,
+    /// such as `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with
+    /// a placeholder in the query.
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(super) conditions: BTreeMap<String, Located<Template>>,
-    /// The member that tells when an element was created or changed, such as `/created_at`, in RFC 3339 format or Unix
-    /// seconds. An element from before the first attempt is then not taken for the operation.
+    /// The member that tells when an element was created or changed, such as `/created_at`, in
+    /// RFC 3339 format or Unix seconds. An element from before the first attempt is then not taken
+    /// for the operation.
     pub(super) timestamp: Located<Option<MemberPointer>>,
-    /// The number of results on all pages: `header:NAME` or `json:/POINTER`. With it, a complete list without the
-    /// operation means not executed. Without it, only an empty list does.
+    /// The number of results on all pages: `header:NAME` or `json:/POINTER`. With it, a complete
+    /// list without the operation means not executed. Without it, only an empty list does.
     pub(super) total: Located<Option<ResponseField>>,
     /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
     pub(super) fetch: Located<Option<ProbePath>>,
-    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response. With 201, the path of
-    /// `fetch` is sent in `Location`.
+    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response. With
+    /// 201, the path of `fetch` is sent in `Location`.
     #[schemars(extend("default" = 0))]
     pub(super) status: Located<BoundedInt<0, 599>>,
     /// Statuses that mean the operation was executed, or with `match` that the lookup succeeded.
@@ -227,12 +246,13 @@ pub(super) struct Probe {
     /// Statuses that mean the operation was not executed. Not used with `match`.
     #[schemars(extend("default" = [404]))]
     pub(super) not_executed: List<StatusPattern>,
-    /// Lets a retry execute if the probe reports "not executed" and the outcome has been unknown for this long. It must
-    /// outlast the upstream's longest request. If empty, a probe only confirms executions.
+    /// Lets a retry execute if the probe reports "not executed" and the outcome has been unknown
+    /// for this long. It must outlast the upstream's longest request. If empty, a probe only
+    /// confirms executions.
     pub(super) settle: Located<Option<BoundedDuration<0>>>,
-    /// Test the probe. "Executed" counts only if a control with random values does not get it too. "Not executed"
-    /// counts only if a check, at most every 10 seconds, has found a just executed operation on this instance, and none
-    /// has missed in the last hour.
+    /// Test the probe. "Executed" counts only if a control with random values does not get it too.
+    /// "Not executed" counts only if a check, at most every 10 seconds, has found a just executed
+    /// operation on this instance, and none has missed in the last hour.
     #[schemars(extend("default" = true))]
     pub(super) verify: Located<bool>,
 }
@@ -240,12 +260,13 @@ pub(super) struct Probe {
 /// A route's `replay` table: header filtering and authorization for replayed responses.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Replay {
-    /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are omitted by default.
+    /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are
+    /// omitted by default.
     pub(super) drop_headers: List<HeaderName>,
     /// Headers to replay even though they are omitted by default, such as `Set-Cookie`.
     pub(super) keep_headers: List<HeaderName>,
-    /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A non-2xx response is
-    /// returned instead of the replay. Empty disables the check.
+    /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A
+    /// non-2xx response is returned instead of the replay. Empty disables the check.
     pub(super) authorize: Located<Option<AuthorizeRequest>>,
 }
 
@@ -254,30 +275,35 @@ pub(super) struct Replay {
 pub(super) struct ForwardAuth {
     /// Request sent upstream with the caller's credentials, such as `GET /me`.
     pub(super) request: Located<Option<AuthorizeRequest>>,
-    /// Location of the caller's ID in a 2xx response: `json:/POINTER`, `xml:/PATH` or `header:NAME`.
+    /// Location of the caller's ID in a 2xx response: `json:/POINTER`, `xml:/PATH` or
+    /// `header:NAME`.
     pub(super) identity: Located<Option<ResponseField>>,
-    /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They are sent with it and
-    /// may change between attempts.
+    /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They
+    /// are sent with it and may change between attempts.
     pub(super) headers: List<HeaderName>,
     /// Time for which an ID is reused for identical credentials. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
     pub(super) cache_ttl: Located<BoundedDuration<0>>,
 }
 
-/// A route's `caller_headers` table: exceptions to the rule that recognizes tenant and credential headers by name.
+/// A route's `caller_headers` table: exceptions to the rule that recognizes tenant and credential
+/// headers by name.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct CallerHeaders {
     /// Additional headers that must not differ in a retry. A difference gets 409 `caller-changed`.
     pub(super) include: List<HeaderName>,
-    /// Headers that may differ in a retry, although they are named like a tenant or credential header.
+    /// Headers that may differ in a retry, although they are named like a tenant or credential
+    /// header.
     pub(super) exclude: List<HeaderName>,
 }
 
 impl FromText for Condition {
-    const EXPECTED: &'static str = "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
+    const EXPECTED: &'static str =
+        "a condition like \"json:/errors\" or \"json:/error/code=THROTTLED\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        text.parse().map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
+        text.parse()
+            .map_err(|hint: String| ParseError::new("invalid condition").hint(hint))
     }
 }
 
@@ -291,12 +317,18 @@ impl FromText for ResponseField {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text.parse::<FieldSource>() {
-            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => Ok(Self(source)),
-            Err(error @ (ParseSourceError::HeaderName | ParseSourceError::Pointer | ParseSourceError::XmlPath)) => {
-                Err(ParseError::new(error.to_string()))
+            Ok(source @ (FieldSource::Header(_) | FieldSource::Json(_) | FieldSource::Xml(_))) => {
+                Ok(Self(source))
             }
-            Ok(_) | Err(_) => Err(ParseError::new("expected `json:/POINTER`, `xml:/PATH` or `header:NAME`")
-                .hint("for example `json:/id`")),
+            Err(
+                error @ (ParseSourceError::HeaderName
+                | ParseSourceError::Pointer
+                | ParseSourceError::XmlPath),
+            ) => Err(ParseError::new(error.to_string())),
+            Ok(_) | Err(_) => Err(ParseError::new(
+                "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`",
+            )
+            .hint("for example `json:/id`")),
         }
     }
 }
@@ -312,7 +344,8 @@ impl FromText for StampField {
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text.parse() {
             Ok(FieldSource::Query(_)) => {
-                let message = "a stamp cannot be in the query: a redirect would hand it to the client";
+                let message =
+                    "a stamp cannot be in the query: a redirect would hand it to the client";
                 Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
             }
             Ok(FieldSource::Header(_) | FieldSource::Xml(_))
@@ -320,7 +353,9 @@ impl FromText for StampField {
                 let hint = "name a field that the upstream stores, for example `json:/reference`";
                 Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
             }
-            parsed => parsed.map(Self).map_err(|error| ParseError::new(error.to_string())),
+            parsed => parsed
+                .map(Self)
+                .map_err(|error| ParseError::new(error.to_string())),
         }
     }
 }
@@ -330,12 +365,16 @@ impl FromText for StampField {
 pub(super) struct LookupService(pub(super) Target);
 
 impl FromText for LookupService {
-    const EXPECTED: &'static str = "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
+    const EXPECTED: &'static str =
+        "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` or `unix:PATH`";
+        let hint =
+            "run the lookup service next to oncegate, and use `http://HOST:PORT` or `unix:PATH`";
         match Target::parse(text)? {
-            Target::Tls { .. } => Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint)),
+            Target::Tls { .. } => {
+                Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
+            }
             target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
         }
     }
@@ -350,7 +389,9 @@ impl FromText for MemberPointer {
     const PATTERN: &'static str = "^/";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let error = || ParseError::new("invalid JSON Pointer").hint("start with `/`, as in \"/created_at\"");
+        let error = || {
+            ParseError::new("invalid JSON Pointer").hint("start with `/`, as in \"/created_at\"")
+        };
         JsonPointer::parse(text).map(Self).map_err(|_| error())
     }
 }

@@ -1,7 +1,11 @@
 //! Suggestions for misspelled keys and values.
 
-/// Returns the known name that `name` most likely misspells: one within a small edit distance, or a prefix of `name`.
-pub(crate) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> Option<&'n str> {
+/// Returns the known name that `name` most likely misspells: one within a small edit distance, or a
+/// prefix of `name`.
+pub(crate) fn closest_match<'n>(
+    name: &str,
+    known: impl IntoIterator<Item = &'n str>,
+) -> Option<&'n str> {
     // Edit distance takes quadratic time, so skip long input.
     if name.len() > 64 {
         return None;
@@ -15,7 +19,10 @@ pub(crate) fn closest_match<'n>(name: &str, known: impl IntoIterator<Item = &'n 
         // A name in which every character would have to change is not a misspelling.
         is_prefix || (edits <= max_edits && edits < normalized.chars().count())
     };
-    known.into_iter().filter(|known| is_similar(known)).min_by_key(|known| distance(known))
+    known
+        .into_iter()
+        .filter(|known| is_similar(known))
+        .min_by_key(|known| distance(known))
 }
 
 /// Formats `names` in backticks, separated by commas.

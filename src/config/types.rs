@@ -1,5 +1,5 @@
-//! Types of configuration values: bounded numbers, enumerations, methods, header names and status codes. Submodules
-//! parse the values that have a syntax of their own.
+//! Types of configuration values: bounded numbers, enumerations, methods, header names and status
+//! codes. Submodules parse the values that have a syntax of their own.
 
 pub(super) mod encryption_key;
 pub(super) mod outcome;
@@ -18,7 +18,9 @@ use super::{
     value::{FromText, ParseError},
 };
 use crate::{
-    idempotency::policy::{Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness},
+    idempotency::policy::{
+        Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness,
+    },
     telemetry::log::Format,
     tls::server::ClientAuth,
     upstream::{ForwardedStyle, HostPolicy, HttpVersion},
@@ -67,7 +69,8 @@ impl<const MIN: u64, const MAX: u64> FromText for BoundedInt<MIN, MAX> {
     }
 }
 
-/// The value of `store.wait_replicas`, or `None` for the empty string, which means that it is not set.
+/// The value of `store.wait_replicas`, or `None` for the empty string, which means that it is not
+/// set.
 #[derive(Clone, Copy)]
 pub(super) struct ReplicaCount(pub(super) Option<u32>);
 
@@ -96,7 +99,9 @@ impl<T: FromText> FromText for Auto<T> {
         if text == "auto" {
             return Ok(Self(None));
         }
-        T::parse(text).map(|value| Self(Some(value))).map_err(|error| error.hint("the default is \"auto\""))
+        T::parse(text)
+            .map(|value| Self(Some(value)))
+            .map_err(|error| error.hint("the default is \"auto\""))
     }
 
     fn schema() -> Schema {
@@ -105,10 +110,13 @@ impl<T: FromText> FromText for Auto<T> {
 }
 
 fn parse_integer(text: &str, range: RangeInclusive<u64>) -> Result<u64, ParseError> {
-    text.parse().ok().filter(|number| range.contains(number)).ok_or_else(|| {
-        let hint = format!("use a value from {} to {}", range.start(), range.end());
-        ParseError::new(format!("{text} is out of range")).hint(hint)
-    })
+    text.parse()
+        .ok()
+        .filter(|number| range.contains(number))
+        .ok_or_else(|| {
+            let hint = format!("use a value from {} to {}", range.start(), range.end());
+            ParseError::new(format!("{text} is out of range")).hint(hint)
+        })
 }
 
 /// A duration from `MIN` milliseconds to ten years.
@@ -123,7 +131,8 @@ impl<const MIN: u64> FromText for BoundedDuration<MIN> {
         let (duration, minimum) = (units::parse_duration(text)?, Duration::from_millis(MIN));
         if duration < minimum {
             let minimum = units::format_duration(minimum);
-            return Err(ParseError::new(format!("`{text}` is too short")).hint(format!("use at least {minimum}")));
+            return Err(ParseError::new(format!("`{text}` is too short"))
+                .hint(format!("use at least {minimum}")));
         }
         Ok(Self(duration))
     }
@@ -149,7 +158,11 @@ impl<const MIN: u64, const MAX: u64> FromText for BoundedSize<MIN, MAX> {
         if (MIN..=MAX).contains(&bytes) {
             return Ok(Self(bytes));
         }
-        let range = format!("use a size from {} to {}", units::format_size(MIN), units::format_size(MAX));
+        let range = format!(
+            "use a size from {} to {}",
+            units::format_size(MIN),
+            units::format_size(MAX)
+        );
         Err(ParseError::new(format!("`{text}` is out of range")).hint(range))
     }
 
@@ -196,7 +209,10 @@ impl FromText for tracing::Level {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         // `Level::from_str` also accepts numbers and uppercase names.
-        text.parse().ok().filter(|_| Self::CHOICES.contains(&text)).ok_or_else(|| unknown_choice(text, Self::CHOICES))
+        text.parse()
+            .ok()
+            .filter(|_| Self::CHOICES.contains(&text))
+            .ok_or_else(|| unknown_choice(text, Self::CHOICES))
     }
 }
 
@@ -209,7 +225,8 @@ fn unknown_choice(text: &str, choices: &[&str]) -> ParseError {
     ParseError::new(format!("unknown value `{text}`")).hint(hint)
 }
 
-/// The value of the `unknown` key. It selects how a retry is handled when the original request's outcome is unknown.
+/// The value of the `unknown` key. It selects how a retry is handled when the original request's
+/// outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum WhenUnknown {
@@ -218,7 +235,8 @@ pub(super) enum WhenUnknown {
     Probe,
 }
 
-/// The value of the `in_flight` key. It selects how a duplicate is handled while the original request is running.
+/// The value of the `in_flight` key. It selects how a duplicate is handled while the original
+/// request is running.
 #[derive(Clone, Copy, PartialEq, Eq, EnumString, VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub(super) enum WhenInFlight {
@@ -232,7 +250,8 @@ impl FromText for Method {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         let method = Self::from_bytes(text.as_bytes()).map_err(|_| {
-            ParseError::new(format!("`{text}` is not a method")).hint("use an HTTP method such as `POST`")
+            ParseError::new(format!("`{text}` is not a method"))
+                .hint("use an HTTP method such as `POST`")
         })?;
         let upper = text.to_ascii_uppercase();
         if upper != text {
@@ -240,14 +259,16 @@ impl FromText for Method {
             return Err(error.hint(format!("did you mean `{upper}`?")));
         }
         if matches!(method, Self::CONNECT | Self::TRACE) {
-            return Err(ParseError::new(format!("`{text}` cannot be protected: oncegate never forwards this method")));
+            return Err(ParseError::new(format!(
+                "`{text}` cannot be protected: oncegate never forwards this method"
+            )));
         }
         Ok(method)
     }
 }
 
-/// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the configuration cannot
-/// refer to them.
+/// Framing, routing and hop-by-hop headers (RFC 9110 §7.6.1). Proxies may change them, so the
+/// configuration cannot refer to them.
 const FRAMING_HEADERS: [&str; 11] = [
     "connection",
     "content-length",
@@ -270,7 +291,8 @@ impl FromText for HeaderName {
         let name = Self::from_bytes(text.as_bytes())
             .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
         if FRAMING_HEADERS.contains(&name.as_str()) {
-            let hint = "framing, routing and hop-by-hop headers can change in transit; use another header";
+            let hint =
+                "framing, routing and hop-by-hop headers can change in transit; use another header";
             return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));
         }
         Ok(name)
@@ -283,17 +305,27 @@ impl FromText for KeySource {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if let Some(list) = text.strip_prefix(super::value::LIST_MARK) {
-            // A nested list is a combined key. It arrives as text, with `LIST_MARK` before each element.
-            // The error omits that text, because an element may be a secret from `${…}`.
-            let error = ParseError::new("a combined key must list two or more fields")
-                .hint("use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` for each");
+            // A nested list is a combined key. It arrives as text, with `LIST_MARK` before each
+            // element. The error omits that text, because an element may be a secret from `${…}`.
+            let error = ParseError::new("a combined key must list two or more fields").hint(
+                "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` \
+                     for each",
+            );
             let field = |text| Self::parse(text).ok()?.fields().first().cloned();
             let fields: Option<Vec<_>> = list.split(super::value::LIST_MARK).map(field).collect();
-            return fields.filter(|fields| fields.len() > 1).map(Self::Combined).ok_or(error);
+            return fields
+                .filter(|fields| fields.len() > 1)
+                .map(Self::Combined)
+                .ok_or(error);
         }
         let source = text.parse::<Self>().map_err(|error| {
-            let alternative = if text.contains(':') { "" } else { ", or `request-hash`" };
-            ParseError::new(format!("`{text}` is not a key source")).hint(format!("{error}{alternative}"))
+            let alternative = if text.contains(':') {
+                ""
+            } else {
+                ", or `request-hash`"
+            };
+            ParseError::new(format!("`{text}` is not a key source"))
+                .hint(format!("{error}{alternative}"))
         })?;
         if let Some(name) = source.as_header() {
             HeaderName::parse(name.as_str())?;
@@ -340,7 +372,8 @@ impl FromText for StatusPattern {
         if text.parse::<i128>().is_ok() {
             parse_integer(text, 200..=999)?;
         }
-        text.parse().map_err(|(message, hint): (String, String)| ParseError::new(message).hint(hint))
+        text.parse()
+            .map_err(|(message, hint): (String, String)| ParseError::new(message).hint(hint))
     }
 }
 
@@ -358,12 +391,21 @@ mod tests {
         assert_eq!(parse::<Mode>("off"), Ok(Mode::Off));
         assert_eq!(
             parse::<Mode>("enforced"),
-            Err(("unknown value `enforced`".into(), Some("did you mean `enforce`?".into())))
+            Err((
+                "unknown value `enforced`".into(),
+                Some("did you mean `enforce`?".into())
+            ))
         );
         let hint = Some("use one of `enforce`, `shadow`, `off`".into());
         assert_eq!(parse::<Mode>("x"), Err(("unknown value `x`".into(), hint)));
-        assert_eq!(parse::<tracing::Level>("warning").unwrap_err().1.unwrap(), "did you mean `warn`?");
-        assert_eq!(parse::<BodyFormat>("JSON").unwrap_err().1.unwrap(), "did you mean `json`?");
+        assert_eq!(
+            parse::<tracing::Level>("warning").unwrap_err().1.unwrap(),
+            "did you mean `warn`?"
+        );
+        assert_eq!(
+            parse::<BodyFormat>("JSON").unwrap_err().1.unwrap(),
+            "did you mean `json`?"
+        );
     }
 
     #[test]
@@ -371,7 +413,14 @@ mod tests {
         fn all<T: FromText>() {
             for choice in T::CHOICES {
                 assert!(<T as FromText>::parse(choice).is_ok(), "{choice}");
-                assert!(parse_value::<T>("?", None).err().unwrap().redacted.unwrap().contains(choice));
+                assert!(
+                    parse_value::<T>("?", None)
+                        .err()
+                        .unwrap()
+                        .redacted
+                        .unwrap()
+                        .contains(choice)
+                );
             }
         }
         all::<Mode>();
@@ -391,23 +440,41 @@ mod tests {
 
     #[test]
     fn enforces_duration_and_size_bounds() {
-        assert_eq!(parse::<BoundedDuration<1000>>("1s").unwrap().0, Duration::from_secs(1));
+        assert_eq!(
+            parse::<BoundedDuration<1000>>("1s").unwrap().0,
+            Duration::from_secs(1)
+        );
         assert_eq!(
             parse::<BoundedDuration<1000>>("999ms").map(|_| ()),
-            Err(("`999ms` is too short".into(), Some("use at least 1s".into())))
+            Err((
+                "`999ms` is too short".into(),
+                Some("use at least 1s".into())
+            ))
         );
         assert_eq!(parse::<BoundedSize<1024, 2048>>("2KiB").unwrap().0, 2048);
         for text in ["1023B", "2049B"] {
-            let expected = (format!("`{text}` is out of range"), Some("use a size from 1KiB to 2KiB".to_owned()));
-            assert_eq!(parse::<BoundedSize<1024, 2048>>(text).map(|_| ()), Err(expected));
+            let expected = (
+                format!("`{text}` is out of range"),
+                Some("use a size from 1KiB to 2KiB".to_owned()),
+            );
+            assert_eq!(
+                parse::<BoundedSize<1024, 2048>>(text).map(|_| ()),
+                Err(expected)
+            );
         }
     }
 
     #[test]
     fn methods_must_be_uppercase_and_forwardable() {
         assert_eq!(parse("POST"), Ok(Method::POST));
-        assert_eq!(parse("PROPFIND"), Ok(Method::from_bytes(b"PROPFIND").unwrap()));
-        assert_eq!(parse::<Method>("Post").unwrap_err().1.unwrap(), "did you mean `POST`?");
+        assert_eq!(
+            parse("PROPFIND"),
+            Ok(Method::from_bytes(b"PROPFIND").unwrap())
+        );
+        assert_eq!(
+            parse::<Method>("Post").unwrap_err().1.unwrap(),
+            "did you mean `POST`?"
+        );
         for text in ["", "A B", "é", "CONNECT", "TRACE"] {
             assert!(parse::<Method>(text).is_err(), "{text}");
         }
@@ -451,7 +518,17 @@ mod tests {
     #[test]
     fn rejects_framing_and_invalid_header_names() {
         assert_eq!(HeaderName::parse("X-Custom").unwrap().as_str(), "x-custom");
-        for name in ["", "a b", "Host", "content-length", "Transfer-Encoding", "CONNECTION", "TE", "Via", "é"] {
+        for name in [
+            "",
+            "a b",
+            "Host",
+            "content-length",
+            "Transfer-Encoding",
+            "CONNECTION",
+            "TE",
+            "Via",
+            "é",
+        ] {
             assert!(HeaderName::parse(name).is_err(), "{name}");
         }
     }

@@ -1,6 +1,8 @@
-//! The field types of the configuration structs: [`Located`] for one value and [`List`] for several.
+//! The field types of the configuration structs: [`Located`] for one value and [`List`] for
+//! several.
 //!
-//! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from other crates.
+//! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from
+//! other crates.
 
 use std::{borrow::Cow, fmt, ops::Range};
 
@@ -21,7 +23,10 @@ pub(super) const NO_SPAN: Span = usize::MAX..usize::MAX;
 
 /// Returns the later span. A conflict between two keys is reported at the one written last.
 pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
-    one.into_iter().chain(other).max_by_key(|span| span.start).cloned()
+    one.into_iter()
+        .chain(other)
+        .max_by_key(|span| span.start)
+        .cloned()
 }
 
 /// An error from parsing one value. It has no location.
@@ -33,7 +38,10 @@ pub(super) struct ParseError {
 
 impl ParseError {
     pub(super) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), hint: None }
+        Self {
+            message: message.into(),
+            hint: None,
+        }
     }
 
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
@@ -42,7 +50,8 @@ impl ParseError {
     }
 }
 
-/// A value with its span. A built-in default has none, and an inherited value has the span where it was written.
+/// A value with its span. A built-in default has none, and an inherited value has the span where it
+/// was written.
 #[derive(Clone)]
 pub(super) struct Located<T> {
     pub(super) value: T,
@@ -51,7 +60,10 @@ pub(super) struct Located<T> {
 
 impl<T> Located<T> {
     pub(super) fn new(value: T, span: Span) -> Self {
-        Self { value, span: (span != NO_SPAN).then_some(span) }
+        Self {
+            value,
+            span: (span != NO_SPAN).then_some(span),
+        }
     }
 
     /// Returns the value's position in the file, or `None` if the value was inherited from `base`.
@@ -63,10 +75,11 @@ impl<T> Located<T> {
 /// A list in which each element has its own span. The default is the empty list.
 pub(super) type List<T> = Located<Vec<Located<T>>>;
 
-/// A type that is parsed from a TOML string, integer or boolean. All three are passed as text, because any of them can
-/// come from `${VAR}`.
+/// A type that is parsed from a TOML string, integer or boolean. All three are passed as text,
+/// because any of them can come from `${VAR}`.
 pub(super) trait FromText: Sized {
-    /// Completes the message "expected …", as in `a duration like "250ms"`. Any `CHOICES` are appended.
+    /// Completes the message "expected …", as in `a duration like "250ms"`. Any `CHOICES` are
+    /// appended.
     const EXPECTED: &'static str;
     /// The allowed strings, if the type is an enumeration.
     const CHOICES: &'static [&'static str] = &[];
@@ -75,24 +88,30 @@ pub(super) trait FromText: Sized {
     /// A regular expression for the JSON Schema, or empty for none.
     const PATTERN: &'static str = "";
 
-    /// Parses `text`. Text from `${…}` may be secret, so its errors are replaced with a generic message unless
-    /// `ERRORS_OMIT_INPUT` is set.
+    /// Parses `text`. Text from `${…}` may be secret, so its errors are replaced with a generic
+    /// message unless `ERRORS_OMIT_INPUT` is set.
     fn parse(text: &str) -> Result<Self, ParseError>;
 
-    /// Returns the JSON Schema, without the keywords that come from the constants above. Its `type` determines which
-    /// TOML values are passed to `parse`. An optional `x-type` names the type in the configuration reference.
+    /// Returns the JSON Schema, without the keywords that come from the constants above. Its `type`
+    /// determines which TOML values are passed to `parse`. An optional `x-type` names the type in
+    /// the configuration reference.
     fn schema() -> Schema {
         json_schema!({ "type": "string" })
     }
 }
 
-/// The empty string is `None`, and the default. TOML has no null, and a route must be able to clear an inherited value.
+/// The empty string is `None`, and the default. TOML has no null, and a route must be able to clear
+/// an inherited value.
 impl<T: FromText> FromText for Option<T> {
     const EXPECTED: &'static str = T::EXPECTED;
     const ERRORS_OMIT_INPUT: bool = T::ERRORS_OMIT_INPUT;
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if text.is_empty() { Ok(None) } else { T::parse(text).map(Some) }
+        if text.is_empty() {
+            Ok(None)
+        } else {
+            T::parse(text).map(Some)
+        }
     }
 
     fn schema() -> Schema {
@@ -106,7 +125,11 @@ impl<T: FromText> FromText for Option<T> {
 }
 
 fn expected(description: &str, choices: &[&str]) -> String {
-    if choices.is_empty() { description.to_owned() } else { format!("{description} {}", quoted_list(choices)) }
+    if choices.is_empty() {
+        description.to_owned()
+    } else {
+        format!("{description} {}", quoted_list(choices))
+    }
 }
 
 /// A [`ParseError`] with the details needed to report it.
@@ -114,7 +137,8 @@ fn expected(description: &str, choices: &[&str]) -> String {
 pub(super) struct ValueError {
     pub(super) span: Option<Span>,
     pub(super) error: ParseError,
-    /// The message to show instead if the value may be secret, or `None` if `error` does not quote the value.
+    /// The message to show instead if the value may be secret, or `None` if `error` does not quote
+    /// the value.
     pub(super) redacted: Option<String>,
 }
 
@@ -124,23 +148,35 @@ impl ValueError {
         E::custom(serde_json::to_string(&self).unwrap_or_default())
     }
 
-    /// Reverses [`Self::into_serde`]. Also accepts the errors of toml itself, such as an integer overflow.
+    /// Reverses [`Self::into_serde`]. Also accepts the errors of toml itself, such as an integer
+    /// overflow.
     pub(super) fn from_serde(error: &toml::de::Error) -> Self {
         let decoded = serde_json::from_str(error.message()).unwrap_or_else(|_| Self {
             span: None,
             error: ParseError::new(error.message()),
             redacted: Some("unexpected type".to_owned()),
         });
-        Self { span: decoded.span.or(error.span()), ..decoded }
+        Self {
+            span: decoded.span.or(error.span()),
+            ..decoded
+        }
     }
 }
 
-/// Parses the value at `span`. A serde visitor passes `None`, because toml adds the span to its errors.
+/// Parses the value at `span`. A serde visitor passes `None`, because toml adds the span to its
+/// errors.
 pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result<T, ValueError> {
     T::parse(text).map_err(|error| {
-        let redacted =
-            if T::ERRORS_OMIT_INPUT { None } else { Some(format!("expected {}", expected(T::EXPECTED, T::CHOICES))) };
-        ValueError { span, error, redacted }
+        let redacted = if T::ERRORS_OMIT_INPUT {
+            None
+        } else {
+            Some(format!("expected {}", expected(T::EXPECTED, T::CHOICES)))
+        };
+        ValueError {
+            span,
+            error,
+            redacted,
+        }
     })
 }
 
@@ -191,11 +227,13 @@ impl<T: FromText> JsonSchema for List<T> {
     }
 }
 
-/// Precedes each element when a nested list is passed to [`FromText::parse`] as text: `["a", "b"]` is `"\na\nb"`. Only
-/// a type whose schema allows a list receives one, such as a combined key in `key.sources`.
+/// Precedes each element when a nested list is passed to [`FromText::parse`] as text: `["a", "b"]`
+/// is `"\na\nb"`. Only a type whose schema allows a list receives one, such as a combined key in
+/// `key.sources`.
 pub(super) const LIST_MARK: &str = "\n";
 
-/// A TOML string, integer, boolean or list, converted to the text that [`FromText::parse`] receives.
+/// A TOML string, integer, boolean or list, converted to the text that [`FromText::parse`]
+/// receives.
 struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {

@@ -1,8 +1,8 @@
 //! The failpoint implementation, compiled only with the `failpoints` feature and in unit tests.
 //!
-//! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence (`dispatched:2`), or a
-//! sequence (`dispatched,before-commit:3`). With a sequence, the crash or panic happens at the last point, after the
-//! others have been reached in order.
+//! `ONCEGATE_CRASH_AT` and `ONCEGATE_PANIC_AT` accept a point (`dispatched`), its nth occurrence
+//! (`dispatched:2`), or a sequence (`dispatched,before-commit:3`). With a sequence, the crash or
+//! panic happens at the last point, after the others have been reached in order.
 
 use std::{io::Write, sync::LazyLock};
 
@@ -12,7 +12,8 @@ use strum::IntoEnumIterator;
 use super::Point;
 use crate::idempotency::WriteKind;
 
-/// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its consequences.
+/// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its
+/// consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Defect {
@@ -38,8 +39,10 @@ pub(crate) enum Stage {
 }
 
 /// The version string printed by `--version`.
-pub(crate) const VERSION: &str =
-    concat!(env!("CARGO_PKG_VERSION"), " built with the `failpoints` feature: for tests only");
+pub(crate) const VERSION: &str = concat!(
+    env!("CARGO_PKG_VERSION"),
+    " built with the `failpoints` feature: for tests only"
+);
 
 const OPERATIONS: [(&str, WriteKind); 9] = [
     ("claim", WriteKind::Claim),
@@ -54,7 +57,8 @@ const OPERATIONS: [(&str, WriteKind); 9] = [
 ];
 
 /// The failures requested through environment variables.
-static PLAN: LazyLock<Result<Plan, String>> = LazyLock::new(|| Plan::parse(|name| std::env::var(name).ok()));
+static PLAN: LazyLock<Result<Plan, String>> =
+    LazyLock::new(|| Plan::parse(|name| std::env::var(name).ok()));
 
 #[derive(Debug, Default)]
 struct Plan {
@@ -63,7 +67,8 @@ struct Plan {
     defect: Option<Defect>,
 }
 
-/// Determines when to crash or panic: after each `(point, count)` step, in order, has been hit `count` times.
+/// Determines when to crash or panic: after each `(point, count)` step, in order, has been hit
+/// `count` times.
 #[derive(Debug, Default)]
 struct Trigger {
     steps: Vec<(Point, usize)>,
@@ -71,8 +76,8 @@ struct Trigger {
     progress: Mutex<(usize, usize)>,
 }
 
-/// Logs a warning that this is a test build. Exits with code 2 if a failpoint or defect name is invalid, because the
-/// test would otherwise run without injecting anything.
+/// Logs a warning that this is a test build. Exits with code 2 if a failpoint or defect name is
+/// invalid, because the test would otherwise run without injecting anything.
 pub(crate) fn announce() {
     match &*PLAN {
         Ok(plan) => {
@@ -94,7 +99,8 @@ pub(crate) fn hit(point: Point) {
     if plan.crash.fires_at(point) {
         print_stderr(&format!("crashing at {}", point_name(point)));
         // SIGKILL ensures that no destructor runs and no buffer is flushed.
-        let _ = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        let _ =
+            rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
         loop {
             std::thread::park();
         }
@@ -118,9 +124,15 @@ pub fn names() -> impl Iterator<Item = String> {
 fn named_points() -> impl Iterator<Item = (String, Point)> {
     let store = OPERATIONS.into_iter().flat_map(|(name, operation)| {
         [
-            (format!("before-{name}"), Point::Store(operation, Stage::Before)),
+            (
+                format!("before-{name}"),
+                Point::Store(operation, Stage::Before),
+            ),
             (format!("{name}-sent"), Point::Store(operation, Stage::Sent)),
-            (format!("after-{name}"), Point::Store(operation, Stage::After)),
+            (
+                format!("after-{name}"),
+                Point::Store(operation, Stage::After),
+            ),
         ]
     });
     store.chain(Point::iter().map(|point| (<&str>::from(point).to_owned(), point)))
@@ -133,8 +145,13 @@ fn print_stderr(text: &str) {
 
 impl Plan {
     fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let trigger = |name: &str| variable(name).map_or(Ok(Trigger::default()), |text| Trigger::parse(name, &text));
-        let defect = |text: String| text.parse().map_err(|_| format!("ONCEGATE_DEFECT: unknown defect {text:?}"));
+        let trigger = |name: &str| {
+            variable(name).map_or(Ok(Trigger::default()), |text| Trigger::parse(name, &text))
+        };
+        let defect = |text: String| {
+            text.parse()
+                .map_err(|_| format!("ONCEGATE_DEFECT: unknown defect {text:?}"))
+        };
         Ok(Self {
             crash: trigger("ONCEGATE_CRASH_AT")?,
             panic: trigger("ONCEGATE_PANIC_AT")?,
@@ -147,14 +164,20 @@ impl Trigger {
     fn parse(variable: &str, text: &str) -> Result<Self, String> {
         let step = |label: &str| {
             let (name, times) = label.split_once(':').unwrap_or((label, "1"));
-            let point = parse_point(name).ok_or_else(|| format!("{variable}: unknown failpoint {name:?}"))?;
+            let point = parse_point(name)
+                .ok_or_else(|| format!("{variable}: unknown failpoint {name:?}"))?;
             match times.parse() {
                 Ok(times @ 1..) => Ok((point, times)),
-                Ok(_) | Err(_) => Err(format!("{variable}: the count in {label:?} must be a positive integer")),
+                Ok(_) | Err(_) => Err(format!(
+                    "{variable}: the count in {label:?} must be a positive integer"
+                )),
             }
         };
         let steps = text.split(',').map(step).collect::<Result<_, _>>()?;
-        Ok(Self { steps, progress: Mutex::default() })
+        Ok(Self {
+            steps,
+            progress: Mutex::default(),
+        })
     }
 
     fn fires_at(&self, point: Point) -> bool {
@@ -163,7 +186,13 @@ impl Trigger {
         }
         let mut progress = self.progress.lock();
         let (completed, hits) = &mut *progress;
-        let Some((_, times)) = self.steps.get(*completed).filter(|(wanted, _)| *wanted == point) else { return false };
+        let Some((_, times)) = self
+            .steps
+            .get(*completed)
+            .filter(|(wanted, _)| *wanted == point)
+        else {
+            return false;
+        };
         *hits += 1;
         if *hits == *times {
             (*completed, *hits) = (*completed + 1, 0);
@@ -177,7 +206,9 @@ fn parse_point(name: &str) -> Option<Point> {
 }
 
 fn point_name(point: Point) -> String {
-    named_points().find_map(|(name, known)| (known == point).then_some(name)).unwrap_or_default()
+    named_points()
+        .find_map(|(name, known)| (known == point).then_some(name))
+        .unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -197,9 +228,15 @@ mod tests {
         let mut seen = std::collections::BTreeSet::new();
         for label in names() {
             assert_eq!(parse_point(&label).map(point_name), Some(label.clone()));
-            assert!(seen.insert(label.clone()), "duplicate failpoint name {label}");
+            assert!(
+                seen.insert(label.clone()),
+                "duplicate failpoint name {label}"
+            );
         }
-        assert_eq!(parse_point("claim-sent"), Some(Point::Store(WriteKind::Claim, Stage::Sent)));
+        assert_eq!(
+            parse_point("claim-sent"),
+            Some(Point::Store(WriteKind::Claim, Stage::Sent))
+        );
         // Must not be parsed as the `-sent` stage of a store operation.
         assert_eq!(parse_point("response-sent"), Some(Point::ResponseSent));
     }
@@ -207,17 +244,25 @@ mod tests {
     #[test]
     fn trigger_fires_once_on_nth_hit() {
         let trigger = trigger("dispatched:2");
-        let reached: Vec<bool> = [Point::Dispatched, Point::Dispatch, Point::Dispatched, Point::Dispatched]
-            .into_iter()
-            .map(|point| trigger.fires_at(point))
-            .collect();
+        let reached: Vec<bool> = [
+            Point::Dispatched,
+            Point::Dispatch,
+            Point::Dispatched,
+            Point::Dispatched,
+        ]
+        .into_iter()
+        .map(|point| trigger.fires_at(point))
+        .collect();
         assert_eq!(reached, [false, false, true, false]);
     }
 
     #[test]
     fn sequence_fires_at_last_step() {
         let trigger = trigger("before-commit,dispatched:2");
-        assert!(!trigger.fires_at(Point::Dispatched), "hits before the first step must not count");
+        assert!(
+            !trigger.fires_at(Point::Dispatched),
+            "hits before the first step must not count"
+        );
         assert!(!trigger.fires_at(Point::BeforeCommit));
         assert!(!trigger.fires_at(Point::Dispatched));
         assert!(trigger.fires_at(Point::Dispatched));
@@ -225,15 +270,26 @@ mod tests {
 
     #[test]
     fn invalid_names_are_rejected() {
-        for text in
-            ["", "before", "before-lunch", "claim", "dispatched:0", "dispatched:x", "dispatched,", "claim-sent:"]
-        {
+        for text in [
+            "",
+            "before",
+            "before-lunch",
+            "claim",
+            "dispatched:0",
+            "dispatched:x",
+            "dispatched,",
+            "claim-sent:",
+        ] {
             assert!(Trigger::parse("VARIABLE", text).is_err(), "{text:?}");
         }
         let plan = |name: &'static str, value: &'static str| {
-            Plan::parse(move |variable| (variable == name).then(|| value.to_owned())).map(|plan| plan.defect)
+            Plan::parse(move |variable| (variable == name).then(|| value.to_owned()))
+                .map(|plan| plan.defect)
         };
-        assert_eq!(plan("ONCEGATE_DEFECT", "ttl-is-lease"), Ok(Some(Defect::TtlIsLease)));
+        assert_eq!(
+            plan("ONCEGATE_DEFECT", "ttl-is-lease"),
+            Ok(Some(Defect::TtlIsLease))
+        );
         assert!(plan("ONCEGATE_DEFECT", "ttl").is_err());
         assert!(plan("ONCEGATE_CRASH_AT", "nowhere").is_err());
         assert!(plan("ONCEGATE_PANIC_AT", "nowhere").is_err());

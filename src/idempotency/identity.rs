@@ -1,5 +1,5 @@
-//! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`] tells a retry from
-//! another request, and the [`stamp`] marks it in the upstream's data.
+//! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`]
+//! tells a retry from another request, and the [`stamp`] marks it in the upstream's data.
 
 pub(crate) mod caller;
 pub(crate) mod digest;

@@ -1,9 +1,12 @@
-//! Reads one named value, such as a key, credential or reference, from the headers, query or body of an HTTP message.
+//! Reads one named value, such as a key, credential or reference, from the headers, query or body
+//! of an HTTP message.
 //!
-//! A value is reported as absent only if the message was parsed and does not contain it. `Content-Type` alone does not
-//! decide how a body is parsed, because many applications ignore that header.
+//! A value is reported as absent only if the message was parsed and does not contain it.
+//! `Content-Type` alone does not decide how a body is parsed, because many applications ignore that
+//! header.
 //!
-//! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does not depend on it.
+//! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
+//! not depend on it.
 
 pub(super) mod multipart;
 pub(crate) mod request;
@@ -29,7 +32,8 @@ pub enum FieldSource {
     /// `header:NAME`: the header value, without surrounding whitespace.
     #[display("header:{_0}")]
     Header(HeaderName),
-    /// `json:/POINTER`: a string, or the digits of an integer of any size, in a JSON body. `null` counts as absent.
+    /// `json:/POINTER`: a string, or the digits of an integer of any size, in a JSON body. `null`
+    /// counts as absent.
     #[display("json:{}", _0.as_str())]
     Json(JsonPointer),
     /// `xml:/PATH`: the text of an element, or an attribute, in an XML body.
@@ -47,7 +51,8 @@ impl FieldSource {
     /// Returns the decoded value, which may be empty, or `None` if `message` does not contain it.
     ///
     /// # Errors
-    /// Fails if the value is repeated, is not text or exceeds 1 MiB, or if it is in a body that cannot be parsed.
+    /// Fails if the value is repeated, is not text or exceeds 1 MiB, or if it is in a body that
+    /// cannot be parsed.
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
             Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
@@ -55,21 +60,27 @@ impl FieldSource {
                 .transpose(),
             Self::Query(name) => url_encoded(message.query.as_bytes(), name),
             Self::Json(pointer) => message.read_body(|body| pointer.text(body.json()?)),
-            Self::Xml(path) => {
-                message.read_body(|body| path.select(&xml::decode(body)?)?.map(|node| node.value).transpose())
-            }
+            Self::Xml(path) => message.read_body(|body| {
+                path.select(&xml::decode(body)?)?
+                    .map(|node| node.value)
+                    .transpose()
+            }),
             Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
         }
     }
 
-    /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an error is `None`.
+    /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an
+    /// error is `None`.
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
         self.try_scalar(message).ok()?
     }
 
-    /// Like [`scalar`](Self::scalar), but fails if the value cannot be read. A JSON object or array is `None`.
+    /// Like [`scalar`](Self::scalar), but fails if the value cannot be read. A JSON object or array
+    /// is `None`.
     pub(crate) fn try_scalar(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
-        let Self::Json(pointer) = self else { return self.extract(message) };
+        let Self::Json(pointer) = self else {
+            return self.extract(message);
+        };
         message.read_body(|body| match pointer.select(body.json()?)? {
             Some(value) if !value.get().starts_with(['{', '[']) => {
                 bounded(value.get().as_bytes()).map(|_| scalar(value))
@@ -78,8 +89,8 @@ impl FieldSource {
         })
     }
 
-    /// Returns whether `message` has the field, with any value except a JSON `null`, `false` or `[]`. A header or an
-    /// XML element may be repeated.
+    /// Returns whether `message` has the field, with any value except a JSON `null`, `false` or
+    /// `[]`. A header or an XML element may be repeated.
     pub(super) fn is_present(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
         let is_set = |value: &&RawValue| match value.get().strip_prefix('[') {
             Some(elements) => elements.trim_ascii_start() != "]",
@@ -87,8 +98,12 @@ impl FieldSource {
         };
         let found = match self {
             Self::Header(name) => return Ok(message.headers.contains_key(name)),
-            Self::Json(pointer) => message.read_body(|body| Ok(pointer.select(body.json()?)?.filter(is_set).map(drop))),
-            Self::Xml(path) => message.read_body(|body| Ok(path.select(&xml::decode(body)?)?.map(drop))),
+            Self::Json(pointer) => {
+                message.read_body(|body| Ok(pointer.select(body.json()?)?.filter(is_set).map(drop)))
+            }
+            Self::Xml(path) => {
+                message.read_body(|body| Ok(path.select(&xml::decode(body)?)?.map(drop)))
+            }
             Self::Form(_) | Self::Query(_) => match self.extract(message) {
                 // These errors concern only the value, such as an uploaded file.
                 Err(ExtractError::NotText | ExtractError::TooLarge) => return Ok(true),
@@ -124,13 +139,22 @@ pub enum ParseSourceError {
     #[error("expected a header name after `header:`")]
     HeaderName,
     /// The text after `json:` is not a JSON Pointer.
-    #[error("expected a JSON Pointer such as `json:/data/id`; in member names, write `~` as `~0` and `/` as `~1`")]
+    #[error(
+        "expected a JSON Pointer such as `json:/data/id`; in member names, write `~` as `~0` and \
+         `/` as `~1`"
+    )]
     Pointer,
     /// The text after `xml:` is not a path of local names.
-    #[error("expected element names without prefixes, as in `/Envelope/Body/Order`; a last step `@id` is an attribute")]
+    #[error(
+        "expected element names without prefixes, as in `/Envelope/Body/Order`; a last step `@id` \
+         is an attribute"
+    )]
     XmlPath,
-    /// The name after `form:` or `query:` is empty, is padded with whitespace or contains a control character.
-    #[error("expected a field name after the colon, without surrounding spaces or control characters")]
+    /// The name after `form:` or `query:` is empty, is padded with whitespace or contains a control
+    /// character.
+    #[error(
+        "expected a field name after the colon, without surrounding spaces or control characters"
+    )]
     FieldName,
 }
 
@@ -139,11 +163,17 @@ impl FromStr for FieldSource {
 
     fn from_str(text: &str) -> Result<Self, ParseSourceError> {
         let field_name = |name: &str| {
-            let is_valid = !name.is_empty() && name.trim() == name && !name.contains(char::is_control);
-            is_valid.then(|| name.to_owned()).ok_or(ParseSourceError::FieldName)
+            let is_valid =
+                !name.is_empty() && name.trim() == name && !name.contains(char::is_control);
+            is_valid
+                .then(|| name.to_owned())
+                .ok_or(ParseSourceError::FieldName)
         };
         match text.split_once(':') {
-            Some(("header", name)) => name.parse().map(Self::Header).map_err(|_| ParseSourceError::HeaderName),
+            Some(("header", name)) => name
+                .parse()
+                .map(Self::Header)
+                .map_err(|_| ParseSourceError::HeaderName),
             Some(("json", "")) => Err(ParseSourceError::Pointer),
             Some(("json", pointer)) => JsonPointer::parse(pointer).map(Self::Json),
             Some(("xml", path)) => XmlPath::parse(path).map(Self::Xml),
@@ -171,7 +201,8 @@ pub enum ExtractError {
     /// The value, or a member or element that contains it, appears more than once.
     #[error("it appears more than once")]
     Ambiguous,
-    /// The value is not valid UTF-8, is a JSON value other than a string, an integer or `null`, or has XML children.
+    /// The value is not valid UTF-8, is a JSON value other than a string, an integer or `null`, or
+    /// has XML children.
     #[error("it is not a UTF-8 string or an integer")]
     NotText,
     /// The body or its `Content-Type` has a syntax error.
@@ -183,7 +214,8 @@ pub enum ExtractError {
     /// The body has a content coding or an unsupported charset.
     #[error("the body is compressed or uses an unsupported charset")]
     Encoded,
-    /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:` source.
+    /// Neither the `Content-Type` nor the content matches the source, as with a form for a `json:`
+    /// source.
     #[error("the body has a different format")]
     OtherFormat,
     /// The value is too long, or the body cannot be searched in bounded memory.
@@ -194,7 +226,11 @@ pub enum ExtractError {
 impl<'a> Message<'a> {
     /// Returns the view of a request.
     pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
-        Self { headers: head.headers, query: head.query(), body }
+        Self {
+            headers: head.headers,
+            query: head.query(),
+            body,
+        }
     }
 
     /// Calls `find` with the body, unless the body is empty or cannot be parsed in any format.
@@ -208,17 +244,26 @@ impl<'a> Message<'a> {
         if has_content_encoding(self.headers) {
             return Err(ExtractError::Encoded);
         }
-        let content_type =
-            at_most_one(self.headers.get_all(header::CONTENT_TYPE).iter()).map_err(|_| ExtractError::Malformed)?;
-        let content_type = content_type.map(|value| value.as_bytes()).unwrap_or_default();
+        let content_type = at_most_one(self.headers.get_all(header::CONTENT_TYPE).iter())
+            .map_err(|_| ExtractError::Malformed)?;
+        let content_type = content_type
+            .map(|value| value.as_bytes())
+            .unwrap_or_default();
         let pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
         let (media_type, parameters) = pieces.split_first().ok_or(ExtractError::Malformed)?;
         let content = self.body.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(self.body);
         let has_byte_order_mark = content.len() < self.body.len();
-        let body = Body { content, has_byte_order_mark, media_type: media_type.to_ascii_lowercase(), parameters };
+        let body = Body {
+            content,
+            has_byte_order_mark,
+            media_type: media_type.to_ascii_lowercase(),
+            parameters,
+        };
         let value = find(&body)?;
         // In a charset such as UTF-16 or EBCDIC, the name may be present with a different encoding.
-        if value.is_none() && parameter(parameters, "charset")?.is_some_and(|charset| !extends_ascii(&charset)) {
+        if value.is_none()
+            && parameter(parameters, "charset")?.is_some_and(|charset| !extends_ascii(&charset))
+        {
             return Err(ExtractError::Encoded);
         }
         Ok(value)
@@ -236,19 +281,25 @@ pub(crate) struct Body<'a> {
 }
 
 impl<'a> Body<'a> {
-    /// Parses the content as JSON. `serde_json::Value` is unsuitable, because it rounds large integers and hides
-    /// duplicate members.
+    /// Parses the content as JSON. `serde_json::Value` is unsuitable, because it rounds large
+    /// integers and hides duplicate members.
     pub(super) fn json(&self) -> Result<&'a RawValue, ExtractError> {
         if self.resembles_json() && is_nested_too_deeply(self.content) {
             return Err(ExtractError::TooLarge);
         }
         serde_json::from_slice(self.content).map_err(|_| {
-            let is_json = self.resembles_json() || (self.media_type.ends_with(b"json") && !self.resembles_xml());
-            if is_json { ExtractError::Malformed } else { ExtractError::OtherFormat }
+            let is_json = self.resembles_json()
+                || (self.media_type.ends_with(b"json") && !self.resembles_xml());
+            if is_json {
+                ExtractError::Malformed
+            } else {
+                ExtractError::OtherFormat
+            }
         })
     }
 
-    /// Returns whether a lenient parser could read the content as a JSON object or array. Such parsers accept comments.
+    /// Returns whether a lenient parser could read the content as a JSON object or array. Such
+    /// parsers accept comments.
     pub(super) fn resembles_json(&self) -> bool {
         matches!(self.first_byte(), Some(b'{' | b'[' | b'/'))
     }
@@ -258,9 +309,11 @@ impl<'a> Body<'a> {
         self.first_byte() == Some(b'<')
     }
 
-    /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers detect.
+    /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers
+    /// detect.
     fn first_byte(&self) -> Option<u8> {
-        let is_padding = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
+        let is_padding =
+            |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
         self.content.iter().copied().find(|&byte| !is_padding(byte))
     }
 }
@@ -272,27 +325,54 @@ pub(super) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<Strin
         let (found, value) = (halves.next()?, halves.next()?);
         found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
     });
-    let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else { return Ok(None) };
-    unquote(value).and_then(|value| String::from_utf8(value).ok()).map(Some).ok_or(ExtractError::Malformed)
+    let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else {
+        return Ok(None);
+    };
+    unquote(value)
+        .and_then(|value| String::from_utf8(value).ok())
+        .map(Some)
+        .ok_or(ExtractError::Malformed)
 }
 
 /// Returns whether `charset` is known to encode ASCII characters as ASCII does.
 fn extends_ascii(charset: &str) -> bool {
-    const PREFIXES: [&str; 11] =
-        ["utf-8", "utf8", "us-ascii", "ascii", "iso-8859-", "latin", "windows-", "shift_jis", "euc-", "gb", "big5"];
+    const PREFIXES: [&str; 11] = [
+        "utf-8",
+        "utf8",
+        "us-ascii",
+        "ascii",
+        "iso-8859-",
+        "latin",
+        "windows-",
+        "shift_jis",
+        "euc-",
+        "gb",
+        "big5",
+    ];
     let charset = charset.to_ascii_lowercase();
     PREFIXES.iter().any(|&prefix| charset.starts_with(prefix))
 }
 
-/// Returns the only item. Several items are ambiguous, because applications may use the first, the last or all of them.
+/// Returns the only item. Several items are ambiguous, because applications may use the first, the
+/// last or all of them.
 fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
-    let Some(first) = items.next() else { return Ok(None) };
-    if items.next().is_some() { Err(ExtractError::Ambiguous) } else { Ok(Some(first)) }
+    let Some(first) = items.next() else {
+        return Ok(None);
+    };
+    if items.next().is_some() {
+        Err(ExtractError::Ambiguous)
+    } else {
+        Ok(Some(first))
+    }
 }
 
 /// Returns `value` if it is short enough to be copied.
 fn bounded(value: &[u8]) -> Result<&[u8], ExtractError> {
-    if value.len() > MAX_VALUE_BYTES { Err(ExtractError::TooLarge) } else { Ok(value) }
+    if value.len() > MAX_VALUE_BYTES {
+        Err(ExtractError::TooLarge)
+    } else {
+        Ok(value)
+    }
 }
 
 fn text(bytes: &[u8]) -> Result<String, ExtractError> {
@@ -305,16 +385,28 @@ fn find_in_form(body: &Body<'_>, name: &str) -> Result<Option<String>, ExtractEr
         return url_encoded(body.content, name);
     }
     if body.media_type.starts_with(b"multipart/") {
-        let boundary =
-            parameter(body.parameters, "boundary")?.filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
-        return find_in_multipart(body.content, &boundary.ok_or(ExtractError::Malformed)?, name);
+        let boundary = parameter(body.parameters, "boundary")?
+            .filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
+        return find_in_multipart(
+            body.content,
+            &boundary.ok_or(ExtractError::Malformed)?,
+            name,
+        );
     }
-    // This may be a form with the wrong `Content-Type`. A URL inside another format must not be mistaken for one.
-    if body.resembles_json() || !body.content.iter().all(|&byte| byte.is_ascii_graphic() && byte != b'<') {
+    // This may be a form with the wrong `Content-Type`. A URL inside another format must not be
+    // mistaken for one.
+    if body.resembles_json()
+        || !body
+            .content
+            .iter()
+            .all(|&byte| byte.is_ascii_graphic() && byte != b'<')
+    {
         return Err(ExtractError::OtherFormat);
     }
     // Without the field, nothing shows that the body is a form.
-    url_encoded(body.content, name)?.map(Some).ok_or(ExtractError::OtherFormat)
+    url_encoded(body.content, name)?
+        .map(Some)
+        .ok_or(ExtractError::OtherFormat)
 }
 
 /// The longest multipart boundary, in bytes. RFC 2046 allows 70, but some clients send more.
@@ -324,19 +416,30 @@ const MAX_BOUNDARY: usize = 256;
 fn url_encoded(input: &[u8], name: &str) -> Result<Option<String>, ExtractError> {
     // Decoding copies, so decode only names that can match. An escape turns one byte into three.
     let has_name = |field: &&[u8]| {
-        let found = &field[..field.iter().position(|&byte| byte == b'=').unwrap_or(field.len())];
+        let found = &field[..field
+            .iter()
+            .position(|&byte| byte == b'=')
+            .unwrap_or(field.len())];
         (name.len()..=3 * name.len()).contains(&found.len())
             && form_urlencoded::parse(found).any(|(found, _)| found == name)
     };
-    let Some(field) = at_most_one(input.split(|&byte| byte == b'&').filter(has_name))? else { return Ok(None) };
+    let Some(field) = at_most_one(input.split(|&byte| byte == b'&').filter(has_name))? else {
+        return Ok(None);
+    };
     match form_urlencoded::parse(bounded(field)?).next() {
         // The decoder replaces invalid UTF-8, which would make different values equal.
-        Some((_, value)) if value.contains(char::REPLACEMENT_CHARACTER) => Err(ExtractError::NotText),
+        Some((_, value)) if value.contains(char::REPLACEMENT_CHARACTER) => {
+            Err(ExtractError::NotText)
+        }
         decoded => Ok(decoded.map(|(_, value)| value.into_owned())),
     }
 }
 
-fn find_in_multipart(content: &[u8], boundary: &str, name: &str) -> Result<Option<String>, ExtractError> {
+fn find_in_multipart(
+    content: &[u8],
+    boundary: &str,
+    name: &str,
+) -> Result<Option<String>, ExtractError> {
     let mut found = Ok(None);
     let envelope = multipart::split(content, boundary.as_bytes(), |part| {
         let Ok(earlier) = found else { return };
@@ -351,14 +454,20 @@ fn find_in_multipart(content: &[u8], boundary: &str, name: &str) -> Result<Optio
     found?.map(text).transpose()
 }
 
-/// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it has no name, or if
-/// another parser could find a different one: in a folded line, after a bare line ending, or in `name*=`.
+/// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it
+/// has no name, or if another parser could find a different one: in a folded line, after a bare
+/// line ending, or in `name*=`.
 fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
     const MAX_HEAD_BYTES: usize = 16 << 10;
-    let end = part.windows(4).take(MAX_HEAD_BYTES).position(|bytes| bytes == b"\r\n\r\n")?;
+    let end = part
+        .windows(4)
+        .take(MAX_HEAD_BYTES)
+        .position(|bytes| bytes == b"\r\n\r\n")?;
     let mut disposition = None;
     for line in part[..end + 2].split_inclusive(|&byte| byte == b'\n') {
-        let line = line.strip_suffix(b"\r\n").filter(|line| !line.contains(&b'\r'))?;
+        let line = line
+            .strip_suffix(b"\r\n")
+            .filter(|line| !line.contains(&b'\r'))?;
         let colon = line.iter().position(|&byte| byte == b':')?;
         if HeaderName::from_bytes(&line[..colon]).ok()? == header::CONTENT_DISPOSITION
             && disposition.replace(&line[colon + 1..]).is_some()
@@ -367,7 +476,11 @@ fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
         }
     }
     let parameters = split_unquoted(disposition?, b';')?;
-    if parameters.iter().any(|piece| piece.get(..5).is_some_and(|start| start.eq_ignore_ascii_case(b"name*"))) {
+    if parameters.iter().any(|piece| {
+        piece
+            .get(..5)
+            .is_some_and(|start| start.eq_ignore_ascii_case(b"name*"))
+    }) {
         return None;
     }
     Some((parameter(&parameters, "name").ok()??, &part[end + 4..]))
@@ -386,11 +499,21 @@ impl JsonPointer {
     /// # Errors
     /// Fails if `text` does not start with `/` or has an invalid `~` escape.
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
-        let mut segments = text.split('/').map(|name| name.replace("~1", "/").replace("~0", "~"));
-        let has_valid_escapes = text.split('~').skip(1).all(|rest| rest.starts_with(['0', '1']));
+        let mut segments = text
+            .split('/')
+            .map(|name| name.replace("~1", "/").replace("~0", "~"));
+        let has_valid_escapes = text
+            .split('~')
+            .skip(1)
+            .all(|rest| rest.starts_with(['0', '1']));
         // Consume the text before the first `/`, which must be empty and is not a segment.
         let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
-        is_valid.then(|| Self { text: text.to_owned(), segments: segments.collect() }).ok_or(ParseSourceError::Pointer)
+        is_valid
+            .then(|| Self {
+                text: text.to_owned(),
+                segments: segments.collect(),
+            })
+            .ok_or(ParseSourceError::Pointer)
     }
 
     /// Returns the pointer as configured.
@@ -404,39 +527,60 @@ impl JsonPointer {
     }
 
     /// Returns the value that the pointer selects in `value`.
-    pub(crate) fn select<'a>(&self, value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+    pub(crate) fn select<'a>(
+        &self,
+        value: &'a RawValue,
+    ) -> Result<Option<&'a RawValue>, ExtractError> {
         descend(value, &self.segments)
     }
 
     /// Returns the value that would contain the selected one, and the pointer's last segment.
-    pub(super) fn select_parent<'a>(&self, value: &'a RawValue) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
-        let Some((name, parents)) = self.segments.split_last() else { return Ok(None) };
+    pub(super) fn select_parent<'a>(
+        &self,
+        value: &'a RawValue,
+    ) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
+        let Some((name, parents)) = self.segments.split_last() else {
+            return Ok(None);
+        };
         Ok(descend(value, parents)?.map(|parent| (parent, name.as_str())))
     }
 
-    /// Returns the string or integer that the pointer selects in `document`. `null` counts as absent.
+    /// Returns the string or integer that the pointer selects in `document`. `null` counts as
+    /// absent.
     pub(crate) fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
-        let Some(value) = self.select(document)?.map(RawValue::get) else { return Ok(None) };
+        let Some(value) = self.select(document)?.map(RawValue::get) else {
+            return Ok(None);
+        };
         bounded(value.as_bytes())?;
-        if value.trim_start_matches('-').bytes().all(|byte| byte.is_ascii_digit()) {
+        if value
+            .trim_start_matches('-')
+            .bytes()
+            .all(|byte| byte.is_ascii_digit())
+        {
             return Ok(Some(value.to_owned()));
         }
         serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
     }
 
-    /// Returns the string that the pointer selects in `document`, or the number or boolean as it is written.
+    /// Returns the string that the pointer selects in `document`, or the number or boolean as it is
+    /// written.
     pub(crate) fn scalar(&self, document: &RawValue) -> Option<String> {
         scalar(self.select(document).ok()??)
     }
 }
 
-fn descend<'a>(mut value: &'a RawValue, segments: &[String]) -> Result<Option<&'a RawValue>, ExtractError> {
+fn descend<'a>(
+    mut value: &'a RawValue,
+    segments: &[String],
+) -> Result<Option<&'a RawValue>, ExtractError> {
     for segment in segments {
         if !value.get().starts_with(['{', '[']) {
             return Ok(None);
         }
         let mut parser = serde_json::Deserializer::from_str(value.get());
-        let child = parser.deserialize_any(Child(segment)).map_err(|_| ExtractError::Malformed)??;
+        let child = parser
+            .deserialize_any(Child(segment))
+            .map_err(|_| ExtractError::Malformed)??;
         let Some(child) = child else { return Ok(None) };
         value = child;
     }
@@ -481,7 +625,8 @@ impl<'de> Visitor<'de> for Child<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
         let (mut found, mut is_repeated) = (None, false);
-        // Decoding copies, so decode only names that can match. Quotes add two bytes, and an escape turns one into six.
+        // Decoding copies, so decode only names that can match. Quotes add two bytes, and an escape
+        // turns one into six.
         let lengths = self.0.len() + 2..=6 * self.0.len() + 2;
         while let Some((name, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
             if lengths.contains(&name.get().len())
@@ -490,12 +635,20 @@ impl<'de> Visitor<'de> for Child<'_> {
                 is_repeated |= found.replace(value).is_some();
             }
         }
-        Ok(if is_repeated { Err(ExtractError::Ambiguous) } else { Ok(found) })
+        Ok(if is_repeated {
+            Err(ExtractError::Ambiguous)
+        } else {
+            Ok(found)
+        })
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
         // An index has no sign or leading zeros (RFC 6901 §4).
-        let wanted = self.0.parse::<usize>().ok().filter(|index| index.to_string() == self.0);
+        let wanted = self
+            .0
+            .parse::<usize>()
+            .ok()
+            .filter(|index| index.to_string() == self.0);
         let (mut found, mut index) = (None, 0);
         while let Some(value) = elements.next_element::<&'de RawValue>()? {
             if wanted == Some(index) {
@@ -525,7 +678,11 @@ mod tests {
         if !content_type.is_empty() {
             headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
         }
-        source.parse::<FieldSource>().unwrap().extract(&Message { headers: &headers, query: "", body: body.as_ref() })
+        source.parse::<FieldSource>().unwrap().extract(&Message {
+            headers: &headers,
+            query: "",
+            body: body.as_ref(),
+        })
     }
 
     fn found(value: &str) -> Extracted {
@@ -538,11 +695,28 @@ mod tests {
 
     #[test]
     fn sources_round_trip_and_invalid_ones_are_refused() {
-        for text in ["header:x-id", "json:/a~1b/0", "json:/", "xml:/a/@b", "form:order[id]", "query:a:b"] {
+        for text in [
+            "header:x-id",
+            "json:/a~1b/0",
+            "json:/",
+            "xml:/a/@b",
+            "form:order[id]",
+            "query:a:b",
+        ] {
             assert_eq!(text.parse::<FieldSource>().unwrap().to_string(), text);
         }
-        for text in ["", "id", "cookie:a", "header:", "header:a b", "json:", "json:id", "json:/~2", "form:", "query: a"]
-        {
+        for text in [
+            "",
+            "id",
+            "cookie:a",
+            "header:",
+            "header:a b",
+            "json:",
+            "json:id",
+            "json:/~2",
+            "form:",
+            "query: a",
+        ] {
             assert!(text.parse::<FieldSource>().is_err(), "{text}");
         }
     }
@@ -552,7 +726,10 @@ mod tests {
         for (value, expected) in [
             (r#"" \"k\u00e9\" ""#, found(" \"ké\" ")),
             ("9007199254740993", found("9007199254740993")),
-            ("-1234567890123456789012345678901234567890123", found("-1234567890123456789012345678901234567890123")),
+            (
+                "-1234567890123456789012345678901234567890123",
+                found("-1234567890123456789012345678901234567890123"),
+            ),
             ("null", Ok(None)),
             ("1.0", Err(NotText)),
             ("1e3", Err(NotText)),
@@ -562,14 +739,22 @@ mod tests {
             (r#""\ud800""#, Err(NotText)),
             ("01", Err(Malformed)),
         ] {
-            assert_eq!(extract("json:/k", JSON, format!(" {{ \"k\" : {value} }}\n")), expected, "{value}");
+            assert_eq!(
+                extract("json:/k", JSON, format!(" {{ \"k\" : {value} }}\n")),
+                expected,
+                "{value}"
+            );
         }
     }
 
     #[test]
     fn json_pointer_selects_exactly_one_value() {
         for (source, body, expected) in [
-            ("json:/a/1/k", r#"{"a":[{"k":1},{"k":2}],"k":3}"#, found("2")),
+            (
+                "json:/a/1/k",
+                r#"{"a":[{"k":1},{"k":2}],"k":3}"#,
+                found("2"),
+            ),
             ("json:/a~1b/~01", r#"{"a/b":{"~1":1}}"#, found("1")),
             ("json:/01", "[1,2]", Ok(None)),
             ("json:/a/k", r#"{"a":"k"}"#, Ok(None)),
@@ -586,7 +771,11 @@ mod tests {
 
     #[test]
     fn deep_nesting_does_not_overflow_the_stack() {
-        let body = format!("{{\"x\":{}{},\"k\":1}}", "[".repeat(100_000), "]".repeat(100_000));
+        let body = format!(
+            "{{\"x\":{}{},\"k\":1}}",
+            "[".repeat(100_000),
+            "]".repeat(100_000)
+        );
         assert_eq!(extract("json:/k", JSON, body), found("1"));
     }
 
@@ -594,12 +783,27 @@ mod tests {
     fn only_the_value_and_the_depth_are_limited() {
         let (long, brackets) = ("x".repeat(MAX_VALUE_BYTES + 1), "[".repeat((1 << 20) + 1));
         for (source, content_type, body, expected) in [
-            ("json:/k", JSON, format!(r#"{{"{long}":"\"{brackets}","k":1}}"#), found("1")),
-            ("json:/k", JSON, format!(r#"{{"k":"{long}"}}"#), Err(TooLarge)),
+            (
+                "json:/k",
+                JSON,
+                format!(r#"{{"{long}":"\"{brackets}","k":1}}"#),
+                found("1"),
+            ),
+            (
+                "json:/k",
+                JSON,
+                format!(r#"{{"k":"{long}"}}"#),
+                Err(TooLarge),
+            ),
             ("json:/k", JSON, brackets.clone(), Err(TooLarge)),
             ("form:k", FORM, format!("{long}={long}&k=1"), found("1")),
             ("form:k", FORM, format!("k={long}"), Err(TooLarge)),
-            ("form:k", MULTIPART, format!("{}--*b=--", part("name=k", &long)), Err(TooLarge)),
+            (
+                "form:k",
+                MULTIPART,
+                format!("{}--*b=--", part("name=k", &long)),
+                Err(TooLarge),
+            ),
         ] {
             assert_eq!(extract(source, content_type, &body), expected, "{body:.20}");
         }
@@ -607,13 +811,29 @@ mod tests {
 
     #[test]
     fn content_type_does_not_hide_json() {
-        let utf16: Vec<u8> = "\u{feff}{\"k\":1}".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = "\u{feff}{\"k\":1}"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
         for content_type in [JSON, FORM, MULTIPART, "text/plain", ""] {
-            assert_eq!(extract("json:/k", content_type, "\u{feff}{\"k\":1}"), found("1"));
-            assert_eq!(extract("json:/k", content_type, "/**/{\"k\":1}"), Err(Malformed));
+            assert_eq!(
+                extract("json:/k", content_type, "\u{feff}{\"k\":1}"),
+                found("1")
+            );
+            assert_eq!(
+                extract("json:/k", content_type, "/**/{\"k\":1}"),
+                Err(Malformed)
+            );
             assert_eq!(extract("json:/k", content_type, &utf16), Err(Malformed));
         }
-        assert_eq!(extract("json:/k", "application/json; charset=utf-7", r#"{"+AGs-":1}"#), Err(Encoded));
+        assert_eq!(
+            extract(
+                "json:/k",
+                "application/json; charset=utf-7",
+                r#"{"+AGs-":1}"#
+            ),
+            Err(Encoded)
+        );
     }
 
     #[test]
@@ -626,16 +846,30 @@ mod tests {
             ("k=%FF", Err(NotText)),
         ] {
             assert_eq!(extract("form:k", FORM, text), expected, "{text}");
-            let message = Message { headers: &HeaderMap::new(), query: text, body: b"" };
-            assert_eq!(FieldSource::Query("k".to_owned()).extract(&message), expected, "{text}");
+            let message = Message {
+                headers: &HeaderMap::new(),
+                query: text,
+                body: b"",
+            };
+            assert_eq!(
+                FieldSource::Query("k".to_owned()).extract(&message),
+                expected,
+                "{text}"
+            );
         }
         assert_eq!(extract("form:k", "text/plain", "k=1"), found("1"));
-        assert_eq!(extract("form:k", JSON, r#"{"url":"/?a=1&k=2&"}"#), Err(OtherFormat));
+        assert_eq!(
+            extract("form:k", JSON, r#"{"url":"/?a=1&k=2&"}"#),
+            Err(OtherFormat)
+        );
     }
 
     #[test]
     fn multipart_fields_cannot_be_hidden_or_repeated() {
-        let (key, file) = (part("name=\"k\"", "1"), part("name=f; filename=\"k\"", &"x".repeat(100_000)));
+        let (key, file) = (
+            part("name=\"k\"", "1"),
+            part("name=f; filename=\"k\"", &"x".repeat(100_000)),
+        );
         let cases = [
             (format!("{file}{key}--*b=--\r\n"), found("1")),
             (format!("preamble\r\n{key}{file}--*b=--"), found("1")),
@@ -644,7 +878,13 @@ mod tests {
             (key.clone(), Err(Malformed)),
             (format!("{}\n{key}--*b=--", file.trim_end()), Err(Malformed)),
             (format!("{file}--*b=--\r\n{key}--*b=--"), Err(Malformed)),
-            (format!("{}--*b=--\n", part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1")), found("1")),
+            (
+                format!(
+                    "{}--*b=--\n",
+                    part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1")
+                ),
+                found("1"),
+            ),
         ];
         for (index, (body, expected)) in cases.into_iter().enumerate() {
             assert_eq!(extract("form:k", MULTIPART, body), expected, "case {index}");
@@ -657,9 +897,20 @@ mod tests {
             "name=f\nContent-Disposition: form-data; name=k",
             "name=f\r\ncontent-disposition: form-data; name=k",
         ] {
-            assert_eq!(extract("form:k", MULTIPART, part(hidden, "1") + "--*b=--"), Err(Malformed), "{hidden}");
+            assert_eq!(
+                extract("form:k", MULTIPART, part(hidden, "1") + "--*b=--"),
+                Err(Malformed),
+                "{hidden}"
+            );
         }
-        assert_eq!(extract("form:k", &format!("{MULTIPART}; Boundary=c"), format!("{key}--*b=--")), Err(Malformed));
+        assert_eq!(
+            extract(
+                "form:k",
+                &format!("{MULTIPART}; Boundary=c"),
+                format!("{key}--*b=--")
+            ),
+            Err(Malformed)
+        );
     }
 
     proptest! {

@@ -43,7 +43,8 @@ pub struct Policy {
     pub stamp: Option<FieldSource>,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
-    /// Whether the path is stored until the record is completed. It takes the place of one reference.
+    /// Whether the path is stored until the record is completed. It takes the place of one
+    /// reference.
     pub keep_path: bool,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
@@ -59,7 +60,8 @@ pub struct Policy {
     pub max_response_body: u64,
     /// Header filtering and authorization for replays.
     pub replay: ReplayRules,
-    /// How long a client waits for the response head, and then for each chunk of a body that is being buffered.
+    /// How long a client waits for the response head, and then for each chunk of a body that is
+    /// being buffered.
     pub response_timeout: Duration,
     /// The maximum number of concurrent executions, or 0 for no limit.
     pub max_executions: usize,
@@ -70,30 +72,50 @@ pub struct Policy {
 impl Policy {
     /// Returns whether `method` is one of the protected methods, ignoring case.
     ///
-    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which must not bypass
-    /// protection.
+    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which
+    /// must not bypass protection.
     pub fn has_method(&self, method: &Method) -> bool {
-        self.methods.iter().any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
+        self.methods
+            .iter()
+            .any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
     }
 
     /// Returns whether `release_if` or `unknown_if` needs the body of a response.
     pub fn outcome_reads_body(&self) -> bool {
-        self.release_if.iter().chain(&self.unknown_if).any(|condition| condition.field.reads_body())
+        self.release_if
+            .iter()
+            .chain(&self.unknown_if)
+            .any(|condition| condition.field.reads_body())
     }
 
     /// Returns the probe settings, if `unknown = "probe"`.
     pub fn probe(&self) -> Option<&ProbePlan> {
-        if let OnUnknown::Probe(plan) = &self.unknown { Some(plan) } else { None }
+        if let OnUnknown::Probe(plan) = &self.unknown {
+            Some(plan)
+        } else {
+            None
+        }
     }
 }
 
 /// Whether a route is protected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumString, strum::VariantNames, strum::IntoStaticStr)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Hash,
+    strum::EnumString,
+    strum::VariantNames,
+    strum::IntoStaticStr,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Mode {
     /// Deduplicate requests by key.
     Enforce,
-    /// Forward every request, and count the decisions that enforce mode would make. See [`shadow`](super::shadow).
+    /// Forward every request, and count the decisions that enforce mode would make. See
+    /// [`shadow`](super::shadow).
     Shadow,
     /// Forward every request and store nothing.
     Off,
@@ -109,33 +131,50 @@ impl Mode {
 /// How a route identifies callers. By default, each caller has a separate key space.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ScopeRules {
-    /// The credentials listed in `scope`. Those present in a request together identify its caller. If the list is
-    /// empty, all requests count as one caller.
+    /// The credentials listed in `scope`. Those present in a request together identify its caller.
+    /// If the list is empty, all requests count as one caller.
     pub sources: Vec<ScopeSource>,
     /// How to handle a request that has none of the credentials listed in `scope`.
     pub anonymous: Anonymous,
     /// `key.uniqueness`: whether the caller is part of the record ID.
     pub uniqueness: Uniqueness,
-    /// The `forward_auth` settings. Present exactly if `sources` contains [`ScopeSource::ForwardAuth`].
+    /// The `forward_auth` settings. Present exactly if `sources` contains
+    /// [`ScopeSource::ForwardAuth`].
     pub forward_auth: Option<ForwardAuth>,
-    /// Adjusts which tenant and credential headers must not differ in a retry. This never affects record IDs.
+    /// Adjusts which tenant and credential headers must not differ in a retry. This never affects
+    /// record IDs.
     pub caller_headers: CallerHeaders,
 }
 
 impl ScopeRules {
     /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
     pub fn requires_jwt(&self) -> bool {
-        self.sources.iter().any(|source| matches!(source, ScopeSource::Jwt(_)))
+        self.sources
+            .iter()
+            .any(|source| matches!(source, ScopeSource::Jwt(_)))
     }
 
     /// Returns the names of the query parameters listed in `scope`.
     pub fn query_names(&self) -> impl Iterator<Item = &str> {
-        self.sources.iter().filter(|source| matches!(source, ScopeSource::Query(_))).map(ScopeSource::name)
+        self.sources
+            .iter()
+            .filter(|source| matches!(source, ScopeSource::Query(_)))
+            .map(ScopeSource::name)
     }
 }
 
 /// The set of requests within which an idempotency key is unique.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames, strum::Display)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    strum::EnumString,
+    strum::VariantNames,
+    strum::Display,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Uniqueness {
     /// The same key from two callers names two records.
@@ -158,14 +197,15 @@ pub struct ForwardAuth {
     pub cache_ttl: Duration,
 }
 
-/// Headers whose names suggest a tenant or credential, such as `X-Tenant-Id`, must not differ in a retry even if
-/// `scope` does not list them. This type holds the exceptions to that rule.
+/// Headers whose names suggest a tenant or credential, such as `X-Tenant-Id`, must not differ in a
+/// retry even if `scope` does not list them. This type holds the exceptions to that rule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallerHeaders {
-    /// Headers that must not differ in a retry, whatever their name. Takes precedence over `exclude`.
+    /// Headers that must not differ in a retry, whatever their name. Takes precedence over
+    /// `exclude`.
     pub include: Vec<HeaderName>,
-    /// Headers that are not compared as part of the caller: `caller_headers.exclude`, `fingerprint.headers` and the
-    /// headers that carry the key.
+    /// Headers that are not compared as part of the caller: `caller_headers.exclude`,
+    /// `fingerprint.headers` and the headers that carry the key.
     pub exclude: Vec<HeaderName>,
     /// Whether requests that are identified by `request-hash` must have the same cookies.
     pub compares_cookies: bool,
@@ -181,7 +221,8 @@ pub enum ScopeSource {
     Cookie(String),
     /// `query:NAME`: a credential in a query parameter.
     Query(String),
-    /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other peer sends it.
+    /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other
+    /// peer sends it.
     TrustedHeader(HeaderName),
     /// `jwt:CLAIM`: a claim of the verified Bearer token.
     Jwt(String),
@@ -197,7 +238,8 @@ impl ScopeSource {
         matches!(self, Self::Header(name) if name == http::header::AUTHORIZATION)
     }
 
-    /// Returns the part before the colon in the configuration, such as `header`. It is hashed into record IDs.
+    /// Returns the part before the colon in the configuration, such as `header`. It is hashed into
+    /// record IDs.
     pub fn kind(&self) -> &'static str {
         self.into()
     }
@@ -217,7 +259,11 @@ impl fmt::Display for ScopeSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::ClientCert | Self::ForwardAuth => f.write_str(self.kind()),
-            Self::Header(_) | Self::Cookie(_) | Self::Query(_) | Self::TrustedHeader(_) | Self::Jwt(_) => {
+            Self::Header(_)
+            | Self::Cookie(_)
+            | Self::Query(_)
+            | Self::TrustedHeader(_)
+            | Self::Jwt(_) => {
                 write!(f, "{}:{}", self.kind(), self.name())
             }
         }
@@ -225,14 +271,24 @@ impl fmt::Display for ScopeSource {
 }
 
 /// How to handle a request that has none of the credentials listed in `scope`.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    strum::AsRefStr,
+    strum::EnumString,
+    strum::VariantNames,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Anonymous {
     /// Respond with 400 `caller-unknown`.
     #[default]
     Reject,
-    /// Treat all such requests as one caller. Requests with a cookie are still rejected, because it may identify a
-    /// user.
+    /// Treat all such requests as one caller. Requests with a cookie are still rejected, because it
+    /// may identify a user.
     Share,
 }
 
@@ -241,14 +297,17 @@ pub enum Anonymous {
 pub struct FingerprintRules {
     /// How the body is normalized before hashing.
     pub body: BodyFormat,
-    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for `Form`.
+    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for
+    /// `Form`.
     pub ignore: Vec<String>,
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
 }
 
 /// How a body is compared.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames, strum::Display)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames, strum::Display,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum BodyFormat {
     /// `Multipart` for a multipart body, and `Raw` for any other.
@@ -309,7 +368,9 @@ pub enum OnUnknown {
 }
 
 /// How to handle a request when the store is unavailable and no claim was written.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames,
+)]
 #[strum(serialize_all = "kebab-case")]
 pub enum OnStoreDown {
     /// Respond with 503 `store-unavailable`.
@@ -329,7 +390,8 @@ pub struct ReplayRules {
     pub authorize: Option<AuthorizeRequest>,
 }
 
-/// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response accepts them.
+/// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
+/// accepts them.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{method} {target}")]
 pub struct AuthorizeRequest {
@@ -374,6 +436,9 @@ mod tests {
     fn scope_source_displays_in_config_syntax() {
         let header = ScopeSource::Header(HeaderName::from_static("x-api-key"));
         assert_eq!(header.to_string(), "header:x-api-key");
-        assert_eq!(ScopeSource::Cookie("Session".into()).to_string(), "cookie:Session");
+        assert_eq!(
+            ScopeSource::Cookie("Session".into()).to_string(),
+            "cookie:Session"
+        );
     }
 }

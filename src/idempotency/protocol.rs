@@ -2,11 +2,14 @@
 //!
 //! # Terms
 //!
-//! - A *record* tracks one operation. Its ID is a hash of the namespace, caller and idempotency key.
-//! - A *claim* is the exclusive right to execute the operation. A random fencing token identifies its holder.
+//! - A *record* tracks one operation. Its ID is a hash of the namespace, caller and idempotency
+//!   key.
+//! - A *claim* is the exclusive right to execute the operation. A random fencing token identifies
+//!   its holder.
 //! - To *release* a claim is to give it up, so that a retry can execute.
 //! - A *lease* is the time for which a claim stays valid without renewal.
-//! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired lease.
+//! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired
+//!   lease.
 //! - A *takeover* replaces a record whose outcome is unknown with a new claim.
 //!
 //! # Record states
@@ -24,8 +27,9 @@
 //! Claimed  Restore      Unknown    a takeover's request was provably not executed
 //! ```
 //!
-//! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the `probe.settle` period. A
-//! record in any state expires when its retention ends, by the store's clock.
+//! A takeover requires `unknown = "retry"`, or a probe that reports "not executed" after the
+//! `probe.settle` period. A record in any state expires when its retention ends, by the store's
+//! clock.
 
 pub(crate) mod acquire;
 pub(crate) mod claim;

@@ -1,6 +1,8 @@
-//! The idempotency record, its three states, the types of its fields, and the summary that listings show.
+//! The idempotency record, its three states, the types of its fields, and the summary that listings
+//! show.
 //!
-//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage format.
+//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage
+//! format.
 
 pub(crate) mod codec;
 pub(crate) mod details;
@@ -14,8 +16,8 @@ use http::StatusCode;
 use self::{details::RequestDetails, response::StoredResponse};
 use super::identity::{caller::CallerTag, fingerprint::Fingerprint, stamp::Stamp};
 
-/// A time on the store's clock, measured from a store-specific starting point. Leases and retention expire by this
-/// clock only.
+/// A time on the store's clock, measured from a store-specific starting point. Leases and retention
+/// expire by this clock only.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct StoreTime(pub Duration);
 
@@ -37,8 +39,9 @@ impl WallMillis {
     }
 }
 
-/// A random fencing token that identifies one claim. Every change to an existing record must present its token. `Debug`
-/// shows the first four bytes, which is enough to distinguish claims in a log.
+/// A random fencing token that identifies one claim. Every change to an existing record must
+/// present its token. `Debug` shows the first four bytes, which is enough to distinguish claims in
+/// a log.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
 #[debug("token:{}", hex::encode(&_0[..4]))]
 pub struct ClaimToken(pub [u8; 16]);
@@ -55,7 +58,9 @@ impl ClaimToken {
 
     /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
     pub fn resolver(self) -> Option<Resolver> {
-        [Resolver::Operator, Resolver::Probe].into_iter().find(|resolver| self.0.starts_with(&resolver.token_prefix()))
+        [Resolver::Operator, Resolver::Probe]
+            .into_iter()
+            .find(|resolver| self.0.starts_with(&resolver.token_prefix()))
     }
 }
 
@@ -71,8 +76,8 @@ pub enum Resolver {
 }
 
 impl Resolver {
-    /// Returns the prefix that marks this resolver's tokens. A random token matches it with probability 2^-32, so it is
-    /// used only for reporting and never for a safety decision.
+    /// Returns the prefix that marks this resolver's tokens. A random token matches it with
+    /// probability 2^-32, so it is used only for reporting and never for a safety decision.
     fn token_prefix(self) -> [u8; 4] {
         match self {
             Self::Operator => *b"oper",
@@ -102,16 +107,18 @@ impl RouteName {
 /// The stored state of one operation.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Record {
-    /// The claim's token. It is retained in every state, so that the request that made the claim can still store a
-    /// response after its lease has expired.
+    /// The claim's token. It is retained in every state, so that the request that made the claim
+    /// can still store a response after its lease has expired.
     pub token: ClaimToken,
     /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
     /// The caller tag: a hash of the credentials that the request carried.
     pub caller: CallerTag,
-    /// How long the claim stays valid without renewal. Other instances use this value, not their own setting.
+    /// How long the claim stays valid without renewal. Other instances use this value, not their
+    /// own setting.
     pub lease: Duration,
-    /// How long the record is stored after its last write. Other instances use this value, not their own setting.
+    /// How long the record is stored after its last write. Other instances use this value, not
+    /// their own setting.
     pub retention: Duration,
     /// When the request arrived, by the claim holder's wall clock.
     pub started_at: WallMillis,
@@ -139,7 +146,8 @@ pub enum State {
     Claimed,
     /// The request was executed and produced this response.
     Completed(StoredResponse),
-    /// The upstream may have executed the request. The claim holder, a probe or an operator can resolve this state.
+    /// The upstream may have executed the request. The claim holder, a probe or an operator can
+    /// resolve this state.
     Unknown {
         /// Why the outcome is unknown.
         reason: UnknownReason,
@@ -161,7 +169,10 @@ impl State {
 
 /// Why the outcome of an operation is unknown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumDiscriminants)]
-#[strum_discriminants(name(UnknownReasonKind), doc = "An [`UnknownReason`] without its data.")]
+#[strum_discriminants(
+    name(UnknownReasonKind),
+    doc = "An [`UnknownReason`] without its data."
+)]
 #[strum_discriminants(derive(strum::IntoStaticStr, strum::VariantArray, strum::VariantNames))]
 #[strum_discriminants(strum(serialize_all = "snake_case"))]
 pub enum UnknownReason {
@@ -171,7 +182,8 @@ pub enum UnknownReason {
     UpstreamTimeout,
     /// The response, which had this status, does not show whether the request was executed.
     UpstreamStatus(StatusCode),
-    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the store.
+    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the
+    /// store.
     LeaseExpired,
     /// The proxy shut down before the upstream responded.
     Shutdown,
@@ -205,7 +217,10 @@ impl StoredRecord {
     pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);
-        self.record.retention.saturating_sub(self.idle).saturating_sub(TOLERANCE)
+        self.record
+            .retention
+            .saturating_sub(self.idle)
+            .saturating_sub(TOLERANCE)
     }
 
     /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].
@@ -215,20 +230,27 @@ impl StoredRecord {
 }
 
 impl Record {
-    /// Copies the response, if any, out of shared network buffers, so that it does not keep them allocated.
+    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
+    /// allocated.
     pub fn detach_response(&mut self) {
-        if let State::Completed(response) | State::Unknown { response: Some(response), .. } = &mut self.state {
+        if let State::Completed(response)
+        | State::Unknown {
+            response: Some(response),
+            ..
+        } = &mut self.state
+        {
             response.detach();
         }
     }
 
-    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease expires when `idle`
-    /// is strictly greater than its duration.
+    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
+    /// expires when `idle` is strictly greater than its duration.
     pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
         self.unknown_for(idle).is_some()
     }
 
-    /// Returns the time since the record was marked unknown or its lease expired, or `None` if neither has happened.
+    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
+    /// neither has happened.
     pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
         match self.state {
             State::Claimed if idle > self.lease => Some(idle - self.lease),
@@ -237,25 +259,44 @@ impl Record {
         }
     }
 
-    /// Returns whether an outcome was stored, so that the record remains until it expires or an operator releases it.
+    /// Returns whether an outcome was stored, so that the record remains until it expires or an
+    /// operator releases it.
     ///
-    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that the request was not
-    /// sent, and delete the record.
+    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
+    /// the request was not sent, and delete the record.
     pub fn has_recorded_outcome(&self) -> bool {
-        !matches!(self.state, State::Claimed | State::Unknown { reason: UnknownReason::LeaseExpired, .. })
+        !matches!(
+            self.state,
+            State::Claimed
+                | State::Unknown {
+                    reason: UnknownReason::LeaseExpired,
+                    ..
+                }
+        )
     }
 
     /// Returns the time and stamp of the request that created the record, also after a takeover.
     pub fn first_attempt(&self) -> FirstAttempt {
         let details = self.details.as_deref();
-        let started_at = details.and_then(|details| details.first_started_at).map_or(self.started_at, WallMillis);
-        FirstAttempt { started_at, stamp: details.and_then(|details| details.stamp) }
+        let started_at = details
+            .and_then(|details| details.first_started_at)
+            .map_or(self.started_at, WallMillis);
+        FirstAttempt {
+            started_at,
+            stamp: details.and_then(|details| details.stamp),
+        }
     }
 
     /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
     #[must_use]
     pub fn with_lease_expired(&self) -> Self {
-        Self { state: State::Unknown { reason: UnknownReason::LeaseExpired, response: None }, ..self.clone() }
+        Self {
+            state: State::Unknown {
+                reason: UnknownReason::LeaseExpired,
+                response: None,
+            },
+            ..self.clone()
+        }
     }
 
     /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
@@ -268,22 +309,31 @@ impl Record {
 
     /// Returns a copy completed with a `response` from an operator or probe.
     ///
-    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its write fails because
-    /// the token has changed, and its result is then compared with `response`.
+    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
+    /// write fails because the token has changed, and its result is then compared with `response`.
     #[must_use]
     pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
-        let details = self.details.as_deref().and_then(RequestDetails::after_completion);
-        Self { token, details, state: State::Completed(response), ..self.clone() }
+        let details = self
+            .details
+            .as_deref()
+            .and_then(RequestDetails::after_completion);
+        Self {
+            token,
+            details,
+            state: State::Completed(response),
+            ..self.clone()
+        }
     }
 }
 
 /// The metadata shown when listing records.
 ///
-/// A summary can be decoded from a short prefix of a record (`codec::decode_summary`), so listing never loads response
-/// bodies.
+/// A summary can be decoded from a short prefix of a record (`codec::decode_summary`), so listing
+/// never loads response bodies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordSummary {
-    /// The state as stored. See [`effective_state`](Self::effective_state) to account for lease expiry.
+    /// The state as stored. See [`effective_state`](Self::effective_state) to account for lease
+    /// expiry.
     pub state: StateKind,
     /// See [`Record::lease`].
     pub lease: Duration,
@@ -348,10 +398,13 @@ impl RecordSummary {
         }
     }
 
-    /// Returns the state, treating a claim with an expired lease as unknown even if it has not been marked so yet.
+    /// Returns the state, treating a claim with an expired lease as unknown even if it has not been
+    /// marked so yet.
     pub fn effective_state(&self) -> StateKind {
         match self.state {
-            StateKind::Claimed if self.idle > self.lease => StateKind::Unknown(UnknownReason::LeaseExpired),
+            StateKind::Claimed if self.idle > self.lease => {
+                StateKind::Unknown(UnknownReason::LeaseExpired)
+            }
             state @ (StateKind::Claimed | StateKind::Completed | StateKind::Unknown(_)) => state,
         }
     }
@@ -374,16 +427,29 @@ pub(super) mod tests {
 
     fn records() -> Vec<Record> {
         let claim = claim(1, &policy());
-        let response =
-            StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotStored(NotStored::Resolved) };
-        let unknown = State::Unknown { reason: UnknownReason::ResponseLost, response: None };
-        [State::Claimed, State::Completed(response), unknown].map(|state| claim.record(state)).to_vec()
+        let response = StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::NotStored(NotStored::Resolved),
+        };
+        let unknown = State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
+        [State::Claimed, State::Completed(response), unknown]
+            .map(|state| claim.record(state))
+            .to_vec()
     }
 
     #[test]
     fn effective_state_agrees_with_record() {
         for record in records() {
-            for idle in [Duration::ZERO, record.lease, record.lease + Duration::from_nanos(1), record.retention] {
+            for idle in [
+                Duration::ZERO,
+                record.lease,
+                record.lease + Duration::from_nanos(1),
+                record.retention,
+            ] {
                 let state = RecordSummary::new(&record, idle).effective_state();
                 assert_eq!(
                     matches!(state, StateKind::Unknown(_)),
@@ -397,7 +463,10 @@ pub(super) mod tests {
     #[test]
     fn stored_state_ignores_lease_expiry() {
         for record in records() {
-            assert_eq!(RecordSummary::new(&record, record.retention).state, StateKind::from(&record.state));
+            assert_eq!(
+                RecordSummary::new(&record, record.retention).state,
+                StateKind::from(&record.state)
+            );
         }
     }
 }

@@ -8,8 +8,8 @@ use super::{
     Fingerprint,
     identity::caller::{CallerTag, RecordId},
     policy::{
-        BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy, ReplayRules,
-        ScopeRules, ScopeSource, StatusClasses, StatusPattern,
+        BodyFormat, FingerprintRules, InFlight, KeyRules, Mode, OnStoreDown, OnUnknown, Policy,
+        ReplayRules, ScopeRules, ScopeSource, StatusClasses, StatusPattern,
         probe_plan::{ProbePath, ProbePlan},
     },
     protocol::claim::{Claim, ClaimRequest},
@@ -23,10 +23,16 @@ pub(crate) fn policy() -> Policy {
         methods: vec![Method::POST, Method::PATCH],
         key: KeyRules::default(),
         scope: ScopeRules {
-            sources: [header::AUTHORIZATION, HeaderName::from_static("x-api-key")].map(ScopeSource::Header).to_vec(),
+            sources: [header::AUTHORIZATION, HeaderName::from_static("x-api-key")]
+                .map(ScopeSource::Header)
+                .to_vec(),
             ..ScopeRules::default()
         },
-        fingerprint: FingerprintRules { body: BodyFormat::Raw, ignore: Vec::new(), headers: Vec::new() },
+        fingerprint: FingerprintRules {
+            body: BodyFormat::Raw,
+            ignore: Vec::new(),
+            headers: Vec::new(),
+        },
         in_flight: InFlight::Reject,
         lease: Duration::from_secs(30),
         retention: Duration::from_secs(24 * 3600),
@@ -80,7 +86,8 @@ pub(crate) fn claim(owner: u8, policy: &Policy) -> Claim {
     claim_request(policy).to_claim(ClaimToken([owner; 16]), None)
 }
 
-/// Returns the record that the golden files in `tests/fixtures/formats/v1/records` encode under the ID `A5…`.
+/// Returns the record that the golden files in `tests/fixtures/formats/v1/records` encode under the
+/// ID `A5…`.
 pub(crate) fn record(state: State) -> Record {
     Record {
         token: ClaimToken(*b"0123456789abcdef"),

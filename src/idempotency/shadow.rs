@@ -1,7 +1,8 @@
 //! Decisions and statistics for shadow mode, including the busiest paths that match no route.
 //!
-//! A shadow route forwards every request and records the decision that enforce mode would have made. `proxy::shadow`
-//! observes the requests, and the admin API and `oncegate report` show the totals.
+//! A shadow route forwards every request and records the decision that enforce mode would have
+//! made. `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the
+//! totals.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -29,7 +30,8 @@ use super::{
 #[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case", prefix = "would_")]
 pub enum ShadowDecision {
-    /// Execute the request, because its key is new or was released, or the route retries unknown outcomes.
+    /// Execute the request, because its key is new or was released, or the route retries unknown
+    /// outcomes.
     Execute,
     /// Replay the first response.
     Replay {
@@ -49,11 +51,14 @@ impl ShadowDecision {
             // The first outcome is unknown, and the route allows executing again.
             Decision::TryClaim(_) => Self::Execute,
             Decision::Wait | Decision::Reject(Rejection::InProgress { .. }) => Self::Block,
-            Decision::Replay(stored) => Self::Replay { first_status: stored.status },
-            // Shadow records store only the status. Enforce mode would have stored the response and replayed it.
-            Decision::Reject(Rejection::ResponseNotStored { original_status }) => {
-                Self::Replay { first_status: *original_status }
-            }
+            Decision::Replay(stored) => Self::Replay {
+                first_status: stored.status,
+            },
+            // Shadow records store only the status. Enforce mode would have stored the response and
+            // replayed it.
+            Decision::Reject(Rejection::ResponseNotStored { original_status }) => Self::Replay {
+                first_status: *original_status,
+            },
             Decision::Reject(rejection) => Self::Reject(rejection.label()),
             Decision::MarkUnknown | Decision::Probe { .. } => Self::Reject(OUTCOME_UNKNOWN),
         }
@@ -72,13 +77,12 @@ impl ShadowDecision {
         }
     }
 
-    /// Returns the first request's outcome as seen by this duplicate: a status, `running` or `unknown`. Returns an
-    /// empty string if the request is not a duplicate.
+    /// Returns the first request's outcome as seen by this duplicate: a status, `running` or
+    /// `unknown`. Returns an empty string if the request is not a duplicate.
     pub fn first_outcome(&self) -> String {
         match self {
-            Self::Replay { first_status } => {
-                first_status.map_or_else(|| "unknown".to_owned(), |status| status.as_str().to_owned())
-            }
+            Self::Replay { first_status } => first_status
+                .map_or_else(|| "unknown".to_owned(), |status| status.as_str().to_owned()),
             Self::Block => "running".to_owned(),
             Self::Reject(OUTCOME_UNKNOWN) => "unknown".to_owned(),
             Self::Execute | Self::Reject(_) => String::new(),
@@ -108,22 +112,31 @@ pub(crate) struct ShadowStats {
     pub would_reject: BTreeMap<String, u64>,
     /// Requests without a key on a route that does not require one.
     pub without_key: u64,
-    /// Requests that were skipped because the store was slow or unavailable, or too many were being observed.
+    /// Requests that were skipped because the store was slow or unavailable, or too many were being
+    /// observed.
     pub not_observed: u64,
-    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome followed by the
-    /// duplicate's status, such as `201 -> 201`.
+    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
+    /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
 }
 
-/// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are counted as `other`.
+/// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are
+/// counted as `other`.
 const MAX_STATUS_PAIRS: usize = 64;
 
 impl ShadowStats {
-    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`]. `reason` and `first_outcome`
-    /// come from the decision's methods of those names, and `status` is the upstream's response status.
+    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`]. `reason`
+    /// and `first_outcome` come from the decision's methods of those names, and `status` is the
+    /// upstream's response status.
     ///
     /// Returns `false` and counts nothing if `decision` is not recognized.
-    pub(crate) fn add(&mut self, decision: &str, reason: &str, first_outcome: &str, status: Option<u16>) -> bool {
+    pub(crate) fn add(
+        &mut self,
+        decision: &str,
+        reason: &str,
+        first_outcome: &str,
+        status: Option<u16>,
+    ) -> bool {
         match decision {
             "would_execute" => self.would_execute += 1,
             "would_replay" => self.would_replay += 1,
@@ -133,9 +146,12 @@ impl ShadowStats {
             _ => return false,
         }
         if !first_outcome.is_empty() {
-            let duplicate_status = status.map_or_else(|| "no response".to_owned(), |status| status.to_string());
+            let duplicate_status =
+                status.map_or_else(|| "no response".to_owned(), |status| status.to_string());
             let pair = format!("{first_outcome} -> {duplicate_status}");
-            let pair = if self.duplicates.len() < MAX_STATUS_PAIRS || self.duplicates.contains_key(&pair) {
+            let pair = if self.duplicates.len() < MAX_STATUS_PAIRS
+                || self.duplicates.contains_key(&pair)
+            {
                 pair
             } else {
                 "other".to_owned()
@@ -147,7 +163,10 @@ impl ShadowStats {
 
     /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
     pub(crate) fn observed(&self) -> u64 {
-        self.would_execute + self.would_replay + self.would_block + self.would_reject.values().sum::<u64>()
+        self.would_execute
+            + self.would_replay
+            + self.would_block
+            + self.would_reject.values().sum::<u64>()
     }
 
     /// Returns the number of duplicates that reached the upstream.
@@ -156,8 +175,8 @@ impl ShadowStats {
     }
 }
 
-/// Derives the ID of a shadow record. Its namespace contains a newline, which no configured namespace can, so enforcing
-/// routes never read shadow records.
+/// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
+/// namespace can, so enforcing routes never read shadow records.
 pub(crate) fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
     RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
 }
@@ -177,10 +196,18 @@ impl BodyHasher {
         self.0.update(bytes);
     }
 
-    /// Returns the request's fingerprint. It is comparable only with other fingerprints from a `BodyHasher`.
+    /// Returns the request's fingerprint. It is comparable only with other fingerprints from a
+    /// `BodyHasher`.
     #[must_use]
-    pub(crate) fn fingerprint(self, rules: &FingerprintRules, head: &RequestHead<'_>) -> Fingerprint {
-        let bodiless = FingerprintRules { body: BodyFormat::None, ..rules.clone() };
+    pub(crate) fn fingerprint(
+        self,
+        rules: &FingerprintRules,
+        head: &RequestHead<'_>,
+    ) -> Fingerprint {
+        let bodiless = FingerprintRules {
+            body: BodyFormat::None,
+            ..rules.clone()
+        };
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
         digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
         if rules.body == BodyFormat::None {
@@ -192,13 +219,18 @@ impl BodyHasher {
     }
 }
 
-/// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is only a placeholder.
+/// Returns the response stored in a shadow record: a status without headers or body. `TooLarge` is
+/// only a placeholder.
 pub(crate) fn status_only(status: StatusCode) -> StoredResponse {
-    StoredResponse { status: Some(status), headers: Vec::new(), body: StoredBody::NotStored(NotStored::TooLarge) }
+    StoredResponse {
+        status: Some(status),
+        headers: Vec::new(),
+        body: StoredBody::NotStored(NotStored::TooLarge),
+    }
 }
 
-/// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is extended to cover
-/// `max_execution`.
+/// Adapts a claim request for shadow mode. Shadow claims are never renewed, so the lease is
+/// extended to cover `max_execution`.
 pub(crate) fn claim_request(
     request: ClaimRequest,
     policy: &Policy,
@@ -216,22 +248,27 @@ const MAX_LISTED: usize = 20;
 
 /// Request counts by method and path, such as `POST /payments`.
 ///
-/// This is the Misra-Gries summary. It is exact up to 1,000 different paths. Beyond that, a count can be too low by a
-/// thousandth of all requests.
+/// This is the Misra-Gries summary. It is exact up to 1,000 different paths. Beyond that, a count
+/// can be too low by a thousandth of all requests.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnmatchedPaths(BTreeMap<String, u64>);
 
 impl UnmatchedPaths {
-    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route. Long values are truncated.
+    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route. Long
+    /// values are truncated.
     pub(crate) fn add(&mut self, method: &str, path: &str) {
-        if method.parse::<http::Method>().is_ok_and(|method| method.is_safe()) {
+        if method
+            .parse::<http::Method>()
+            .is_ok_and(|method| method.is_safe())
+        {
             return;
         }
         let request = format!("{method:.20} {path:.200}");
         if self.0.len() < MAX_COUNTED || self.0.contains_key(&request) {
             *self.0.entry(request).or_default() += 1;
         } else {
-            // The map is full. Drop this request and one of each counted path, which evicts the rare paths.
+            // The map is full. Drop this request and one of each counted path, which evicts the
+            // rare paths.
             self.0.retain(|_, count| {
                 *count -= 1;
                 *count > 0
@@ -243,7 +280,10 @@ impl UnmatchedPaths {
     pub(crate) fn busiest(&self) -> BTreeMap<String, u64> {
         let mut all: Vec<_> = self.0.iter().collect();
         all.sort_by_key(|(_, count)| Reverse(**count));
-        all.into_iter().take(MAX_LISTED).map(|(request, count)| (request.clone(), *count)).collect()
+        all.into_iter()
+            .take(MAX_LISTED)
+            .map(|(request, count)| (request.clone(), *count))
+            .collect()
     }
 }
 
@@ -260,18 +300,41 @@ mod tests {
     };
 
     fn decision_for(state: State, idle_for: std::time::Duration) -> ShadowDecision {
-        let (policy, first, second) =
-            (samples::policy(), samples::claim(1, &samples::policy()), samples::claim(2, &samples::policy()));
-        let current = StoredRecord { record: first.record(state), idle: idle_for };
-        ShadowDecision::from_decision(&on_existing(&policy, second.caller, second.fingerprint, &current))
+        let (policy, first, second) = (
+            samples::policy(),
+            samples::claim(1, &samples::policy()),
+            samples::claim(2, &samples::policy()),
+        );
+        let current = StoredRecord {
+            record: first.record(state),
+            idle: idle_for,
+        };
+        ShadowDecision::from_decision(&on_existing(
+            &policy,
+            second.caller,
+            second.fingerprint,
+            &current,
+        ))
     }
 
     #[test]
     fn completed_record_would_replay() {
-        let decision = decision_for(State::Completed(status_only(StatusCode::CREATED)), std::time::Duration::ZERO);
-        assert_eq!(decision, ShadowDecision::Replay { first_status: Some(StatusCode::CREATED) });
+        let decision = decision_for(
+            State::Completed(status_only(StatusCode::CREATED)),
+            std::time::Duration::ZERO,
+        );
         assert_eq!(
-            (decision.label(), decision.reason(), decision.first_outcome().as_str()),
+            decision,
+            ShadowDecision::Replay {
+                first_status: Some(StatusCode::CREATED)
+            }
+        );
+        assert_eq!(
+            (
+                decision.label(),
+                decision.reason(),
+                decision.first_outcome().as_str()
+            ),
             ("would_replay", "", "201")
         );
     }
@@ -279,15 +342,28 @@ mod tests {
     #[test]
     fn live_claim_would_block_and_unknown_would_reject() {
         let decision = decision_for(State::Claimed, std::time::Duration::ZERO);
-        assert_eq!((decision.label(), decision.first_outcome().as_str()), ("would_block", "running"));
+        assert_eq!(
+            (decision.label(), decision.first_outcome().as_str()),
+            ("would_block", "running")
+        );
         let expired = decision_for(State::Claimed, std::time::Duration::from_secs(3600));
         let unknown = decision_for(
-            State::Unknown { reason: UnknownReason::ResponseLost, response: None },
+            State::Unknown {
+                reason: UnknownReason::ResponseLost,
+                response: None,
+            },
             std::time::Duration::ZERO,
         );
         for decision in [expired, unknown] {
-            let labels = (decision.label(), decision.reason(), decision.first_outcome());
-            assert_eq!(labels, ("would_reject", "outcome-unknown", "unknown".to_owned()));
+            let labels = (
+                decision.label(),
+                decision.reason(),
+                decision.first_outcome(),
+            );
+            assert_eq!(
+                labels,
+                ("would_reject", "outcome-unknown", "unknown".to_owned())
+            );
         }
     }
 
@@ -301,8 +377,19 @@ mod tests {
         assert!(stats.add("would_reject", "key-reused", "", Some(201)));
         assert!(!stats.add("something", "", "201", Some(201)));
         assert_eq!((stats.observed(), stats.total_duplicates()), (5, 3));
-        let pairs: Vec<_> = stats.duplicates.iter().map(|(pair, count)| (pair.as_str(), *count)).collect();
-        assert_eq!(pairs, [("201 -> 201", 1), ("201 -> 409", 1), ("running -> no response", 1)]);
+        let pairs: Vec<_> = stats
+            .duplicates
+            .iter()
+            .map(|(pair, count)| (pair.as_str(), *count))
+            .collect();
+        assert_eq!(
+            pairs,
+            [
+                ("201 -> 201", 1),
+                ("201 -> 409", 1),
+                ("running -> no response", 1)
+            ]
+        );
         let text = serde_json::to_string(&stats).unwrap();
         assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
     }
@@ -320,25 +407,46 @@ mod tests {
     #[test]
     fn body_hash_ignores_chunk_boundaries() {
         let headers = HeaderMap::new();
-        let head = RequestHead { method: &Method::POST, authority: "a", target: "/", headers: &headers };
+        let head = RequestHead {
+            method: &Method::POST,
+            authority: "a",
+            target: "/",
+            headers: &headers,
+        };
         let fingerprint = |rules: &FingerprintRules, chunks: &[&[u8]]| {
             let mut hasher = BodyHasher::default();
             chunks.iter().for_each(|chunk| hasher.update(chunk));
             hasher.fingerprint(rules, &head)
         };
         let raw = samples::policy().fingerprint;
-        assert_eq!(fingerprint(&raw, &[b"abc", b"", b"def"]), fingerprint(&raw, &[b"abcdef"]));
+        assert_eq!(
+            fingerprint(&raw, &[b"abc", b"", b"def"]),
+            fingerprint(&raw, &[b"abcdef"])
+        );
         assert_ne!(fingerprint(&raw, &[b"abc"]), fingerprint(&raw, &[b"abd"]));
-        let none = FingerprintRules { body: BodyFormat::None, ..raw };
+        let none = FingerprintRules {
+            body: BodyFormat::None,
+            ..raw
+        };
         assert_eq!(fingerprint(&none, &[b"abc"]), fingerprint(&none, &[b"abd"]));
     }
 
     #[test]
     fn shadow_records_have_separate_ids() {
         let key = IdempotencyKey::parse(b"k", &samples::policy().key).unwrap();
-        let headers = HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
-        let caller = Caller::identify(&samples::policy().scope, &headers, "", &VerifiedIdentity::default()).unwrap();
-        assert_ne!(record_id("oncegate", &caller, &key), RecordId::derive("oncegate", &caller, &key));
+        let headers =
+            HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
+        let caller = Caller::identify(
+            &samples::policy().scope,
+            &headers,
+            "",
+            &VerifiedIdentity::default(),
+        )
+        .unwrap();
+        assert_ne!(
+            record_id("oncegate", &caller, &key),
+            RecordId::derive("oncegate", &caller, &key)
+        );
     }
 
     #[test]

@@ -12,8 +12,8 @@ use serde_json::Value;
 /// The accepted signature algorithms. `none` and HMAC are deliberately excluded.
 pub(super) const ALGORITHMS: [Algorithm; 5] = [ES256, ES384, RS256, PS256, EdDSA];
 
-/// Maximum number of keys in a JWKS. It limits CPU use, because a token without a key ID (`kid`) is checked against
-/// every key of the right type.
+/// Maximum number of keys in a JWKS. It limits CPU use, because a token without a key ID (`kid`) is
+/// checked against every key of the right type.
 const MAX_KEYS: usize = 100;
 
 /// The usable public keys of a JWKS.
@@ -32,7 +32,8 @@ pub(crate) enum KeySetError {
     Malformed,
     /// The set contains no supported signing key.
     #[error(
-        "the JWKS has no usable signing key; supported types are P-256, P-384, RSA (2048 to 8192 bits) and Ed25519"
+        "the JWKS has no usable signing key; supported types are P-256, P-384, RSA (2048 to 8192 \
+         bits) and Ed25519"
     )]
     NoUsableKeys,
     /// The set has more than 100 entries.
@@ -43,8 +44,8 @@ pub(crate) enum KeySetError {
 #[derive(Debug)]
 pub(super) struct Key {
     kid: Option<String>,
-    /// The algorithms that the key's type and its `alg` member allow. This prevents algorithm confusion through the
-    /// untrusted `alg` header of a token.
+    /// The algorithms that the key's type and its `alg` member allow. This prevents algorithm
+    /// confusion through the untrusted `alg` header of a token.
     pub(super) algorithms: Vec<Algorithm>,
     pub(super) public_key: DecodingKey,
 }
@@ -56,7 +57,10 @@ impl KeySet {
     /// Fails if the document is malformed, has too many keys or has no usable key.
     pub(crate) fn parse(json: &[u8]) -> Result<Self, KeySetError> {
         let set: Value = serde_json::from_slice(json).map_err(|_| KeySetError::Malformed)?;
-        let listed = set.get("keys").and_then(Value::as_array).ok_or(KeySetError::Malformed)?;
+        let listed = set
+            .get("keys")
+            .and_then(Value::as_array)
+            .ok_or(KeySetError::Malformed)?;
         if listed.len() > MAX_KEYS {
             return Err(KeySetError::TooManyKeys);
         }
@@ -64,7 +68,10 @@ impl KeySet {
         if keys.is_empty() {
             return Err(KeySetError::NoUsableKeys);
         }
-        Ok(Self { skipped: listed.len() - keys.len(), keys })
+        Ok(Self {
+            skipped: listed.len() - keys.len(),
+            keys,
+        })
     }
 
     /// Returns the number of usable keys.
@@ -74,32 +81,52 @@ impl KeySet {
 
     /// Returns the keys with the ID `kid`, or all keys if it is `None`.
     pub(super) fn matching(&self, kid: Option<&str>) -> impl Iterator<Item = &Key> {
-        self.keys.iter().filter(move |key| kid.is_none() || key.kid.as_deref() == kid)
+        self.keys
+            .iter()
+            .filter(move |key| kid.is_none() || key.kid.as_deref() == kid)
     }
 }
 
 impl Key {
     /// Returns `None` unless the JWK is a supported signature verification key.
     fn from_jwk(json: &Value) -> Option<Self> {
-        let Jwk { common, algorithm: parameters } = Jwk::deserialize(json).ok()?;
-        if common.public_key_use.is_some_and(|usage| usage != PublicKeyUse::Signature)
-            || common.key_operations.is_some_and(|operations| !operations.contains(&KeyOperations::Verify))
+        let Jwk {
+            common,
+            algorithm: parameters,
+        } = Jwk::deserialize(json).ok()?;
+        if common
+            .public_key_use
+            .is_some_and(|usage| usage != PublicKeyUse::Signature)
+            || common
+                .key_operations
+                .is_some_and(|operations| !operations.contains(&KeyOperations::Verify))
         {
             return None;
         }
         let (public_key, mut algorithms) = public_key(&parameters)?;
         if let Some(declared) = common.key_algorithm {
             // jsonwebtoken does not recognize the name that RFC 9864 introduced.
-            let declared = if json["alg"] == "Ed25519" { EdDSA } else { Algorithm::try_from(declared).ok()? };
+            let declared = if json["alg"] == "Ed25519" {
+                EdDSA
+            } else {
+                Algorithm::try_from(declared).ok()?
+            };
             algorithms.retain(|&algorithm| algorithm == declared);
         }
-        (!algorithms.is_empty()).then_some(Self { kid: common.key_id, algorithms, public_key })
+        (!algorithms.is_empty()).then_some(Self {
+            kid: common.key_id,
+            algorithms,
+            public_key,
+        })
     }
 }
 
-/// Returns a public key and the algorithms for its type. Unlike [`DecodingKey::from_jwk`], this rejects shared secrets
-/// and checks curves and key sizes.
-#[expect(clippy::wildcard_enum_match_arm, reason = "all other key types are unsupported, including future ones")]
+/// Returns a public key and the algorithms for its type. Unlike [`DecodingKey::from_jwk`], this
+/// rejects shared secrets and checks curves and key sizes.
+#[expect(
+    clippy::wildcard_enum_match_arm,
+    reason = "all other key types are unsupported, including future ones"
+)]
 fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algorithm>)> {
     let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
     match parameters {
@@ -110,7 +137,10 @@ fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algo
                 (EllipticCurve::P384, 48, 48) => ES384,
                 _ => return None,
             };
-            Some((DecodingKey::from_ec_components(&key.x, &key.y).ok()?, vec![algorithm]))
+            Some((
+                DecodingKey::from_ec_components(&key.x, &key.y).ok()?,
+                vec![algorithm],
+            ))
         }
         AlgorithmParameters::OctetKeyPair(key)
             if key.curve == EllipticCurve::Ed25519 && decode(&key.x)?.len() == 32 =>
@@ -119,10 +149,15 @@ fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algo
         }
         AlgorithmParameters::RSA(key) => {
             // Some issuers include the leading zero byte of the DER encoding.
-            let modulus: Vec<u8> = decode(&key.n)?.into_iter().skip_while(|&byte| byte == 0).collect();
+            let modulus: Vec<u8> = decode(&key.n)?
+                .into_iter()
+                .skip_while(|&byte| byte == 0)
+                .collect();
             let key = DecodingKey::from_rsa_raw_components(&modulus, &decode(&key.e)?);
             let modulus_bits = modulus.len() * 8;
-            (2048..=8192).contains(&modulus_bits).then(|| (key, vec![RS256, PS256]))
+            (2048..=8192)
+                .contains(&modulus_bits)
+                .then(|| (key, vec![RS256, PS256]))
         }
         _ => None,
     }
@@ -185,7 +220,11 @@ mod tests {
         let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
         assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
         for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
-            assert_eq!(KeySet::parse(document.as_bytes()).map(drop), Err(KeySetError::Malformed), "{document}");
+            assert_eq!(
+                KeySet::parse(document.as_bytes()).map(drop),
+                Err(KeySetError::Malformed),
+                "{document}"
+            );
         }
         let many = vec![good; 101];
         assert_eq!(

@@ -1,7 +1,9 @@
-//! Caches the issuer's JSON Web Key Set (JWKS) for the `Verifier`, and refreshes it in a background task.
+//! Caches the issuer's JSON Web Key Set (JWKS) for the `Verifier`, and refreshes it in a background
+//! task.
 //!
-//! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to [`MAX_KEY_AGE`]. A
-//! well-formed JWKS without usable keys is the exception: the issuer has revoked its keys, so the cache is cleared.
+//! Only one load runs at a time. If a refresh fails, the cached keys stay in use for up to
+//! [`MAX_KEY_AGE`]. A well-formed JWKS without usable keys is the exception: the issuer has revoked
+//! its keys, so the cache is cleared.
 
 use std::{
     path::Path,
@@ -103,9 +105,13 @@ enum LoadError {
     File(#[from] std::io::Error),
     #[error(transparent)]
     Request(#[from] RequestError),
-    #[error("{0}; the server's certificate must be signed by a system CA or by a CA in SSL_CERT_FILE")]
+    #[error(
+        "{0}; the server's certificate must be signed by a system CA or by a CA in SSL_CERT_FILE"
+    )]
     Tls(RequestError),
-    #[error("the server returned {0} and redirects are not followed; set jwt.jwks to the final URL")]
+    #[error(
+        "the server returned {0} and redirects are not followed; set jwt.jwks to the final URL"
+    )]
     Redirect(StatusCode),
     #[error("the server returned {0}")]
     Status(StatusCode),
@@ -136,12 +142,18 @@ impl KeyCache {
                 }
             }
         });
-        Arc::new(Self { shared, _task: AbortOnDropHandle::new(task) })
+        Arc::new(Self {
+            shared,
+            _task: AbortOnDropHandle::new(task),
+        })
     }
 
     /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
     pub(super) fn cached(&self) -> Option<Arc<CachedKeys>> {
-        self.shared.cached.load_full().filter(|cached| cached.loaded_at.elapsed() <= MAX_KEY_AGE)
+        self.shared
+            .cached
+            .load_full()
+            .filter(|cached| cached.loaded_at.elapsed() <= MAX_KEY_AGE)
     }
 
     /// Returns whether the last load failed.
@@ -156,14 +168,21 @@ impl KeyCache {
 
     /// Reloads the JWKS after a token's signing key was not found in `previous`.
     ///
-    /// Does nothing if the cache has since been updated, or within [`ON_DEMAND_INTERVAL`] of the last such refresh.
-    /// Runs in its own task so that cancelling one request does not abort a load that other requests are waiting for.
+    /// Does nothing if the cache has since been updated, or within [`ON_DEMAND_INTERVAL`] of the
+    /// last such refresh. Runs in its own task so that cancelling one request does not abort a load
+    /// that other requests are waiting for.
     pub(super) fn refresh_on_demand(&self, previous: &Arc<CachedKeys>) -> JoinHandle<()> {
         let (shared, previous) = (Arc::clone(&self.shared), Arc::clone(previous));
         tokio::spawn(async move {
             let mut state = shared.state.lock().await;
-            let already_refreshed = shared.cached.load().as_ref().is_some_and(|cached| !Arc::ptr_eq(cached, &previous));
-            let is_too_soon = state.last_on_demand.is_some_and(|last| last.elapsed() < ON_DEMAND_INTERVAL);
+            let already_refreshed = shared
+                .cached
+                .load()
+                .as_ref()
+                .is_some_and(|cached| !Arc::ptr_eq(cached, &previous));
+            let is_too_soon = state
+                .last_on_demand
+                .is_some_and(|last| last.elapsed() < ON_DEMAND_INTERVAL);
             if already_refreshed || is_too_soon {
                 return;
             }
@@ -183,24 +202,36 @@ impl Shared {
     /// Loads the JWKS once and returns the delay until the next load.
     async fn load(&self, state: &mut RefreshState) -> Duration {
         let loaded = match &self.source {
-            JwksSource::File(path) => read_file(path).await.map(|document| (document, FILE_POLL_INTERVAL)),
+            JwksSource::File(path) => read_file(path)
+                .await
+                .map(|document| (document, FILE_POLL_INTERVAL)),
             JwksSource::Url(url) => download(url).await,
         };
-        let loaded = loaded.and_then(|(document, ttl)| Ok((KeySet::parse(&document)?, document, ttl)));
+        let loaded =
+            loaded.and_then(|(document, ttl)| Ok((KeySet::parse(&document)?, document, ttl)));
         let refresh_after = match loaded {
             Ok((keys, document, refresh_after)) => {
                 if state.document != document || state.failures > 0 {
                     let (count, skipped) = (keys.count(), keys.skipped);
-                    tracing::info!(source = self.source.location(), count, skipped, "JWKS loaded");
+                    tracing::info!(
+                        source = self.source.location(),
+                        count,
+                        skipped,
+                        "JWKS loaded"
+                    );
                 }
                 (state.document, state.failures) = (document, 0);
                 state.error_log.reset();
-                self.cached.store(Some(Arc::new(CachedKeys { keys, loaded_at: Instant::now() })));
+                self.cached.store(Some(Arc::new(CachedKeys {
+                    keys,
+                    loaded_at: Instant::now(),
+                })));
                 refresh_after
             }
             Err(error) => {
                 if matches!(error, LoadError::Parse(KeySetError::NoUsableKeys)) {
-                    // The issuer has revoked its keys. Stop using them, and log that even if an error was just logged.
+                    // The issuer has revoked its keys. Stop using them, and log that even if an
+                    // error was just logged.
                     let had_keys = self.cached.swap(None).is_some();
                     if had_keys {
                         state.error_log.reset();
@@ -214,7 +245,8 @@ impl Shared {
                         source,
                         has_cached_keys,
                         error,
-                        "cannot load the JWKS, check jwt.jwks; cached keys stay in use for up to 24 hours"
+                        "cannot load the JWKS, check jwt.jwks; cached keys stay in use for up to \
+                         24 hours"
                     );
                 }
                 state.failures = state.failures.saturating_add(1);
@@ -230,9 +262,19 @@ impl Shared {
 
 /// Returns the unparsed JWKS, and the time until it should be downloaded again.
 async fn download(url: &JwksUrl) -> Result<(Vec<u8>, Duration), LoadError> {
-    let client = HttpClient::new(url.tls.as_ref(), Limits { timeout: FETCH_TIMEOUT, max_body_bytes: MAX_JWKS_BYTES });
-    let request = Request::get(&url.text).header(header::ACCEPT, "application/jwk-set+json, application/json");
-    let (head, body) = match client.send(request.body(Bytes::new()).map_err(RequestError::from)?).await {
+    let client = HttpClient::new(
+        url.tls.as_ref(),
+        Limits {
+            timeout: FETCH_TIMEOUT,
+            max_body_bytes: MAX_JWKS_BYTES,
+        },
+    );
+    let request = Request::get(&url.text)
+        .header(header::ACCEPT, "application/jwk-set+json, application/json");
+    let (head, body) = match client
+        .send(request.body(Bytes::new()).map_err(RequestError::from)?)
+        .await
+    {
         Err(error @ RequestError::Tls(_)) => return Err(LoadError::Tls(error)),
         result => result?.into_parts(),
     };
@@ -243,24 +285,41 @@ async fn download(url: &JwksUrl) -> Result<(Vec<u8>, Duration), LoadError> {
     }
 }
 
-/// Returns the response's lowest `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range. `no-cache` and `no-store`
-/// count as zero.
+/// Returns the response's lowest `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range.
+/// `no-cache` and `no-store` count as zero.
 fn cache_ttl(headers: &HeaderMap) -> Duration {
-    let lines = headers.get_all(header::CACHE_CONTROL).iter().filter_map(|line| line.to_str().ok());
-    let directives = lines.flat_map(|line| line.split(',')).map(|directive| directive.trim().to_ascii_lowercase());
-    let ages = directives.filter_map(|directive| match directive.split_once('=').unwrap_or((&directive, "")) {
-        ("no-store" | "no-cache", "") => Some(0),
-        ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
-        _ => None,
+    let lines = headers
+        .get_all(header::CACHE_CONTROL)
+        .iter()
+        .filter_map(|line| line.to_str().ok());
+    let directives = lines
+        .flat_map(|line| line.split(','))
+        .map(|directive| directive.trim().to_ascii_lowercase());
+    let ages = directives.filter_map(|directive| {
+        match directive.split_once('=').unwrap_or((&directive, "")) {
+            ("no-store" | "no-cache", "") => Some(0),
+            ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
+            _ => None,
+        }
     });
-    ages.min().map_or(DEFAULT_TTL, |seconds| Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)))
+    ages.min().map_or(DEFAULT_TTL, |seconds| {
+        Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS))
+    })
 }
 
 async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
     let limit = u64::try_from(MAX_JWKS_BYTES).unwrap_or(u64::MAX);
     let mut document = Vec::new();
-    tokio::fs::File::open(path).await?.take(limit + 1).read_to_end(&mut document).await?;
-    if document.len() > MAX_JWKS_BYTES { Err(LoadError::TooLarge) } else { Ok(document) }
+    tokio::fs::File::open(path)
+        .await?
+        .take(limit + 1)
+        .read_to_end(&mut document)
+        .await?;
+    if document.len() > MAX_JWKS_BYTES {
+        Err(LoadError::TooLarge)
+    } else {
+        Ok(document)
+    }
 }
 
 #[cfg(test)]
@@ -273,8 +332,7 @@ mod tests {
 
     use super::*;
 
-    const JWKS: &str =
-        r#"{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"a","x":"BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc"}]}"#;
+    const JWKS: &str = r#"{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"a","x":"BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc"}]}"#;
 
     fn start_cache(dir: &TempDir) -> Arc<KeyCache> {
         KeyCache::start(JwksSource::File(dir.path().join("jwks.json")))

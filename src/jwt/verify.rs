@@ -28,7 +28,8 @@ pub struct ClaimRules {
 }
 
 impl ClaimRules {
-    /// Sets every check explicitly. By default, jsonwebtoken ignores `nbf` and accepts a missing `iss` or `aud`.
+    /// Sets every check explicitly. By default, jsonwebtoken ignores `nbf` and accepts a missing
+    /// `iss` or `aud`.
     fn validation(&self, algorithm: Algorithm) -> Validation {
         let mut validation = Validation::new(algorithm);
         let mut required = vec!["exp"];
@@ -85,9 +86,10 @@ impl TokenError {
             Self::Malformed => "it is not a signed JWT",
             Self::UnsupportedAlgorithm => "its signature algorithm is not supported",
             Self::UnsupportedExtension => "it requires an unsupported extension",
-            Self::UnknownKey | Self::AlgorithmMismatch | Self::InvalidSignature | Self::NoMatchingKey => {
-                "it is not signed by a trusted key"
-            }
+            Self::UnknownKey
+            | Self::AlgorithmMismatch
+            | Self::InvalidSignature
+            | Self::NoMatchingKey => "it is not signed by a trusted key",
             Self::Expired => "it has expired or has no exp claim",
             Self::NotYetValid => "it is not valid yet",
             Self::WrongIssuer => "it is from another issuer",
@@ -102,7 +104,10 @@ impl TokenError {
 }
 
 impl From<jsonwebtoken::errors::Error> for TokenError {
-    #[expect(clippy::wildcard_enum_match_arm, reason = "all other errors concern the token's encoding")]
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "all other errors concern the token's encoding"
+    )]
     fn from(error: jsonwebtoken::errors::Error) -> Self {
         match error.kind() {
             ErrorKind::InvalidSignature => Self::InvalidSignature,
@@ -114,7 +119,9 @@ impl From<jsonwebtoken::errors::Error> for TokenError {
             ErrorKind::MissingRequiredClaim(name) if name == "iss" => Self::WrongIssuer,
             ErrorKind::MissingRequiredClaim(name) if name == "aud" => Self::WrongAudience,
             // An unknown `alg` is reported only as a failure to deserialize the header.
-            ErrorKind::Json(error) if error.to_string().starts_with("unknown variant") => Self::UnsupportedAlgorithm,
+            ErrorKind::Json(error) if error.to_string().starts_with("unknown variant") => {
+                Self::UnsupportedAlgorithm
+            }
             _ => Self::Malformed,
         }
     }
@@ -123,28 +130,47 @@ impl From<jsonwebtoken::errors::Error> for TokenError {
 /// Verifies `token` at the current system time and returns its claims.
 ///
 /// # Errors
-/// Fails if the token is malformed, or its signature, validity period, issuer or audience is not accepted.
-pub(crate) fn verify(token: &[u8], keys: &KeySet, rules: &ClaimRules) -> Result<VerifiedToken, TokenError> {
+/// Fails if the token is malformed, or its signature, validity period, issuer or audience is not
+/// accepted.
+pub(crate) fn verify(
+    token: &[u8],
+    keys: &KeySet,
+    rules: &ClaimRules,
+) -> Result<VerifiedToken, TokenError> {
     // Keys supplied by the token itself (`jwk`, `jku`, `x5c`) are ignored.
     let Header { alg, kid, .. } = parse_header(token)?;
     let kid = kid.as_deref();
-    let candidates: Vec<_> = keys.matching(kid).filter(|key| key.algorithms.contains(&alg)).collect();
+    let candidates: Vec<_> = keys
+        .matching(kid)
+        .filter(|key| key.algorithms.contains(&alg))
+        .collect();
     if candidates.is_empty() {
         let is_known = kid.is_some() && keys.matching(kid).next().is_some();
-        return Err(if is_known { TokenError::AlgorithmMismatch } else { TokenError::UnknownKey });
+        return Err(if is_known {
+            TokenError::AlgorithmMismatch
+        } else {
+            TokenError::UnknownKey
+        });
     }
     let validation = rules.validation(alg);
     for key in candidates {
-        match jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation).map_err(TokenError::from) {
+        match jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation)
+            .map_err(TokenError::from)
+        {
             Err(TokenError::InvalidSignature) => {}
             result => return result?.claims.into_identity(),
         }
     }
-    Err(if kid.is_some() { TokenError::InvalidSignature } else { TokenError::NoMatchingKey })
+    Err(if kid.is_some() {
+        TokenError::InvalidSignature
+    } else {
+        TokenError::NoMatchingKey
+    })
 }
 
-/// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never to grant access.
-/// The result is a [`VerifiedToken`] only because the CLI derives record IDs with the same code as the proxy.
+/// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never
+/// to grant access. The result is a [`VerifiedToken`] only because the CLI derives record IDs with
+/// the same code as the proxy.
 ///
 /// # Errors
 /// Fails if the token cannot be parsed.
@@ -168,13 +194,14 @@ fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
     Ok(header)
 }
 
-/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick different values.
+/// A token's payload. Duplicate names are rejected, because oncegate and the upstream might pick
+/// different values.
 #[derive(Default)]
 struct Claims(BTreeMap<String, Value>);
 
 impl Claims {
-    /// Returns the issuer and the claims that can identify a caller: non-empty strings and integers. Other values have
-    /// no canonical form or are not unique to a caller.
+    /// Returns the issuer and the claims that can identify a caller: non-empty strings and
+    /// integers. Other values have no canonical form or are not unique to a caller.
     fn into_identity(self) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),
@@ -184,12 +211,20 @@ impl Claims {
         };
         let claims = self.0.into_iter().filter_map(|(name, value)| match value {
             Value::String(text) if !text.is_empty() => Some((name, ClaimValue::Text(text))),
-            Value::Number(number) if !number.is_f64() => Some((name, ClaimValue::Integer(number.to_string()))),
-            Value::String(_) | Value::Number(_) | Value::Null | Value::Bool(_) | Value::Array(_) | Value::Object(_) => {
-                None
+            Value::Number(number) if !number.is_f64() => {
+                Some((name, ClaimValue::Integer(number.to_string())))
             }
+            Value::String(_)
+            | Value::Number(_)
+            | Value::Null
+            | Value::Bool(_)
+            | Value::Array(_)
+            | Value::Object(_) => None,
         });
-        Ok(VerifiedToken { issuer, claims: claims.collect() })
+        Ok(VerifiedToken {
+            issuer,
+            claims: claims.collect(),
+        })
     }
 }
 
@@ -241,8 +276,7 @@ mod tests {
     fn generate_keys() -> (Ed25519KeyPair, KeySet) {
         let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
         let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
-        let set =
-            json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": encode(pair.public_key().as_ref())}]});
+        let set = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": encode(pair.public_key().as_ref())}]});
         let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
         (pair, keys)
     }
@@ -263,7 +297,8 @@ mod tests {
 
     #[test]
     fn exp_and_nbf_allow_30_seconds_of_skew() {
-        // jsonwebtoken reads the system clock, so a result counts only if the second did not change during the check.
+        // jsonwebtoken reads the system clock, so a result counts only if the second did not change
+        // during the check.
         let check = |claims: fn(u64) -> serde_json::Value| loop {
             let now = get_current_timestamp();
             let result = check_signed(HEADER, &claims(now).to_string(), &ClaimRules::default());
@@ -272,31 +307,54 @@ mod tests {
             }
         };
         assert_eq!(check(|now| json!({"exp": now - 29})), Ok(()));
-        assert_eq!(check(|now| json!({"exp": now - 30})), Err(TokenError::Expired));
+        assert_eq!(
+            check(|now| json!({"exp": now - 30})),
+            Err(TokenError::Expired)
+        );
         assert_eq!(check(|now| json!({"exp": now as f64 - 29.5})), Ok(()));
         assert_eq!(check(|_| json!({})), Err(TokenError::Expired));
         assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 30})), Ok(()));
-        assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 31})), Err(TokenError::NotYetValid));
+        assert_eq!(
+            check(|now| json!({"exp": FUTURE, "nbf": now + 31})),
+            Err(TokenError::NotYetValid)
+        );
     }
 
     #[test]
     fn extreme_and_mistyped_times_do_not_overflow() {
         let check = |claims: String| check_signed(HEADER, &claims, &ClaimRules::default());
         let nested = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
-        let invalid =
-            ["-1", "-1e300", "1e300", "1e999", "18446744073709551616", "null", "true", "[]", "[1]", "{}", &nested];
+        let invalid = [
+            "-1",
+            "-1e300",
+            "1e300",
+            "1e999",
+            "18446744073709551616",
+            "null",
+            "true",
+            "[]",
+            "[1]",
+            "{}",
+            &nested,
+        ];
         for exp in invalid.into_iter().chain(["0", "0.4", "1"]) {
             assert!(check(format!(r#"{{"exp":{exp}}}"#)).is_err(), "{exp}");
         }
         for nbf in invalid.into_iter().chain(["18446744073709551615"]) {
-            assert!(check(format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#)).is_err(), "{nbf}");
+            assert!(
+                check(format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#)).is_err(),
+                "{nbf}"
+            );
         }
         assert_eq!(check(format!(r#"{{"exp":{},"nbf":0}}"#, u64::MAX)), Ok(()));
     }
 
     #[test]
     fn configured_issuer_and_audience_are_required() {
-        let rules = ClaimRules { issuer: Some("i".to_owned()), audience: vec!["a".to_owned()] };
+        let rules = ClaimRules {
+            issuer: Some("i".to_owned()),
+            audience: vec!["a".to_owned()],
+        };
         for (members, expected) in [
             (r#""iss":"i","aud":"a""#, Ok(())),
             (r#""aud":"a""#, Err(TokenError::WrongIssuer)),
@@ -306,7 +364,10 @@ mod tests {
             (r#""iss":"i""#, Err(TokenError::WrongAudience)),
             (r#""iss":"i","aud":[]"#, Err(TokenError::WrongAudience)),
             (r#""iss":"i","aud":1"#, Err(TokenError::WrongAudience)),
-            (r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#, Err(TokenError::Malformed)),
+            (
+                r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#,
+                Err(TokenError::Malformed),
+            ),
         ] {
             assert_eq!(
                 check_signed(HEADER, &format!(r#"{{"exp":{FUTURE},{members}}}"#), &rules),
@@ -318,12 +379,29 @@ mod tests {
 
     #[test]
     fn unsupported_headers_are_rejected() {
-        let check = |header: &str| check_signed(header, &format!(r#"{{"exp":{FUTURE}}}"#), &ClaimRules::default());
+        let check = |header: &str| {
+            check_signed(
+                header,
+                &format!(r#"{{"exp":{FUTURE}}}"#),
+                &ClaimRules::default(),
+            )
+        };
         for alg in ["none", "HS256", "RS512", "ES512", "Ed25519"] {
-            assert_eq!(check(&json!({"alg": alg}).to_string()), Err(TokenError::UnsupportedAlgorithm), "{alg}");
+            assert_eq!(
+                check(&json!({"alg": alg}).to_string()),
+                Err(TokenError::UnsupportedAlgorithm),
+                "{alg}"
+            );
         }
-        assert_eq!(check(r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#), Err(TokenError::UnsupportedExtension));
-        let nested = format!(r#"{{"alg":"EdDSA","jwk":{{"x":{}{}}}}}"#, "[".repeat(5000), "]".repeat(5000));
+        assert_eq!(
+            check(r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#),
+            Err(TokenError::UnsupportedExtension)
+        );
+        let nested = format!(
+            r#"{{"alg":"EdDSA","jwk":{{"x":{}{}}}}}"#,
+            "[".repeat(5000),
+            "]".repeat(5000)
+        );
         assert_eq!(check(&nested), Err(TokenError::Malformed));
     }
 
@@ -334,12 +412,21 @@ mod tests {
         let claims = r#"{"sub":-7,"iss":"\u0069","exp":1e10,"id":18446744073709551615,"a":"","b":1.0,"c":["x"]}"#;
         let token = sign(&pair, HEADER, claims);
         let expected = [
-            ("id".to_owned(), ClaimValue::Integer("18446744073709551615".to_owned())),
+            (
+                "id".to_owned(),
+                ClaimValue::Integer("18446744073709551615".to_owned()),
+            ),
             ("iss".to_owned(), ClaimValue::Text("i".to_owned())),
             ("sub".to_owned(), ClaimValue::Integer("-7".to_owned())),
         ];
-        for identity in [verify(token.as_bytes(), &keys, &ClaimRules::default()), unverified_claims(token.as_bytes())] {
-            assert!(identity.is_ok_and(|identity| identity.issuer == "i" && identity.claims == expected));
+        for identity in [
+            verify(token.as_bytes(), &keys, &ClaimRules::default()),
+            unverified_claims(token.as_bytes()),
+        ] {
+            assert!(
+                identity
+                    .is_ok_and(|identity| identity.issuer == "i" && identity.claims == expected)
+            );
         }
     }
 
@@ -355,9 +442,21 @@ mod tests {
         let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
         for alg in ["RS256", "PS256", "ES256", "ES384", "EdDSA"] {
             for length in [0, 1, 64, 96, 256] {
-                let parts = [json!({"alg": alg}).to_string(), json!({"exp": FUTURE}).to_string(), "\0".repeat(length)];
-                let result = verify(parts.map(encode).join(".").as_bytes(), &keys, &ClaimRules::default());
-                assert_eq!(result.map(drop), Err(TokenError::NoMatchingKey), "{alg} {length}");
+                let parts = [
+                    json!({"alg": alg}).to_string(),
+                    json!({"exp": FUTURE}).to_string(),
+                    "\0".repeat(length),
+                ];
+                let result = verify(
+                    parts.map(encode).join(".").as_bytes(),
+                    &keys,
+                    &ClaimRules::default(),
+                );
+                assert_eq!(
+                    result.map(drop),
+                    Err(TokenError::NoMatchingKey),
+                    "{alg} {length}"
+                );
             }
         }
     }
@@ -367,7 +466,12 @@ mod tests {
         let (pair, keys) = generate_keys();
         let claims = format!(r#"{{"exp":{FUTURE}}}"#);
         let check = |pair: &Ed25519KeyPair, header: &str| {
-            verify(sign(pair, header, &claims).as_bytes(), &keys, &ClaimRules::default()).map(drop)
+            verify(
+                sign(pair, header, &claims).as_bytes(),
+                &keys,
+                &ClaimRules::default(),
+            )
+            .map(drop)
         };
         let (untrusted, _) = generate_keys();
         assert_eq!(check(&pair, HEADER), Ok(()));
@@ -375,24 +479,44 @@ mod tests {
         for (rejection, needs_refresh, header) in [
             (TokenError::UnknownKey, true, r#"{"alg":"EdDSA","kid":"l"}"#),
             (TokenError::UnknownKey, true, r#"{"alg":"ES256"}"#),
-            (TokenError::AlgorithmMismatch, false, r#"{"alg":"ES256","kid":"k"}"#),
+            (
+                TokenError::AlgorithmMismatch,
+                false,
+                r#"{"alg":"ES256","kid":"k"}"#,
+            ),
         ] {
             assert_eq!(check(&pair, header), Err(rejection), "{header}");
             assert_eq!(rejection.needs_key_refresh(), needs_refresh);
         }
         assert_eq!(check(&untrusted, HEADER), Err(TokenError::InvalidSignature));
-        assert_eq!(check(&untrusted, r#"{"alg":"EdDSA"}"#), Err(TokenError::NoMatchingKey));
-        assert!(TokenError::NoMatchingKey.needs_key_refresh() && !TokenError::InvalidSignature.needs_key_refresh());
+        assert_eq!(
+            check(&untrusted, r#"{"alg":"EdDSA"}"#),
+            Err(TokenError::NoMatchingKey)
+        );
+        assert!(
+            TokenError::NoMatchingKey.needs_key_refresh()
+                && !TokenError::InvalidSignature.needs_key_refresh()
+        );
     }
 
     /// Generates token-shaped strings with corrupted JSON and separators.
     fn token_like() -> impl Strategy<Value = String> {
-        let json = r#"\{?("(alg|kid|crit|exp|aud|iss|sub)"|"EdDSA"|"k"|[:,{}"\[\]0-9a-z\\.e-]){0,12}\}?"#;
-        (json, json, prop::collection::vec(any::<u8>(), 0..80), "[.=]{0,2}").prop_map(
-            |(header, claims, signature, extra)| {
-                format!("{}.{}{extra}.{}", encode(header), encode(claims), encode(signature))
-            },
+        let json =
+            r#"\{?("(alg|kid|crit|exp|aud|iss|sub)"|"EdDSA"|"k"|[:,{}"\[\]0-9a-z\\.e-]){0,12}\}?"#;
+        (
+            json,
+            json,
+            prop::collection::vec(any::<u8>(), 0..80),
+            "[.=]{0,2}",
         )
+            .prop_map(|(header, claims, signature, extra)| {
+                format!(
+                    "{}.{}{extra}.{}",
+                    encode(header),
+                    encode(claims),
+                    encode(signature)
+                )
+            })
     }
 
     proptest! {
@@ -428,9 +552,13 @@ mod tests {
         let (pair, keys) = generate_keys();
         let good = sign(&pair, HEADER, &format!(r#"{{"exp":{FUTURE}}}"#));
         assert!(verify(good.as_bytes(), &keys, &ClaimRules::default()).is_ok());
-        for malformed in
-            [format!("{good}="), format!(" {good}"), format!("{good}."), format!(".{good}"), format!("{good}\n")]
-        {
+        for malformed in [
+            format!("{good}="),
+            format!(" {good}"),
+            format!("{good}."),
+            format!(".{good}"),
+            format!("{good}\n"),
+        ] {
             assert_eq!(
                 verify(malformed.as_bytes(), &keys, &ClaimRules::default()).map(drop),
                 Err(TokenError::Malformed),

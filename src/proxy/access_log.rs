@@ -1,7 +1,7 @@
 //! Collects the access log line, request metrics and server span for one request.
 //!
-//! Keys, credentials, queries and bodies are never logged. The route template is logged instead of the path, which
-//! could contain any of them, unless `log.path` is set.
+//! Keys, credentials, queries and bodies are never logged. The route template is logged instead of
+//! the path, which could contain any of them, unless `log.path` is set.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -27,8 +27,9 @@ use crate::{
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 
-/// The access log entry, request metrics and server span of one request. Each stage of the request adds what it knows.
-/// All three are completed on drop: after the last response byte, or when the client disconnects.
+/// The access log entry, request metrics and server span of one request. Each stage of the request
+/// adds what it knows. All three are completed on drop: after the last response byte, or when the
+/// client disconnects.
 #[derive(Debug)]
 pub(crate) struct AccessLog {
     started: Instant,
@@ -91,8 +92,13 @@ impl AccessLog {
         Self {
             started: Instant::now(),
             method: request.method().clone(),
-            path: config.settings.log_path.then(|| format!("{:.1024}", request.uri().path())),
-            client: client::find_address(peer, request.headers(), |address| is_trusted(&config, address)),
+            path: config
+                .settings
+                .log_path
+                .then(|| format!("{:.1024}", request.uri().path())),
+            client: client::find_address(peer, request.headers(), |address| {
+                is_trusted(&config, address)
+            }),
             trace: None,
             span: RequestSpan::default(),
             request_id: None,
@@ -110,7 +116,8 @@ impl AccessLog {
         }
     }
 
-    /// Records the matched route, the request ID and the trace ID. Omits an ID that would reveal the idempotency key.
+    /// Records the matched route, the request ID and the trace ID. Omits an ID that would reveal
+    /// the idempotency key.
     pub(super) fn set_route(
         &mut self,
         route: &Arc<Route>,
@@ -120,7 +127,9 @@ impl AccessLog {
     ) {
         if parts.headers.contains_key(REQUEST_ID) || parts.headers.contains_key(TRACEPARENT) {
             let keys = sent_keys(&route.policy.key, parts, admission);
-            self.request_id = keys.as_ref().and_then(|keys| request_id(&parts.headers, keys));
+            self.request_id = keys
+                .as_ref()
+                .and_then(|keys| request_id(&parts.headers, keys));
             self.trace = keys.as_ref().and_then(|keys| trace(&parts.headers, keys));
         }
         self.route = Some(Arc::clone(route));
@@ -146,7 +155,9 @@ impl AccessLog {
     }
 
     pub(super) fn trace_id(&self) -> Option<TraceId> {
-        self.span.trace_id().or(self.trace.map(|context| context.trace))
+        self.span
+            .trace_id()
+            .or(self.trace.map(|context| context.trace))
     }
 
     pub(super) fn set_problem(&mut self, problem: ProblemType, outcome: RequestOutcome) {
@@ -157,22 +168,28 @@ impl AccessLog {
     /// Records an unprotected upstream call. `Execution` records protected calls itself.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;
-        self.route_metrics.upstream.get(status.into()).observe(elapsed);
+        self.route_metrics
+            .upstream
+            .get(status.into())
+            .observe(elapsed);
     }
 
     pub(super) fn set_idempotency_status(&mut self, idempotency_status: IdempotencyStatus) {
         self.idempotency_status = Some(idempotency_status);
     }
 
-    /// Returns whether the idempotency rules produced the response, as opposed to forwarding the request unchanged.
+    /// Returns whether the idempotency rules produced the response, as opposed to forwarding the
+    /// request unchanged.
     pub(crate) fn is_protected(&self) -> bool {
-        self.idempotency_status.is_some_and(|status| status != IdempotencyStatus::Unprotected)
+        self.idempotency_status
+            .is_some_and(|status| status != IdempotencyStatus::Unprotected)
     }
 
     /// Records the status and the proxy's overhead, just before the response head is sent.
     pub(crate) fn record_response(&mut self, status: StatusCode) {
         self.status = Some(status);
-        self.route_metrics.record_outcome(self.outcome, self.timings.overhead(self.started.elapsed()));
+        self.route_metrics
+            .record_outcome(self.outcome, self.timings.overhead(self.started.elapsed()));
     }
 
     pub(crate) fn record_body_bytes(&mut self, bytes: usize) {
@@ -193,7 +210,8 @@ impl AccessLog {
 
     fn write(&self, total: Duration, outcome: Option<&'static str>) {
         let millis = |duration: Duration| (duration.as_secs_f64() * 1e6).round() / 1e3;
-        let unless_zero = |duration: Duration| (duration > Duration::ZERO).then(|| millis(duration));
+        let unless_zero =
+            |duration: Duration| (duration > Duration::ZERO).then(|| millis(duration));
         let route = self.route.as_ref();
         let is_abandoned = self.outcome == RequestOutcome::Abandoned;
         tracing::info!(
@@ -219,35 +237,55 @@ impl AccessLog {
     }
 }
 
-/// Returns the values that the client sent as keys, or `None` if the body may contain one that has not been extracted.
+/// Returns the values that the client sent as keys, or `None` if the body may contain one that has
+/// not been extracted.
 fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<Vec<Vec<u8>>> {
     let mut keys = Vec::new();
     for field in rules.fields() {
         match field {
             FieldSource::Header(name) => {
-                keys.extend(parts.headers.get_all(name).iter().map(|line| line.as_bytes().to_vec()));
+                keys.extend(
+                    parts
+                        .headers
+                        .get_all(name)
+                        .iter()
+                        .map(|line| line.as_bytes().to_vec()),
+                );
             }
             FieldSource::Query(name) => {
-                let pairs = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
-                keys.extend(pairs.filter(|(found, _)| found == name).map(|(_, value)| value.as_bytes().to_vec()));
+                let pairs =
+                    form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+                keys.extend(
+                    pairs
+                        .filter(|(found, _)| found == name)
+                        .map(|(_, value)| value.as_bytes().to_vec()),
+                );
             }
             FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => match admission {
                 Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
-                    keys.extend(key.parts().filter(|_| !key.is_request_hash()).map(|part| part.as_bytes().to_vec()));
+                    keys.extend(
+                        key.parts()
+                            .filter(|_| !key.is_request_hash())
+                            .map(|part| part.as_bytes().to_vec()),
+                    );
                 }
                 Admission::Passthrough(_) | Admission::Reject(Rejection::KeyMissing) => {}
-                Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => return None,
+                Admission::Reject(_) | Admission::Shadow(Err(_)) | Admission::NeedsBody => {
+                    return None;
+                }
             },
         }
     }
     Some(keys)
 }
 
-/// Returns `X-Request-Id`, unless logging it would reveal the idempotency key. Some clients use one value for both.
+/// Returns `X-Request-Id`, unless logging it would reveal the idempotency key. Some clients use one
+/// value for both.
 fn request_id(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<String> {
     const MAX_LENGTH: usize = 128;
     let id = headers.get(REQUEST_ID)?.to_str().ok()?;
-    let is_valid = !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());
+    let is_valid =
+        !id.is_empty() && id.len() <= MAX_LENGTH && id.bytes().all(|byte| byte.is_ascii_graphic());
     let min_key_length = 0;
     (is_valid && !reveals_key(id, min_key_length, keys)).then(|| id.to_owned())
 }
@@ -260,11 +298,16 @@ fn trace(headers: &HeaderMap, keys: &[Vec<u8>]) -> Option<TraceContext> {
     let text = context.to_string();
     // The format is `version-traceid-parentid-flags`. Only the two IDs can hold a key.
     let mut ids = text.split('-').skip(1).take(2);
-    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) { None } else { Some(context) }
+    if ids.any(|id| reveals_key(id, MIN_KEY_LENGTH, keys)) {
+        None
+    } else {
+        Some(context)
+    }
 }
 
-/// Returns whether `value` is part of one of `keys`, or contains a key of at least `min_key_length` characters. Ignores
-/// case and punctuation, because UUIDs are written both with and without dashes.
+/// Returns whether `value` is part of one of `keys`, or contains a key of at least `min_key_length`
+/// characters. Ignores case and punctuation, because UUIDs are written both with and without
+/// dashes.
 fn reveals_key(value: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
     let normalize = |text: &[u8]| {
         let alphanumeric = text.iter().filter(|byte| byte.is_ascii_alphanumeric());
@@ -272,7 +315,8 @@ fn reveals_key(value: &str, min_key_length: usize, keys: &[Vec<u8>]) -> bool {
     };
     keys.iter().any(|key| {
         let (value, key) = (normalize(value.as_bytes()), normalize(key));
-        memmem::find(&key, &value).is_some() || (key.len() >= min_key_length && memmem::find(&value, &key).is_some())
+        memmem::find(&key, &value).is_some()
+            || (key.len() >= min_key_length && memmem::find(&value, &key).is_some())
     })
 }
 
@@ -281,9 +325,13 @@ impl Drop for AccessLog {
         let total = self.started.elapsed();
         if self.status.is_none() {
             self.outcome = RequestOutcome::Abandoned;
-            self.route_metrics.record_outcome(RequestOutcome::Abandoned, self.timings.overhead(total));
+            self.route_metrics
+                .record_outcome(RequestOutcome::Abandoned, self.timings.overhead(total));
         }
-        self.route_metrics.durations.get(self.outcome).observe(total);
+        self.route_metrics
+            .durations
+            .get(self.outcome)
+            .observe(total);
         let outcome = self.outcome_label();
         self.write(total, outcome);
         let is_abandoned = self.outcome == RequestOutcome::Abandoned;

@@ -1,7 +1,7 @@
 //! HTTP body types, and functions that buffer a body within size, time and memory limits.
 //!
-//! An *upload* is a client's request body. When memory is short, the budget *sheds* incomplete uploads: it frees their
-//! buffers, and their requests are rejected.
+//! An *upload* is a client's request body. When memory is short, the budget *sheds* incomplete
+//! uploads: it frees their buffers, and their requests are rejected.
 
 mod buffer;
 mod peek;
@@ -36,10 +36,12 @@ use crate::{
 /// The body type of every response sent to a client.
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
-/// How much of a response hyper queues for an HTTP/2 stream. With the default settings, HTTP/1 queues as much.
+/// How much of a response hyper queues for an HTTP/2 stream. With the default settings, HTTP/1
+/// queues as much.
 pub(crate) const SEND_BUFFER_BYTES: usize = 64 << 10;
 
-/// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does not time out.
+/// How much each received byte extends the deadline. An upload that delivers 1 KiB per second does
+/// not time out.
 const MAX_TIME_PER_BYTE: Duration = Duration::from_nanos(1_000_000_000 / 1024);
 
 const NO_MEMORY: Rejection = Rejection::Overloaded(Overload::BodyMemory);
@@ -56,15 +58,21 @@ pub(crate) struct StreamingMemory {
 /// Returns the approximate memory of `headers`.
 pub(crate) fn header_bytes(headers: &HeaderMap) -> usize {
     const ENTRY_BYTES: usize = 64;
-    headers.iter().map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len()).sum()
+    headers
+        .iter()
+        .map(|(name, value)| ENTRY_BYTES + name.as_str().len() + value.len())
+        .sum()
 }
 
 /// Returns a body that consists of `bytes`.
 pub(super) fn full(bytes: Bytes) -> Body {
-    Full::new(bytes).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes)
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
-/// Returns a body of known length that consists of `parts`. A copy of them would not count against the budget.
+/// Returns a body of known length that consists of `parts`. A copy of them would not count against
+/// the budget.
 pub(super) fn concatenated(parts: impl IntoIterator<Item = Bytes>) -> Body {
     Concatenated(parts.into_iter().filter(|part| !part.is_empty()).collect()).boxed_unsync()
 }
@@ -75,7 +83,10 @@ impl http_body::Body for Concatenated {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         Poll::Ready(self.0.pop_front().map(Frame::data).map(Ok))
     }
 
@@ -90,11 +101,13 @@ impl http_body::Body for Concatenated {
 
 /// Returns a body that consists of `bytes` followed by `trailers`.
 ///
-/// The body reports no length. Otherwise hyper would use `Content-Length` on HTTP/1.1 and omit the trailers.
+/// The body reports no length. Otherwise hyper would use `Content-Length` on HTTP/1.1 and omit the
+/// trailers.
 pub(super) fn with_trailers(bytes: Bytes, trailers: &HeaderList) -> Body {
     let mut map = HeaderMap::new();
     for (name, value) in trailers {
-        // `append` would panic at the map's size limit (tens of thousands of entries). Drop the excess instead.
+        // `append` would panic at the map's size limit (tens of thousands of entries). Drop the
+        // excess instead.
         let _ = map.try_append(name.clone(), value.clone());
     }
     let frames = [Ok(Frame::data(bytes)), Ok(Frame::trailers(map))];
@@ -102,11 +115,14 @@ pub(super) fn with_trailers(bytes: Bytes, trailers: &HeaderList) -> Body {
 }
 
 /// A client's request body. A truncated body must end with an error.
-pub(crate) trait Upload: http_body::Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static {
+pub(crate) trait Upload:
+    http_body::Body<Data = Bytes, Error = BoxError> + Send + Unpin + 'static
+{
     /// Returns whether the body has been read to its end.
     fn is_fully_read(&self) -> bool;
 
-    /// Returns the approximate memory in bytes of the request's head, which is held for as long as the upload lasts.
+    /// Returns the approximate memory in bytes of the request's head, which is held for as long as
+    /// the upload lasts.
     fn head_bytes(&self) -> usize {
         0
     }
@@ -119,20 +135,32 @@ pub(crate) struct CheckedBody<B> {
     is_http2: bool,
     ended: bool,
     head_bytes: usize,
-    /// The chunk that completes `Content-Length`. It is withheld until the stream ends properly, because the upstream
-    /// would treat the request as complete on receiving it.
+    /// The chunk that completes `Content-Length`. It is withheld until the stream ends properly,
+    /// because the upstream would treat the request as complete on receiving it.
     final_chunk: Option<Bytes>,
 }
 
 impl<B> CheckedBody<B> {
     pub(crate) fn new(body: B, version: Version) -> Self {
-        Self { body, is_http2: version == Version::HTTP_2, ended: false, head_bytes: 0, final_chunk: None }
+        Self {
+            body,
+            is_http2: version == Version::HTTP_2,
+            ended: false,
+            head_bytes: 0,
+            final_chunk: None,
+        }
     }
 
     /// Wraps the body of the request with this head.
     pub(crate) fn for_request(body: B, head: &Parts) -> Self {
-        let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        Self { head_bytes: header_bytes(&head.headers) + target, ..Self::new(body, head.version) }
+        let target = head
+            .uri
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len());
+        Self {
+            head_bytes: header_bytes(&head.headers) + target,
+            ..Self::new(body, head.version)
+        }
     }
 }
 
@@ -158,7 +186,10 @@ where
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         if self.ended {
             return Poll::Ready(None);
         }
@@ -167,7 +198,8 @@ where
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
                         // The size hint is what remains of `Content-Length`.
-                        let completes_length = self.is_http2 && self.body.size_hint().exact() == Some(0);
+                        let completes_length =
+                            self.is_http2 && self.body.size_hint().exact() == Some(0);
                         let is_withheld = completes_length && !self.body.is_end_stream();
                         if !is_withheld {
                             return Poll::Ready(Some(Ok(Frame::data(data))));
@@ -175,8 +207,8 @@ where
                         self.final_chunk = Some(data);
                     }
                     Err(trailers) => {
-                        // Trailers complete the stream, even if a reset follows. They are dropped if the body has a
-                        // `Content-Length`, since that framing cannot carry them.
+                        // Trailers complete the stream, even if a reset follows. They are dropped
+                        // if the body has a `Content-Length`, since that framing cannot carry them.
                         self.ended = true;
                         let frame = self.final_chunk.take().map_or(trailers, Frame::data);
                         return Poll::Ready(Some(Ok(frame)));
@@ -208,12 +240,12 @@ where
     }
 }
 
-/// Reads the whole body of a protected request and discards its trailers. The result counts against `memory` until its
-/// last clone is dropped.
+/// Reads the whole body of a protected request and discards its trailers. The result counts against
+/// `memory` until its last clone is dropped.
 ///
 /// # Errors
-/// Fails if the body exceeds `limit` or the memory budget, is truncated, falls `timeout` behind the minimum rate, or is
-/// shed to make room for other requests.
+/// Fails if the body exceeds `limit` or the memory budget, is truncated, falls `timeout` behind the
+/// minimum rate, or is shed to make room for other requests.
 pub(super) async fn buffer_request(
     body: &mut impl Upload,
     limit: u64,
@@ -225,7 +257,11 @@ pub(super) async fn buffer_request(
     }
     let started = Instant::now();
     let mut buffer = RequestBuffer::new(memory, body.head_bytes(), started);
-    let mut deadline = UploadDeadline { at: started + timeout, timeout, credited_bytes: 0 };
+    let mut deadline = UploadDeadline {
+        at: started + timeout,
+        timeout,
+        credited_bytes: 0,
+    };
     loop {
         let frame = if let Some(frame) = poll_immediate(body.frame()).await {
             frame
@@ -234,9 +270,13 @@ pub(super) async fn buffer_request(
             // Boxed because it is rarely needed: most bodies arrive together with their head.
             Box::pin(wait_for_frame(body, &mut buffer, deadline.at)).await?
         };
-        let Some(frame) = frame else { return buffer.finish().await.ok_or(NO_MEMORY) };
+        let Some(frame) = frame else {
+            return buffer.finish().await.ok_or(NO_MEMORY);
+        };
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
-        let Ok(data) = frame.into_data() else { continue };
+        let Ok(data) = frame.into_data() else {
+            continue;
+        };
         if buffer.length() + data.len() as u64 > limit {
             return Err(Rejection::RequestTooLarge { limit });
         }
@@ -254,16 +294,18 @@ struct UploadDeadline {
 }
 
 impl UploadDeadline {
-    /// Adds time for each new byte of an upload that now has `length` bytes. The deadline is never more than `timeout`
-    /// away, so that a fast start does not allow a long stall.
+    /// Adds time for each new byte of an upload that now has `length` bytes. The deadline is never
+    /// more than `timeout` away, so that a fast start does not allow a long stall.
     fn extend(&mut self, length: u64) {
-        let credit = MAX_TIME_PER_BYTE * u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
+        let credit =
+            MAX_TIME_PER_BYTE * u32::try_from(length - self.credited_bytes).unwrap_or(u32::MAX);
         self.at = (self.at + credit).min(Instant::now() + self.timeout);
         self.credited_bytes = length;
     }
 }
 
-/// Waits for the next frame of `body`. Fails at `deadline`, or if the budget sheds the upload or has no room for it.
+/// Waits for the next frame of `body`. Fails at `deadline`, or if the budget sheds the upload or
+/// has no room for it.
 async fn wait_for_frame(
     body: &mut impl Upload,
     buffer: &mut RequestBuffer<'_>,
@@ -272,18 +314,23 @@ async fn wait_for_frame(
     // An upload whose data has all arrived must not be shed.
     let may_shed = !body.is_end_stream();
     let next = timeout_at(deadline, body.frame());
-    let frame = if may_shed { buffer.lend_during(next).await.ok_or(NO_MEMORY)? } else { next.await };
+    let frame = if may_shed {
+        buffer.lend_during(next).await.ok_or(NO_MEMORY)?
+    } else {
+        next.await
+    };
     frame.map_err(|_| Rejection::RequestTimeout)
 }
 
-/// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body makes hyper send `100
-/// Continue`, so it must not be drained when the request is rejected.
+/// Returns whether the client sent `Expect: 100-continue` (RFC 9110 §10.1.1). Reading such a body
+/// makes hyper send `100 Continue`, so it must not be drained when the request is rejected.
 pub(super) fn expects_continue(headers: &HeaderMap) -> bool {
-    list(headers, header::EXPECT).any(|expectation| expectation.eq_ignore_ascii_case(b"100-continue"))
+    list(headers, header::EXPECT)
+        .any(|expectation| expectation.eq_ignore_ascii_case(b"100-continue"))
 }
 
-/// Discards a bounded amount of a rejected request's body. Closing with unread input would reset the connection and
-/// could lose the response (RFC 9112 §9.6).
+/// Discards a bounded amount of a rejected request's body. Closing with unread input would reset
+/// the connection and could lose the response (RFC 9112 §9.6).
 ///
 /// Returns `false` if the end was not reached, in which case the connection must be closed.
 pub(super) async fn drain<B>(mut body: B) -> bool
@@ -303,10 +350,13 @@ where
         }
         false
     };
-    tokio::time::timeout(TIMEOUT, reading).await.unwrap_or(false)
+    tokio::time::timeout(TIMEOUT, reading)
+        .await
+        .unwrap_or(false)
 }
 
-/// Returns the `Trailer` header value for `trailers`. hyper sends no HTTP/1.1 trailers without that header.
+/// Returns the `Trailer` header value for `trailers`. hyper sends no HTTP/1.1 trailers without that
+/// header.
 pub(super) fn trailer_names(trailers: &HeaderList) -> Option<HeaderValue> {
     let mut names: Vec<&str> = Vec::new();
     for (name, _) in trailers {
@@ -314,7 +364,11 @@ pub(super) fn trailer_names(trailers: &HeaderList) -> Option<HeaderValue> {
             names.push(name.as_str());
         }
     }
-    if names.is_empty() { None } else { HeaderValue::from_str(&names.join(", ")).ok() }
+    if names.is_empty() {
+        None
+    } else {
+        HeaderValue::from_str(&names.join(", ")).ok()
+    }
 }
 
 #[cfg(test)]
@@ -340,15 +394,25 @@ mod tests {
     }
 
     fn script(frames: &[&'static str]) -> ScriptedBody {
-        let frames = frames.iter().map(|text| Ok(Frame::data(Bytes::from_static(text.as_bytes())))).collect();
-        ScriptedBody { frames, stalls: false, ends_cleanly: true }
+        let frames = frames
+            .iter()
+            .map(|text| Ok(Frame::data(Bytes::from_static(text.as_bytes()))))
+            .collect();
+        ScriptedBody {
+            frames,
+            stalls: false,
+            ends_cleanly: true,
+        }
     }
 
     impl http_body::Body for ScriptedBody {
         type Data = Bytes;
         type Error = BoxError;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
             match self.frames.pop_front() {
                 Some(frame) => Poll::Ready(Some(frame.map_err(Into::into))),
                 None if self.stalls => Poll::Pending,
@@ -363,16 +427,34 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    async fn collected(body: ScriptedBody, limit: u64, memory: &MemoryBudget) -> Result<Bytes, Rejection> {
-        buffer_request(&mut CheckedBody::new(body, Version::HTTP_11), limit, SECOND, memory).await
+    async fn collected(
+        body: ScriptedBody,
+        limit: u64,
+        memory: &MemoryBudget,
+    ) -> Result<Bytes, Rejection> {
+        buffer_request(
+            &mut CheckedBody::new(body, Version::HTTP_11),
+            limit,
+            SECOND,
+            memory,
+        )
+        .await
     }
 
     #[tokio::test]
     async fn request_body_is_buffered_up_to_limit() {
         let memory = MemoryBudget::new(100);
         assert_eq!(collected(script(&[]), 0, &memory).await.unwrap(), "");
-        assert_eq!(collected(script(&["ab", "", "c"]), 3, &memory).await.unwrap(), "abc");
-        assert_eq!(collected(script(&["ab", "cd"]), 3, &memory).await, Err(Rejection::RequestTooLarge { limit: 3 }));
+        assert_eq!(
+            collected(script(&["ab", "", "c"]), 3, &memory)
+                .await
+                .unwrap(),
+            "abc"
+        );
+        assert_eq!(
+            collected(script(&["ab", "cd"]), 3, &memory).await,
+            Err(Rejection::RequestTooLarge { limit: 3 })
+        );
     }
 
     #[tokio::test]
@@ -380,28 +462,49 @@ mod tests {
         let memory = MemoryBudget::new(100);
         let mut broken = script(&["ab"]);
         broken.frames.push_back(Err("reset"));
-        assert_eq!(collected(broken, 9, &memory).await, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
+        assert_eq!(
+            collected(broken, 9, &memory).await,
+            Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken))
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_request_body_times_out() {
-        let stalled = ScriptedBody { stalls: true, ..script(&["ab"]) };
-        assert_eq!(collected(stalled, 9, &MemoryBudget::new(100)).await, Err(Rejection::RequestTimeout));
+        let stalled = ScriptedBody {
+            stalls: true,
+            ..script(&["ab"])
+        };
+        assert_eq!(
+            collected(stalled, 9, &MemoryBudget::new(100)).await,
+            Err(Rejection::RequestTimeout)
+        );
     }
 
-    /// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length and the seconds
-    /// taken.
-    async fn paced_upload(first: usize, per_second: usize, count: usize) -> (Result<usize, Rejection>, u64) {
+    /// Uploads `first` bytes at once, and then `count` times `per_second` bytes. Returns the length
+    /// and the seconds taken.
+    async fn paced_upload(
+        first: usize,
+        per_second: usize,
+        count: usize,
+    ) -> (Result<usize, Rejection>, u64) {
         use futures_util::{StreamExt, stream};
         let frame = |length| Ok::<_, BoxError>(Frame::data(Bytes::from(vec![0; length])));
         let rest = stream::iter(0..count).then(move |_| async move {
             tokio::time::sleep(SECOND).await;
             frame(per_second)
         });
-        let mut body =
-            CheckedBody::new(StreamBody::new(stream::iter([frame(first)]).chain(rest).boxed()), Version::HTTP_11);
+        let mut body = CheckedBody::new(
+            StreamBody::new(stream::iter([frame(first)]).chain(rest).boxed()),
+            Version::HTTP_11,
+        );
         let started = Instant::now();
-        let result = buffer_request(&mut body, 32 << 20, 60 * SECOND, &MemoryBudget::new(256 << 20)).await;
+        let result = buffer_request(
+            &mut body,
+            32 << 20,
+            60 * SECOND,
+            &MemoryBudget::new(256 << 20),
+        )
+        .await;
         (result.map(|bytes| bytes.len()), started.elapsed().as_secs())
     }
 
@@ -409,8 +512,14 @@ mod tests {
     async fn upload_times_out_only_below_the_minimum_rate() {
         assert_eq!(paced_upload(0, 10_000, 80).await, (Ok(800_000), 80));
         assert_eq!(paced_upload(0, 1024, 1000).await, (Ok(1_024_000), 1000));
-        assert_eq!(paced_upload(0, 500, 1000).await, (Err(Rejection::RequestTimeout), 116));
-        assert_eq!(paced_upload(10 << 20, 1, 1000).await, (Err(Rejection::RequestTimeout), 60));
+        assert_eq!(
+            paced_upload(0, 500, 1000).await,
+            (Err(Rejection::RequestTimeout), 116)
+        );
+        assert_eq!(
+            paced_upload(10 << 20, 1, 1000).await,
+            (Err(Rejection::RequestTimeout), 60)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -419,11 +528,32 @@ mod tests {
         let memory = MemoryBudget::new(8 << 20);
         let mib: &'static str = "x".repeat(1 << 20).leak();
         let body = |count: usize| script(&vec![mib; count]);
-        let stalled = |count| Box::pin(collected(ScriptedBody { stalls: true, ..body(count) }, 32 << 20, &memory));
+        let stalled = |count| {
+            Box::pin(collected(
+                ScriptedBody {
+                    stalls: true,
+                    ..body(count)
+                },
+                32 << 20,
+                &memory,
+            ))
+        };
         let (mut small, mut large) = (stalled(1), stalled(3));
-        assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, None));
+        assert_eq!(
+            (
+                poll_immediate(&mut small).await,
+                poll_immediate(&mut large).await
+            ),
+            (None, None)
+        );
         let running = collected(body(4), 32 << 20, &memory).await.unwrap();
-        assert_eq!((poll_immediate(&mut small).await, poll_immediate(&mut large).await), (None, Some(REFUSED)));
+        assert_eq!(
+            (
+                poll_immediate(&mut small).await,
+                poll_immediate(&mut large).await
+            ),
+            (None, Some(REFUSED))
+        );
         assert_eq!(collected(body(2), 32 << 20, &memory).await, REFUSED);
         assert!(collected(body(1), 32 << 20, &memory).await.is_ok());
         drop(running);
@@ -434,29 +564,64 @@ mod tests {
     async fn memory_budget_is_enforced_and_released() {
         let memory = MemoryBudget::new(4);
         let buffered = collected(script(&["abc"]), 9, &memory).await.unwrap();
-        assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+        assert_eq!(
+            collected(script(&["de"]), 9, &memory).await,
+            Err(Rejection::Overloaded(Overload::BodyMemory))
+        );
         drop(buffered);
-        assert_eq!(collected(script(&["defg"]), 9, &memory).await.unwrap(), "defg");
+        assert_eq!(
+            collected(script(&["defg"]), 9, &memory).await.unwrap(),
+            "defg"
+        );
         memory.resize(1);
-        assert_eq!(collected(script(&["de"]), 9, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
+        assert_eq!(
+            collected(script(&["de"]), 9, &memory).await,
+            Err(Rejection::Overloaded(Overload::BodyMemory))
+        );
     }
 
     #[tokio::test]
     async fn chunks_are_joined_across_blocks() {
-        let chunks =
-            [("a", 16_383), ("b", 1), ("c", 40_000), ("d", 7)].map(|(text, count)| &*text.repeat(count).leak());
-        assert_eq!(collected(script(&chunks), 1 << 20, &MemoryBudget::new(1 << 20)).await.unwrap(), chunks.concat());
+        let chunks = [("a", 16_383), ("b", 1), ("c", 40_000), ("d", 7)]
+            .map(|(text, count)| &*text.repeat(count).leak());
+        assert_eq!(
+            collected(script(&chunks), 1 << 20, &MemoryBudget::new(1 << 20))
+                .await
+                .unwrap(),
+            chunks.concat()
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn oldest_upload_is_shed_and_its_memory_is_free_at_once() {
         let memory = MemoryBudget::new(10);
-        let stalled = || Box::pin(collected(ScriptedBody { stalls: true, ..script(&["abcd"]) }, 9, &memory));
+        let stalled = || {
+            Box::pin(collected(
+                ScriptedBody {
+                    stalls: true,
+                    ..script(&["abcd"])
+                },
+                9,
+                &memory,
+            ))
+        };
         let (mut older, mut newer) = (stalled(), stalled());
-        assert_eq!((poll_immediate(&mut older).await, poll_immediate(&mut newer).await), (None, None));
+        assert_eq!(
+            (
+                poll_immediate(&mut older).await,
+                poll_immediate(&mut newer).await
+            ),
+            (None, None)
+        );
         assert!(memory.reserve().grow(6));
-        assert_eq!(poll_immediate(&mut older).await, Some(Err(Rejection::Overloaded(Overload::BodyMemory))));
-        assert_eq!((poll_immediate(&mut newer).await, memory.usage().0), (None, 4));
+        assert_eq!(
+            poll_immediate(&mut older).await,
+            Some(Err(Rejection::Overloaded(Overload::BodyMemory)))
+        );
+        assert_eq!(
+            (poll_immediate(&mut newer).await, memory.usage().0),
+            (None, 4)
+        );
         drop(newer);
         assert_eq!(memory.usage().0, 0);
     }
@@ -464,7 +629,10 @@ mod tests {
     #[tokio::test]
     async fn running_request_counts_the_buffer_of_its_head() {
         let memory = MemoryBudget::new(64 << 20);
-        let _body = RequestBuffer::new(&memory, 60_000, Instant::now()).finish().await.unwrap();
+        let _body = RequestBuffer::new(&memory, 60_000, Instant::now())
+            .finish()
+            .await
+            .unwrap();
         assert_eq!(memory.usage().0, (32 << 10) + 3 * 60_000);
     }
 
@@ -473,38 +641,78 @@ mod tests {
         let memory = MemoryBudget::new(2 << 20);
         let mut complete = memory.reserve();
         assert!(complete.grow(2 << 20));
-        let mut waiting = Box::pin(collected(ScriptedBody { stalls: true, ..script(&["ab"]) }, 9, &memory));
+        let mut waiting = Box::pin(collected(
+            ScriptedBody {
+                stalls: true,
+                ..script(&["ab"])
+            },
+            9,
+            &memory,
+        ));
         assert_eq!(poll_immediate(&mut waiting).await, None);
         let large = script(&[&*"x".repeat(20_000).leak()]);
-        assert_eq!(collected(large, 1 << 20, &memory).await, Err(Rejection::Overloaded(Overload::BodyMemory)));
-        assert_eq!(collected(script(&["abc"]), 9, &memory).await.unwrap(), "abc");
-        assert_eq!(poll_immediate(&mut waiting).await, None, "the small upload must not be shed");
+        assert_eq!(
+            collected(large, 1 << 20, &memory).await,
+            Err(Rejection::Overloaded(Overload::BodyMemory))
+        );
+        assert_eq!(
+            collected(script(&["abc"]), 9, &memory).await.unwrap(),
+            "abc"
+        );
+        assert_eq!(
+            poll_immediate(&mut waiting).await,
+            None,
+            "the small upload must not be shed"
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn uploads_are_refused_until_shed_ones_have_closed() {
         let memory = MemoryBudget::new(4 << 20);
-        let stalled = || Box::pin(collected(ScriptedBody { stalls: true, ..script(&["ab"]) }, 9, &memory));
+        let stalled = || {
+            Box::pin(collected(
+                ScriptedBody {
+                    stalls: true,
+                    ..script(&["ab"])
+                },
+                9,
+                &memory,
+            ))
+        };
         let mut uploads: Vec<_> = (0..500).map(|_| stalled()).collect();
         let mut refused = 0;
         for upload in &mut uploads {
             refused += usize::from(poll_immediate(upload).await.is_some());
         }
         assert!((100..200).contains(&refused), "{refused}");
-        assert_eq!(collected(script(&["abc"]), 9, &memory).await.unwrap(), "abc");
+        assert_eq!(
+            collected(script(&["abc"]), 9, &memory).await.unwrap(),
+            "abc"
+        );
         drop(uploads);
         assert_eq!(poll_immediate(stalled()).await, None);
     }
 
     #[tokio::test]
     async fn h2_reset_mid_body_is_an_error() {
-        let reset = || ScriptedBody { ends_cleanly: false, ..script(&["ab"]) };
+        let reset = || ScriptedBody {
+            ends_cleanly: false,
+            ..script(&["ab"])
+        };
         let memory = MemoryBudget::new(100);
         let mut truncated = CheckedBody::new(reset(), Version::HTTP_2);
         let result = buffer_request(&mut truncated, 9, SECOND, &memory).await;
-        assert_eq!(result, Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken)));
+        assert_eq!(
+            result,
+            Err(Rejection::RequestInvalid(InvalidRequest::BodyBroken))
+        );
         let mut chunked = CheckedBody::new(reset(), Version::HTTP_11);
-        assert_eq!(buffer_request(&mut chunked, 9, SECOND, &memory).await.unwrap(), "ab");
+        assert_eq!(
+            buffer_request(&mut chunked, 9, SECOND, &memory)
+                .await
+                .unwrap(),
+            "ab"
+        );
     }
 
     #[tokio::test]
@@ -532,11 +740,29 @@ mod tests {
             }
         }
         let mut truncated = CheckedBody::new(
-            KnownLength(ScriptedBody { ends_cleanly: false, ..script(&["ab", "c"]) }, 3),
+            KnownLength(
+                ScriptedBody {
+                    ends_cleanly: false,
+                    ..script(&["ab", "c"])
+                },
+                3,
+            ),
             Version::HTTP_2,
         );
-        assert_eq!(truncated.frame().await.unwrap().unwrap().into_data().unwrap(), "ab");
-        assert!(truncated.frame().await.unwrap().is_err(), "the upstream must not see the third byte");
+        assert_eq!(
+            truncated
+                .frame()
+                .await
+                .unwrap()
+                .unwrap()
+                .into_data()
+                .unwrap(),
+            "ab"
+        );
+        assert!(
+            truncated.frame().await.unwrap().is_err(),
+            "the upstream must not see the third byte"
+        );
         let complete = CheckedBody::new(KnownLength(script(&["ab", "c"]), 3), Version::HTTP_2);
         assert_eq!(complete.collect().await.unwrap().to_bytes(), "abc");
     }
@@ -560,7 +786,11 @@ mod tests {
             Ok(()) => format!("whole {} {}", bytes.escape_ascii(), buffer.trailers.len()),
             Err(NotStored::TooLarge) => {
                 let rest = buffer.body.collect().await.unwrap().to_bytes();
-                format!("too large {} + {}", bytes.escape_ascii(), rest.escape_ascii())
+                format!(
+                    "too large {} + {}",
+                    bytes.escape_ascii(),
+                    rest.escape_ascii()
+                )
             }
             Err(reason) => reason.label().to_owned(),
         }
@@ -572,15 +802,34 @@ mod tests {
         let mut trailers = HeaderMap::new();
         trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("1"));
         trailers.append(HeaderName::from_static("x"), HeaderValue::from_static("2"));
-        with_trailers.frames.push_back(Ok(Frame::trailers(trailers)));
-        assert_eq!(describe_buffered(with_trailers, 3, 100).await, "whole abc 2");
-        assert_eq!(describe_buffered(script(&["ab", "cd", "ef"]), 3, 100).await, "too large abcd + ef");
+        with_trailers
+            .frames
+            .push_back(Ok(Frame::trailers(trailers)));
+        assert_eq!(
+            describe_buffered(with_trailers, 3, 100).await,
+            "whole abc 2"
+        );
+        assert_eq!(
+            describe_buffered(script(&["ab", "cd", "ef"]), 3, 100).await,
+            "too large abcd + ef"
+        );
         assert_eq!(
             describe_buffered(script(&["ab", "cd", "ef"]), 100, 3).await,
             "whole abcdef 0",
             "small responses may exceed the budget"
         );
-        assert_eq!(describe_buffered(ScriptedBody { stalls: true, ..script(&["ab"]) }, 3, 100).await, "broken");
+        assert_eq!(
+            describe_buffered(
+                ScriptedBody {
+                    stalls: true,
+                    ..script(&["ab"])
+                },
+                3,
+                100
+            )
+            .await,
+            "broken"
+        );
         let mut broken = script(&["ab"]);
         broken.frames.push_back(Err("reset"));
         assert_eq!(describe_buffered(broken, 3, 100).await, "broken");
@@ -593,12 +842,18 @@ mod tests {
         assert!(upload.grow(100));
         let small = buffer_response(script(&["ab", "cd"]), 1 << 20, &memory).await;
         assert_eq!(small.0, Ok(()));
-        assert!(!memory.reserve().grow(1), "an exceeded budget must reject new bodies");
+        assert!(
+            !memory.reserve().grow(1),
+            "an exceeded budget must reject new bodies"
+        );
         let chunk: &'static str = "x".repeat(SMALL_RESPONSE_BYTES as usize / 2 + 1).leak();
         let large = buffer_response(script(&[chunk, chunk]), 1 << 20, &memory).await;
         assert_eq!(large.0, Err(NotStored::TooLarge));
         drop((small, large, upload));
-        assert!(memory.reserve().grow(100), "all reservations must be released");
+        assert!(
+            memory.reserve().grow(100),
+            "all reservations must be released"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -619,18 +874,32 @@ mod tests {
                 SizeHint::with_exact(900_000)
             }
         }
-        let body = || Announcing(ScriptedBody { stalls: true, ..script(&["ab"]) });
+        let body = || {
+            Announcing(ScriptedBody {
+                stalls: true,
+                ..script(&["ab"])
+            })
+        };
         let memory = MemoryBudget::new(1 << 20);
         let mut first = std::pin::pin!(buffer_response(body(), 1 << 20, &memory));
         assert!(poll_immediate(&mut first).await.is_none());
         assert_eq!(memory.usage().0, 900_002);
-        assert_eq!(buffer_response(body(), 1 << 20, &memory).await.0, Err(NotStored::TooLarge));
+        assert_eq!(
+            buffer_response(body(), 1 << 20, &memory).await.0,
+            Err(NotStored::TooLarge)
+        );
     }
 
     #[tokio::test(start_paused = true)]
     async fn drain_is_bounded_in_size_and_time() {
         assert!(drain(script(&["ab"])).await);
-        assert!(!drain(ScriptedBody { stalls: true, ..script(&["ab"]) }).await);
+        assert!(
+            !drain(ScriptedBody {
+                stalls: true,
+                ..script(&["ab"])
+            })
+            .await
+        );
         let sent = Arc::new(AtomicU32::new(0));
         let counted = Arc::clone(&sent);
         let endless = StreamBody::new(futures_util::stream::repeat_with(move || {
@@ -638,13 +907,22 @@ mod tests {
             Ok(Frame::data(Bytes::from(vec![0; 64 * 1024])))
         }));
         assert!(!drain(endless).await);
-        assert_eq!(sent.load(Relaxed), 5, "draining must stop at the first chunk past 256 KiB");
+        assert_eq!(
+            sent.load(Relaxed),
+            5,
+            "draining must stop at the first chunk past 256 KiB"
+        );
     }
 
     #[test]
     fn trailer_names_are_deduplicated() {
         let trailers: HeaderList = [("a", "1"), ("b", "2"), ("a", "3")]
-            .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)))
+            .map(|(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            })
             .to_vec();
         assert_eq!(trailer_names(&trailers).unwrap(), "a, b");
         assert!(trailer_names(&HeaderList::new()).is_none());
@@ -653,13 +931,20 @@ mod tests {
     #[test]
     fn expect_header_is_parsed_as_list() {
         let expects = |lines: &[&'static str]| {
-            let lines = lines.iter().map(|line| (header::EXPECT, HeaderValue::from_static(line)));
+            let lines = lines
+                .iter()
+                .map(|line| (header::EXPECT, HeaderValue::from_static(line)));
             expects_continue(&lines.fold(HeaderMap::new(), |mut headers, (name, value)| {
                 headers.append(name, value);
                 headers
             }))
         };
-        for lines in [&["100-Continue"][..], &["x, 100-continue"], &["100-continue ,x"], &["x", "100-continue"]] {
+        for lines in [
+            &["100-Continue"][..],
+            &["x, 100-continue"],
+            &["100-continue ,x"],
+            &["x", "100-continue"],
+        ] {
             assert!(expects(lines), "{lines:?}");
         }
         for lines in [&[][..], &["x"], &["100-continued"], &["x 100-continue"]] {

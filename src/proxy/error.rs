@@ -17,7 +17,9 @@ use super::{
     request::{RequestContext, validate::ProtocolError},
 };
 use crate::{
-    idempotency::{Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after},
+    idempotency::{
+        Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after,
+    },
     routes::Route,
     telemetry::metrics::RequestOutcome,
 };
@@ -34,8 +36,9 @@ pub(super) enum ProxyError {
     ClientDisconnected {
         started_at: WallMillis,
     },
-    /// The outcome is unknown, and the upstream may still be processing the first request. The duration is what remains
-    /// of `probe.settle`, after which a probe that finds nothing allows a new execution.
+    /// The outcome is unknown, and the upstream may still be processing the first request. The
+    /// duration is what remains of `probe.settle`, after which a probe that finds nothing allows a
+    /// new execution.
     Settling(Rejection, Duration),
     /// The request provably was not sent.
     UpstreamUnreachable,
@@ -57,28 +60,41 @@ impl From<Overload> for ProxyError {
 }
 
 impl ProxyError {
-    /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that was reached.
-    pub(super) fn report(self, context: &RequestContext, route: &Route) -> (Problem, RequestOutcome) {
+    /// Returns the problem for the client and the outcome for metrics. Counts and logs a limit that
+    /// was reached.
+    pub(super) fn report(
+        self,
+        context: &RequestContext,
+        route: &Route,
+    ) -> (Problem, RequestOutcome) {
         if let Self::Rejected(Rejection::Overloaded(limit)) = self {
             context.proxy.metrics.limits_reached.inc(limit);
             limits::log_overload(limit, &route.name);
         }
         let outcome = match &self {
-            Self::Rejected(rejection) | Self::Settling(rejection, _) => RequestOutcome::from_rejection(rejection),
+            Self::Rejected(rejection) | Self::Settling(rejection, _) => {
+                RequestOutcome::from_rejection(rejection)
+            }
             Self::Protocol(_) => RequestOutcome::Invalid,
             Self::ClientDisconnected { .. } => RequestOutcome::Abandoned,
             Self::UpstreamUnreachable => RequestOutcome::Unreachable,
-            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated(..) => RequestOutcome::Executed,
+            Self::StillRunning | Self::NoResponse(_) | Self::ResponseTruncated(..) => {
+                RequestOutcome::Executed
+            }
             Self::AuthorizationFailed | Self::AuthorizationTimedOut => RequestOutcome::Denied,
         };
-        (self.to_problem(&route.policy, &context.inbound.parts.headers), outcome)
+        (
+            self.to_problem(&route.policy, &context.inbound.parts.headers),
+            outcome,
+        )
     }
 
     /// Returns the problem for a routed request with these `headers`.
     fn to_problem(&self, policy: &Policy, headers: &HeaderMap) -> Problem {
         let unknown = |status, cause: &str| {
             let on_retry = detail::retry_behavior(policy);
-            let detail = format!("{cause}. The operation may or may not have been executed. {on_retry}.");
+            let detail =
+                format!("{cause}. The operation may or may not have been executed. {on_retry}.");
             Problem::new(ProblemType::OutcomeUnknown, detail)
                 .with_status(status)
                 .idempotency_status(IdempotencyStatus::Unknown)
@@ -87,38 +103,42 @@ impl ProxyError {
             Self::Rejected(ref rejection) => Problem::rejection(rejection, policy, headers),
             // Round up, so that the retry arrives after `probe.settle`.
             Self::Settling(ref rejection, remaining) => {
-                Problem::rejection(rejection, policy, headers).with_retry_after(remaining.as_secs() + 1)
+                Problem::rejection(rejection, policy, headers)
+                    .with_retry_after(remaining.as_secs() + 1)
             }
             Self::Protocol(error) => Problem::protocol_error(error),
-            // The response is still needed, because a client that only half-closed its connection can read it.
+            // The response is still needed, because a client that only half-closed its connection
+            // can read it.
             Self::ClientDisconnected { started_at } => {
                 Problem::rejection(&Rejection::InProgress { started_at }, policy, headers)
             }
             Self::UpstreamUnreachable => Problem::new(
                 ProblemType::UpstreamUnreachable,
-                "The upstream server could not be reached. This request was not executed; retry with the same \
-                 idempotency key.",
+                "The upstream server could not be reached. This request was not executed; retry \
+                 with the same idempotency key.",
             ),
             Self::StillRunning => Problem::new(
                 ProblemType::OutcomeUnknown,
-                "The upstream server has not responded yet and the request is still in progress. Retry later with the \
-                 same idempotency key to get its response.",
+                "The upstream server has not responded yet and the request is still in progress. \
+                 Retry later with the same idempotency key to get its response.",
             )
             .with_status(StatusCode::GATEWAY_TIMEOUT)
             .with_title("Outcome not yet known")
             .idempotency_status(IdempotencyStatus::InProgress)
             .with_retry_after(retry_after(policy.response_timeout)),
-            Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => {
-                unknown(StatusCode::GATEWAY_TIMEOUT, "The upstream server did not respond in time")
-            }
+            Self::NoResponse(UnknownReason::UpstreamTimeout | UnknownReason::Shutdown) => unknown(
+                StatusCode::GATEWAY_TIMEOUT,
+                "The upstream server did not respond in time",
+            ),
             Self::NoResponse(_) => unknown(
                 StatusCode::BAD_GATEWAY,
                 "The request was sent to the upstream server, but no response was received",
             ),
             Self::ResponseTruncated(original_status, idempotency_status) => Problem::new(
                 ProblemType::ResponseNotStored,
-                "The upstream server responded with the status in original_status, but its response body was \
-                 incomplete. Check the result through the API before using a new idempotency key.",
+                "The upstream server responded with the status in original_status, but its \
+                 response body was incomplete. Check the result through the API before using a new \
+                 idempotency key.",
             )
             .with_status(StatusCode::BAD_GATEWAY)
             .with_title("Upstream response incomplete")
@@ -126,19 +146,22 @@ impl ProxyError {
             .with_member("original_status", Some(json!(original_status.as_u16()))),
             Self::AuthorizationFailed => Problem::new(
                 ProblemType::UpstreamUnreachable,
-                "A response is stored for this idempotency key, but the authorization check required to replay it \
-                 could not be completed. This request was not executed; retry with the same key.",
+                "A response is stored for this idempotency key, but the authorization check \
+                 required to replay it could not be completed. This request was not executed; \
+                 retry with the same key.",
             ),
             Self::AuthorizationTimedOut => Problem::new(
                 ProblemType::UpstreamTimeout,
-                "A response is stored for this idempotency key, but the authorization check required to replay it \
-                 timed out. This request was not executed; retry with the same key.",
+                "A response is stored for this idempotency key, but the authorization check \
+                 required to replay it timed out. This request was not executed; retry with the \
+                 same key.",
             ),
         }
     }
 }
 
-/// Builds the reply for a problem. If the request body is still unread, drains it or closes the connection.
+/// Builds the reply for a problem. If the request body is still unread, drains it or closes the
+/// connection.
 pub(super) async fn problem_reply(
     (problem, outcome): (Problem, RequestOutcome),
     config: &ConfigSnapshot,
@@ -150,11 +173,19 @@ pub(super) async fn problem_reply(
     access.set_problem(problem.kind, outcome);
     // Do not wait for the rest of a body that has already timed out.
     let is_timeout = problem.kind == ProblemType::RequestTimeout;
-    let unread = if problem.close || is_timeout { UnreadBody::Abandon } else { UnreadBody::Drain };
+    let unread = if problem.close || is_timeout {
+        UnreadBody::Abandon
+    } else {
+        UnreadBody::Drain
+    };
     let status = problem.idempotency_status;
     let mut response = problem.into_response(&config.settings.problem_base);
     discard_upload(parts, upload, unread, response.headers_mut()).await;
-    Reply { response, status, outcome }
+    Reply {
+        response,
+        status,
+        outcome,
+    }
 }
 
 /// What to do with the part of a request body that has not been read.
@@ -164,8 +195,8 @@ pub(super) enum UnreadBody {
     Abandon,
 }
 
-/// Drains an unread request body so that the connection can be reused. If that is skipped or fails, adds
-/// `Connection: close` to the response's `headers`.
+/// Drains an unread request body so that the connection can be reused. If that is skipped or fails,
+/// adds `Connection: close` to the response's `headers`.
 pub(super) async fn discard_upload(
     parts: &Parts,
     upload: &mut impl Upload,
@@ -187,7 +218,10 @@ mod tests {
     use crate::idempotency::samples;
 
     fn problem(error: &ProxyError) -> Problem {
-        let policy = Policy { response_timeout: Duration::from_secs(7), ..samples::policy() };
+        let policy = Policy {
+            response_timeout: Duration::from_secs(7),
+            ..samples::policy()
+        };
         error.to_problem(&policy, &HeaderMap::new())
     }
 
@@ -208,17 +242,21 @@ mod tests {
         assert_eq!(
             text,
             "{\"type\":\"urn:oncegate:problem:outcome-unknown\",\"title\":\"Outcome not yet \
-             known\",\"status\":504,\"detail\":\"The upstream server has not responded yet and the request is still in \
-         progress. Retry later with the same idempotency key to get its response.\",\"error\":{\"type\":\"api_error\",\
-         \"code\":\"outcome-unknown\",\"message\":\"The upstream server has not responded yet and the request is still \
-             in progress. Retry later with the same idempotency key to get its response.\"}}"
+             known\",\"status\":504,\"detail\":\"The upstream server has not responded yet and the \
+             request is still in progress. Retry later with the same idempotency key to get its \
+             response.\",\"error\":{\"type\":\"api_error\",\"code\":\"outcome-unknown\",\"message\":\"The \
+             upstream server has not responded yet and the request is still in progress. Retry \
+             later with the same idempotency key to get its response.\"}}"
         );
     }
 
     #[tokio::test]
     async fn truncated_response_includes_original_status() {
-        let (parts, text) =
-            document(problem(&ProxyError::ResponseTruncated(StatusCode::CREATED, IdempotencyStatus::Executed))).await;
+        let (parts, text) = document(problem(&ProxyError::ResponseTruncated(
+            StatusCode::CREATED,
+            IdempotencyStatus::Executed,
+        )))
+        .await;
         assert_eq!(parts.status, 502);
         let value: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(value["original_status"], 201);
@@ -228,7 +266,13 @@ mod tests {
     async fn retry_after_and_allow_depend_on_problem() {
         let aborted = problem(&ProxyError::NoResponse(UnknownReason::UpstreamTimeout));
         assert_eq!(document(aborted).await.0.headers.get("retry-after"), None);
-        let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed { close: false })).await;
-        assert_eq!(parts.headers["allow"], "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS");
+        let (parts, _) = document(Problem::protocol_error(ProtocolError::MethodNotAllowed {
+            close: false,
+        }))
+        .await;
+        assert_eq!(
+            parts.headers["allow"],
+            "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS"
+        );
     }
 }

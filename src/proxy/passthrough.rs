@@ -1,5 +1,5 @@
-//! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if the client
-//! disconnects. Probes and credential checks, which also need no claim, share [`send`].
+//! Forwards unprotected requests. Bodies stream in both directions, and the request is cancelled if
+//! the client disconnects. Probes and credential checks, which also need no claim, share [`send`].
 
 use std::{
     pin::Pin,
@@ -36,20 +36,22 @@ use crate::{
         otlp::UpstreamSpan,
     },
     upstream::{
-        ConnectError, Connection, Endpoint, Freshness, Purpose, RequestBody, SendError, SendState, Upstream,
-        UpstreamBody, UpstreamPermit, WriteProgress, headers,
+        ConnectError, Connection, Endpoint, Freshness, Purpose, RequestBody, SendError, SendState,
+        Upstream, UpstreamBody, UpstreamPermit, WriteProgress, headers,
     },
 };
 
-/// Returns the pending protocol upgrade, such as WebSocket, if the request validly asks for one. Nothing is tunnelled
-/// until the upstream responds with 101.
+/// Returns the pending protocol upgrade, such as WebSocket, if the request validly asks for one.
+/// Nothing is tunnelled until the upstream responds with 101.
 pub(super) fn take_upgrade<B>(request: &mut Request<B>) -> Option<OnUpgrade> {
-    // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep the client's socket
-    // open.
+    // Always remove the upgrade handle from the request. Otherwise the forwarded head would keep
+    // the client's socket open.
     let upgrade = hyper::upgrade::on(&mut *request);
-    // `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the proxy.
+    // `h2c` upgrades are never forwarded, because requests inside the tunnel would bypass the
+    // proxy.
     let is_requested = request.version() == Version::HTTP_11
-        && headers::list(request.headers(), header::UPGRADE).any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
+        && headers::list(request.headers(), header::UPGRADE)
+            .any(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
         && connection_lists(request.headers(), |name| name == "upgrade");
     is_requested.then_some(upgrade)
 }
@@ -64,7 +66,8 @@ pub(super) enum ForwardOutcome {
     Lost,
 }
 
-/// What to do if an HTTP/1 client disconnects before the response head. On HTTP/2, a stream reset drops the request.
+/// What to do if an HTTP/1 client disconnects before the response head. On HTTP/2, a stream reset
+/// drops the request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum OnDisconnect {
     Cancel,
@@ -78,17 +81,29 @@ pub(super) async fn forward(
     upgrade: Option<OnUpgrade>,
     access: &mut AccessLog,
 ) -> (Response<Body>, ForwardOutcome) {
-    let kind = headers::RequestKind::Streamed { upgrade: upgrade.is_some() };
+    let kind = headers::RequestKind::Streamed {
+        upgrade: upgrade.is_some(),
+    };
     let head = match context.take_outbound_head(kind) {
         Ok(head) => head,
         Err(error) => {
             let problem = Problem::protocol_error(error);
             access.set_problem(problem.kind, RequestOutcome::Invalid);
-            return (problem.into_response(&context.config.settings.problem_base), ForwardOutcome::NotSent);
+            return (
+                problem.into_response(&context.config.settings.problem_base),
+                ForwardOutcome::NotSent,
+            );
         }
     };
     access.outcome = RequestOutcome::Passthrough;
-    let (mut response, outcome) = Box::pin(call_upstream(context, head, body, OnDisconnect::Cancel, access)).await;
+    let (mut response, outcome) = Box::pin(call_upstream(
+        context,
+        head,
+        body,
+        OnDisconnect::Cancel,
+        access,
+    ))
+    .await;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(upgrade) = upgrade
     {
@@ -105,10 +120,16 @@ pub(super) fn call_upstream<'a>(
     on_disconnect: OnDisconnect,
     access: &'a mut AccessLog,
 ) -> impl Future<Output = (Response<Body>, ForwardOutcome)> + Send + 'a {
-    let span = access.span.as_parent().start_upstream(&head.method, || context.config.upstream.settings().address());
+    let span = access.span.as_parent().start_upstream(&head.method, || {
+        context.config.upstream.settings().address()
+    });
     span.inject_headers(&mut head.headers);
     let upload = Arc::new(UploadProgress::now());
-    let body = TrackedUpload { body, upload: Arc::clone(&upload) }.boxed_unsync();
+    let body = TrackedUpload {
+        body,
+        upload: Arc::clone(&upload),
+    }
+    .boxed_unsync();
     // Boxed before entering the async function, to keep the request out of its future.
     let request = Box::new(Request::from_parts(head, body));
     await_response(context, request, upload, span, on_disconnect, access)
@@ -123,10 +144,14 @@ async fn await_response(
     access: &mut AccessLog,
 ) -> (Response<Body>, ForwardOutcome) {
     let started = Instant::now();
-    let sending =
-        async { send_tracked(&context.config.upstream, None, request, &upload).await.map_err(NoResponse::Failed) };
+    let sending = async {
+        send_tracked(&context.config.upstream, None, request, &upload)
+            .await
+            .map_err(NoResponse::Failed)
+    };
     let timed_out = upload.idle_for(context.response_timeout);
-    let watches_client = on_disconnect == OnDisconnect::Cancel && context.inbound.parts.version != Version::HTTP_2;
+    let watches_client =
+        on_disconnect == OnDisconnect::Cancel && context.inbound.parts.version != Version::HTTP_2;
     let sent = tokio::select! {
         // A response that has arrived is sent even if the client has half-closed.
         biased;
@@ -147,13 +172,19 @@ async fn await_response(
                 RequestOutcome::Passthrough
             };
             let is_unsent = reason.is_unsent() && !upload.failed.load(Relaxed);
-            let forward_outcome = if is_unsent { ForwardOutcome::NotSent } else { ForwardOutcome::Lost };
+            let forward_outcome = if is_unsent {
+                ForwardOutcome::NotSent
+            } else {
+                ForwardOutcome::Lost
+            };
             let problem = reason.into_problem(&context.proxy, &upload);
             let close = problem.close && context.inbound.parts.version != Version::HTTP_2;
             access.set_problem(problem.kind, outcome);
             let mut response = problem.into_response(&context.config.settings.problem_base);
             if close {
-                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+                response
+                    .headers_mut()
+                    .insert(header::CONNECTION, HeaderValue::from_static("close"));
             }
             (response, forward_outcome)
         }
@@ -174,8 +205,9 @@ async fn await_response(
     }
 }
 
-/// Sends a request, and retries once on a new connection if that cannot duplicate an operation (RFC 9110 §9.2.2). That
-/// applies if nothing was written, or if a safe request without a body was refused or failed on a reused connection.
+/// Sends a request, and retries once on a new connection if that cannot duplicate an operation
+/// (RFC 9110 §9.2.2). That applies if nothing was written, or if a safe request without a body was
+/// refused or failed on a reused connection.
 ///
 /// # Errors
 /// Fails if no response head arrives.
@@ -187,19 +219,32 @@ pub(super) async fn send(
     send_tracked(upstream, permit, request, &UploadProgress::now()).await
 }
 
-/// Like [`send`], and reports write progress to `upload`. Forwarded client requests have no `permit`, because they do
-/// not count towards `upstream.max_connections`.
+/// Like [`send`], and reports write progress to `upload`. Forwarded client requests have no
+/// `permit`, because they do not count towards `upstream.max_connections`.
 async fn send_tracked(
     upstream: &Upstream,
     permit: Option<&UpstreamPermit>,
     request: Box<Request<RequestBody>>,
     upload: &UploadProgress,
 ) -> Result<Response<UpstreamBody>, ForwardError> {
-    let safe = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    let head_for_retry = (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
-    // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may be about to close.
-    let freshness = if safe { Freshness::Any } else { Freshness::Recent };
-    let purpose = if request.headers().contains_key(header::UPGRADE) { Purpose::Upgrade } else { Purpose::Streamed };
+    let safe = matches!(
+        *request.method(),
+        Method::GET | Method::HEAD | Method::OPTIONS
+    );
+    let head_for_retry =
+        (safe && request.body().is_end_stream()).then(|| Box::new(clone_head(&request)));
+    // An unsafe request cannot be retried, so avoid long-idle connections that the upstream may be
+    // about to close.
+    let freshness = if safe {
+        Freshness::Any
+    } else {
+        Freshness::Recent
+    };
+    let purpose = if request.headers().contains_key(header::UPGRADE) {
+        Purpose::Upgrade
+    } else {
+        Purpose::Streamed
+    };
     let attach_permit = |connection: Connection| match permit {
         Some(permit) => connection.with_permit(permit),
         None => connection,
@@ -207,7 +252,8 @@ async fn send_tracked(
     let connection = match upstream.checkout(freshness, purpose).await {
         Ok(connection) => attach_permit(connection),
         Err(error) => {
-            // Drain the body so that the client connection stays usable, unless that would trigger `100 Continue`.
+            // Drain the body so that the client connection stays usable, unless that would trigger
+            // `100 Continue`.
             if !body::expects_continue(request.headers()) {
                 Box::pin(body::drain(request.into_body())).await;
             }
@@ -238,18 +284,26 @@ async fn send_tracked(
             Some(_) | None => return Err(error),
         },
     };
-    // If reconnecting fails, report the first attempt's state, since that attempt may have reached the upstream.
+    // If reconnecting fails, report the first attempt's state, since that attempt may have reached
+    // the upstream.
     let state = error.state;
     // Boxed to keep this rare path out of the request future.
     Box::pin(async {
         // Only a request that the upstream has not processed moves to another address.
         let connection = match state {
-            SendState::NeverWritten | SendState::Refused => upstream.checkout(Freshness::New, purpose).await,
-            SendState::HeadIncomplete | SendState::ResponseLost => upstream.reconnect(&endpoint, purpose).await,
+            SendState::NeverWritten | SendState::Refused => {
+                upstream.checkout(Freshness::New, purpose).await
+            }
+            SendState::HeadIncomplete | SendState::ResponseLost => {
+                upstream.reconnect(&endpoint, purpose).await
+            }
         };
         let connection = connection
             .map(attach_permit)
-            .map_err(|error| ForwardError { state, ..ForwardError::connect_failed(error) })?;
+            .map_err(|error| ForwardError {
+                state,
+                ..ForwardError::connect_failed(error)
+            })?;
         upload.track_connection(&connection);
         let endpoint = Arc::clone(connection.endpoint());
         let result = connection.send(retry).await;
@@ -270,13 +324,21 @@ pub(super) struct ForwardError {
 
 impl ForwardError {
     fn connect_failed(error: ConnectError) -> Self {
-        Self { state: SendState::NeverWritten, phase: UpstreamPhase::Connect, source: error.into() }
+        Self {
+            state: SendState::NeverWritten,
+            phase: UpstreamPhase::Connect,
+            source: error.into(),
+        }
     }
 }
 
 impl From<SendError> for ForwardError {
     fn from(SendError { state, source, .. }: SendError) -> Self {
-        Self { state, phase: failure_phase(state), source }
+        Self {
+            state,
+            phase: failure_phase(state),
+            source,
+        }
     }
 }
 
@@ -308,7 +370,13 @@ impl NoResponse {
     }
 
     fn is_unsent(&self) -> bool {
-        matches!(self, Self::Failed(ForwardError { state: SendState::NeverWritten | SendState::Refused, .. }))
+        matches!(
+            self,
+            Self::Failed(ForwardError {
+                state: SendState::NeverWritten | SendState::Refused,
+                ..
+            })
+        )
     }
 
     /// Returns the error for the client, and counts the failure if the upstream caused it.
@@ -316,12 +384,16 @@ impl NoResponse {
         match self {
             Self::TimedOut => {
                 proxy.metrics.upstream_failures.inc(UpstreamPhase::Headers);
-                Problem::new(ProblemType::UpstreamTimeout, "The upstream server did not respond in time.")
+                Problem::new(
+                    ProblemType::UpstreamTimeout,
+                    "The upstream server did not respond in time.",
+                )
             }
             // A client that closed only its write side can still read this response.
             Self::ClientDisconnected => Problem::new(
                 ProblemType::UpstreamTimeout,
-                "The client closed its side of the connection, so the proxy stopped waiting for the upstream server.",
+                "The client closed its side of the connection, so the proxy stopped waiting for \
+                 the upstream server.",
             ),
             Self::Failed(error) => {
                 tracing::warn!(%error, "unprotected upstream request failed without a response");
@@ -334,14 +406,16 @@ impl NoResponse {
                 proxy.metrics.upstream_failures.inc(error.phase);
                 Problem::new(
                     ProblemType::UpstreamUnreachable,
-                    "The upstream server could not be reached, or closed the connection without responding.",
+                    "The upstream server could not be reached, or closed the connection without \
+                     responding.",
                 )
             }
         }
     }
 }
 
-/// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a running request.
+/// Copies bytes between client and upstream after an upgrade. Shutdown treats the tunnel as a
+/// running request.
 fn tunnel(context: &RequestContext, client: OnUpgrade, upstream: OnUpgrade) {
     let proxy = Arc::clone(&context.proxy);
     let tracker = proxy.requests.clone();
@@ -358,7 +432,8 @@ fn tunnel(context: &RequestContext, client: OnUpgrade, upstream: OnUpgrade) {
     }));
 }
 
-/// Tracks when an upload last made progress, so that a long upload does not trigger `response_timeout`.
+/// Tracks when an upload last made progress, so that a long upload does not trigger
+/// `response_timeout`.
 struct UploadProgress {
     last_read: AtomicInstant,
     /// Whether reading the client's body failed.
@@ -369,7 +444,11 @@ struct UploadProgress {
 
 impl UploadProgress {
     fn now() -> Self {
-        Self { last_read: AtomicInstant::default(), failed: AtomicBool::new(false), write_progress: Mutex::new(None) }
+        Self {
+            last_read: AtomicInstant::default(),
+            failed: AtomicBool::new(false),
+            write_progress: Mutex::new(None),
+        }
     }
 
     fn track_connection(&self, connection: &Connection) {
@@ -380,7 +459,11 @@ impl UploadProgress {
     async fn idle_for(&self, timeout: Duration) {
         loop {
             let last = self.last_read.last();
-            let last_write = self.write_progress.lock().as_ref().map(WriteProgress::last_write);
+            let last_write = self
+                .write_progress
+                .lock()
+                .as_ref()
+                .map(WriteProgress::last_write);
             let deadline = last_write.map_or(last, |last_write| last.max(last_write)) + timeout;
             if deadline <= Instant::now() {
                 return;
@@ -400,7 +483,10 @@ impl http_body::Body for TrackedUpload {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = Pin::new(&mut self.body).poll_frame(cx);
         if polled.is_ready() {
             self.upload.last_read.touch();

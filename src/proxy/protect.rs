@@ -32,11 +32,12 @@ use super::{
     request::RequestContext,
 };
 use crate::{
-    idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome, upstream::headers::RequestKind,
+    idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome,
+    upstream::headers::RequestKind,
 };
 
-/// Executes the request at most once, or replays the response of an earlier execution. `buffered` is the body, if it
-/// was already read from `upload` to find the key.
+/// Executes the request at most once, or replays the response of an earlier execution. `buffered`
+/// is the body, if it was already read from `upload` to find the key.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -57,7 +58,8 @@ pub(super) async fn protect(
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),
-                // The lease was too old to send the request, so claim again. `acquire` limits the restarts.
+                // The lease was too old to send the request, so claim again. `acquire` limits the
+                // restarts.
                 Executed::StaleLease => {}
             },
         }
@@ -67,17 +69,34 @@ pub(super) async fn protect(
 /// Passes on the upstream's refusal to identify the caller.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
-    discard_upload(&context.inbound.parts, upload, UnreadBody::Drain, reply.response.headers_mut()).await;
+    discard_upload(
+        &context.inbound.parts,
+        upload,
+        UnreadBody::Drain,
+        reply.response.headers_mut(),
+    )
+    .await;
     reply
 }
 
-/// Forwards the request without a claim, because the store is down and the route has `store_down = "bypass"`.
+/// Forwards the request without a claim, because the store is down and the route has
+/// `store_down = "bypass"`.
 async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Reply, ProxyError> {
     let _permit = operation.context.route_permit(operation.route)?;
     let head = operation.context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
-    let (mut response, _) =
-        passthrough::call_upstream(operation.context, head, body, OnDisconnect::KeepWaiting, access).await;
+    let (mut response, _) = passthrough::call_upstream(
+        operation.context,
+        head,
+        body,
+        OnDisconnect::KeepWaiting,
+        access,
+    )
+    .await;
     reply::strip_idempotency_headers(response.headers_mut());
-    Ok(Reply { response, status: IdempotencyStatus::Unprotected, outcome: RequestOutcome::Bypassed })
+    Ok(Reply {
+        response,
+        status: IdempotencyStatus::Unprotected,
+        outcome: RequestOutcome::Bypassed,
+    })
 }

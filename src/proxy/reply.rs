@@ -1,4 +1,5 @@
-//! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status` header.
+//! Builds responses to protected requests: first responses, replays, and their `Idempotency-Status`
+//! header.
 
 pub(super) mod content_coding;
 pub(crate) mod cors;
@@ -14,7 +15,9 @@ use crate::{
         HeaderList, StoredBody, StoredResponse,
         message::request::remove_headers,
         policy::ReplayRules,
-        record::response::{self as stored_response, REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
+        record::response::{
+            self as stored_response, REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable,
+        },
     },
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers,
@@ -60,8 +63,8 @@ impl IdempotencyStatus {
     }
 }
 
-/// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients would attribute them to
-/// the proxy.
+/// Removes `Idempotency-Status` and `Idempotent-Replayed` from upstream headers, since clients
+/// would attribute them to the proxy.
 pub(super) fn strip_idempotency_headers(headers: &mut HeaderMap) {
     remove_headers(headers, |name| is_idempotency_header(name.as_str()));
 }
@@ -73,14 +76,17 @@ pub(super) fn is_idempotency_header(name: &str) -> bool {
 /// Spare capacity for the headers that the proxy adds.
 const ADDED_HEADERS: usize = 4;
 
-/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If the `request` has an `Origin`, exposes both
-/// to browser scripts.
+/// Adds `Idempotency-Status` and, for a replay, `Idempotent-Replayed`. If the `request` has an
+/// `Origin`, exposes both to browser scripts.
 pub(super) fn add_idempotency_headers(
     headers: &mut HeaderMap,
     idempotency_status: IdempotencyStatus,
     request: &HeaderMap,
 ) {
-    headers.insert(STATUS, HeaderValue::from_static(idempotency_status.as_str()));
+    headers.insert(
+        STATUS,
+        HeaderValue::from_static(idempotency_status.as_str()),
+    );
     if idempotency_status == IdempotencyStatus::Replayed {
         headers.insert(REPLAYED, HeaderValue::from_static("true"));
     }
@@ -94,8 +100,8 @@ pub(super) fn add_idempotency_headers(
 
 /// Builds the client response from a fully buffered upstream response.
 ///
-/// Removes framing headers so that hyper derives them from the body, as it does for a replay. A response to HEAD keeps
-/// its `Content-Length`.
+/// Removes framing headers so that hyper derives them from the body, as it does for a replay. A
+/// response to HEAD keeps its `Content-Length`.
 pub(super) fn buffered(
     mut parts: response::Parts,
     bytes: Bytes,
@@ -110,21 +116,32 @@ pub(super) fn buffered(
     assemble(parts, bytes, trailers)
 }
 
-/// Returns the header that stores the reason phrase of `head` for [`replay`], unless the phrase is the standard one.
+/// Returns the header that stores the reason phrase of `head` for [`replay`], unless the phrase is
+/// the standard one.
 pub(super) fn reason_header(head: &response::Parts) -> Option<(HeaderName, HeaderValue)> {
     let reason = HeaderValue::from_bytes(head.extensions.get::<ReasonPhrase>()?.as_bytes()).ok()?;
     Some((HeaderName::from_static(REASON_HEADER), reason))
 }
 
-/// Builds a replay. Returns `None` if the status or body was not stored, although such records are normally rejected
-/// before this point.
-pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers: bool) -> Option<Response<Body>> {
-    let StoredBody::Full { bytes, trailers } = stored.body else { return None };
+/// Builds a replay. Returns `None` if the status or body was not stored, although such records are
+/// normally rejected before this point.
+pub(super) fn replay(
+    stored: StoredResponse,
+    rules: &ReplayRules,
+    wants_trailers: bool,
+) -> Option<Response<Body>> {
+    let StoredBody::Full { bytes, trailers } = stored.body else {
+        return None;
+    };
     let (mut parts, ()) = Response::new(()).into_parts();
-    (parts.status, parts.headers) = (stored.status?, HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS));
+    (parts.status, parts.headers) = (
+        stored.status?,
+        HeaderMap::with_capacity(stored.headers.len() + ADDED_HEADERS),
+    );
     for (name, value) in stored.headers {
-        // Filter again, because the rules may have changed since the response was stored. `Content-Length` is stored
-        // only for a response to HEAD, which has no body to derive it from.
+        // Filter again, because the rules may have changed since the response was stored.
+        // `Content-Length` is stored only for a response to HEAD, which has no body to derive it
+        // from.
         if is_replayable(&name, rules) || name == header::CONTENT_LENGTH {
             let _ = parts.headers.try_append(name, value);
         } else if name == REASON_HEADER
@@ -133,16 +150,21 @@ pub(super) fn replay(stored: StoredResponse, rules: &ReplayRules, wants_trailers
             parts.extensions.insert(reason);
         }
     }
-    let trailers = trailers.into_iter().filter(|(name, _)| wants_trailers && is_replayable(name, rules)).collect();
+    let trailers = trailers
+        .into_iter()
+        .filter(|(name, _)| wants_trailers && is_replayable(name, rules))
+        .collect();
     Some(assemble(parts, bytes, &trailers))
 }
 
 /// Returns the trace context of the request that produced the stored response.
 pub(super) fn original_trace(stored: &StoredResponse) -> Option<TraceContext> {
-    stored_response::trace_link(&stored.headers).and_then(|line| TraceContext::parse(line.as_bytes()))
+    stored_response::trace_link(&stored.headers)
+        .and_then(|line| TraceContext::parse(line.as_bytes()))
 }
 
-/// Keeps the extensions of `parts`, from which hyper takes the reason phrase and the spelling of the header names.
+/// Keeps the extensions of `parts`, from which hyper takes the reason phrase and the spelling of
+/// the header names.
 fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> Response<Body> {
     let body = match body::trailer_names(trailers) {
         Some(names) => {
@@ -157,7 +179,10 @@ fn assemble(mut parts: response::Parts, bytes: Bytes, trailers: &HeaderList) -> 
 /// Returns whether the client sent `TE: trailers` (RFC 9110 §10.1.4).
 pub(crate) fn wants_trailers(headers: &HeaderMap) -> bool {
     headers::list(headers, header::TE).any(|coding| {
-        let name = coding.split(|&byte| byte == b';').next().unwrap_or_default();
+        let name = coding
+            .split(|&byte| byte == b';')
+            .next()
+            .unwrap_or_default();
         name.trim_ascii().eq_ignore_ascii_case(b"trailers")
     })
 }
@@ -170,7 +195,15 @@ mod tests {
     use super::*;
 
     fn list(headers: &[(&'static str, &'static str)]) -> HeaderList {
-        headers.iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
+        headers
+            .iter()
+            .map(|(name, value)| {
+                (
+                    HeaderName::from_static(name),
+                    HeaderValue::from_static(value),
+                )
+            })
+            .collect()
     }
 
     fn map(headers: &[(&'static str, &'static str)]) -> HeaderMap {
@@ -182,7 +215,10 @@ mod tests {
     }
 
     fn lines(headers: &HeaderMap) -> Vec<String> {
-        headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect()
+        headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
+            .collect()
     }
 
     fn parts(headers: HeaderMap) -> response::Parts {
@@ -207,7 +243,11 @@ mod tests {
     #[test]
     fn cors_exposure_is_appended_to_upstream_value() {
         let mut headers = map(&[("access-control-expose-headers", "ETag")]);
-        add_idempotency_headers(&mut headers, IdempotencyStatus::Replayed, &map(&[("origin", "https://a.example")]));
+        add_idempotency_headers(
+            &mut headers,
+            IdempotencyStatus::Replayed,
+            &map(&[("origin", "https://a.example")]),
+        );
         assert_eq!(
             lines(&headers),
             [
@@ -233,29 +273,67 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             add_idempotency_headers(&mut headers, idempotency_status, &HeaderMap::new());
-            assert_eq!(lines(&headers), [format!("idempotency-status: {}", idempotency_status.as_str())]);
+            assert_eq!(
+                lines(&headers),
+                [format!(
+                    "idempotency-status: {}",
+                    idempotency_status.as_str()
+                )]
+            );
         }
     }
 
     #[tokio::test]
     async fn trailers_are_sent_only_if_accepted() {
         let trailers = list(&[("grpc-status", "0"), ("x-sum", "1"), ("x-sum", "2")]);
-        let with = buffered(parts(HeaderMap::new()), Bytes::from_static(b"hi"), &trailers, &Method::POST);
+        let with = buffered(
+            parts(HeaderMap::new()),
+            Bytes::from_static(b"hi"),
+            &trailers,
+            &Method::POST,
+        );
         assert_eq!(lines(with.headers()), ["trailer: grpc-status, x-sum"]);
         let collected = with.into_body().collect().await.unwrap();
-        assert_eq!(collected.trailers().map(lines).unwrap(), ["grpc-status: 0", "x-sum: 1", "x-sum: 2"]);
-        let body = StoredBody::Full { bytes: Bytes::from_static(b"hi"), trailers };
-        let stored = StoredResponse { status: Some(StatusCode::OK), headers: Vec::new(), body };
+        assert_eq!(
+            collected.trailers().map(lines).unwrap(),
+            ["grpc-status: 0", "x-sum: 1", "x-sum: 2"]
+        );
+        let body = StoredBody::Full {
+            bytes: Bytes::from_static(b"hi"),
+            trailers,
+        };
+        let stored = StoredResponse {
+            status: Some(StatusCode::OK),
+            headers: Vec::new(),
+            body,
+        };
         let without = replay(stored, &ReplayRules::default(), false).unwrap();
         assert_eq!(lines(without.headers()), Vec::<String>::new());
-        assert!(without.into_body().collect().await.unwrap().trailers().is_none());
+        assert!(
+            without
+                .into_body()
+                .collect()
+                .await
+                .unwrap()
+                .trailers()
+                .is_none()
+        );
     }
 
     #[test]
     fn framing_headers_are_removed_except_head_length() {
-        let headers =
-            map(&[("content-length", "9"), ("transfer-encoding", "chunked"), ("trailer", "x"), ("etag", "1")]);
-        let post = buffered(parts(headers.clone()), Bytes::new(), &Vec::new(), &Method::POST);
+        let headers = map(&[
+            ("content-length", "9"),
+            ("transfer-encoding", "chunked"),
+            ("trailer", "x"),
+            ("etag", "1"),
+        ]);
+        let post = buffered(
+            parts(headers.clone()),
+            Bytes::new(),
+            &Vec::new(),
+            &Method::POST,
+        );
         assert_eq!(lines(post.headers()), ["etag: 1"]);
         let head = buffered(parts(headers), Bytes::new(), &Vec::new(), &Method::HEAD);
         assert_eq!(lines(head.headers()), ["content-length: 9", "etag: 1"]);
@@ -266,7 +344,10 @@ mod tests {
         let stored = StoredResponse {
             status: Some(StatusCode::CREATED),
             headers: list(&[("x-b", "1"), ("etag", "e"), ("x-b", "2")]),
-            body: StoredBody::Full { bytes: Bytes::from_static(b"x"), trailers: Vec::new() },
+            body: StoredBody::Full {
+                bytes: Bytes::from_static(b"x"),
+                trailers: Vec::new(),
+            },
         };
         let rules = ReplayRules {
             drop_headers: vec![HeaderName::from_static("etag")],
@@ -281,7 +362,10 @@ mod tests {
     #[test]
     fn te_header_is_parsed_as_list() {
         assert!(wants_trailers(&map(&[("te", "gzip;q=0.5, Trailers")])));
-        assert!(wants_trailers(&map(&[("te", "gzip"), ("te", "trailers;q=1")])));
+        assert!(wants_trailers(&map(&[
+            ("te", "gzip"),
+            ("te", "trailers;q=1")
+        ])));
         assert!(!wants_trailers(&map(&[("te", "xtrailers")])));
     }
 }

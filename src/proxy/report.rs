@@ -1,4 +1,5 @@
-//! Works out what each route guarantees, and its problems, from its settings and this instance's traffic.
+//! Works out what each route guarantees, and its problems, from its settings and this instance's
+//! traffic.
 
 use std::sync::Arc;
 
@@ -19,7 +20,8 @@ use crate::{
 /// A route's own field is a problem once this many requests have lacked it, and none has had it.
 const MISSING_FIELD_REQUESTS: u64 = 10;
 
-/// This many inconclusive checks in a row are a problem. Fewer may be due to a restart of the upstream.
+/// This many inconclusive checks in a row are a problem. Fewer may be due to a restart of the
+/// upstream.
 const INCONCLUSIVE_CHECKS: u32 = 3;
 
 /// Counts whether a request had a key. Shadow mode counts the requests that it observes itself.
@@ -34,7 +36,10 @@ pub(super) fn count_key(context: &RequestContext, route: &Route, admission: &Adm
         Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => &tally.with_key,
         Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::Undecided)
         | Admission::Reject(Rejection::KeyMissing) => &tally.without_key,
-        Admission::Passthrough(_) | Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => return,
+        Admission::Passthrough(_)
+        | Admission::Reject(_)
+        | Admission::Shadow(_)
+        | Admission::NeedsBody => return,
     };
     counter.inc();
 }
@@ -44,18 +49,30 @@ impl Proxy {
     pub(crate) fn report(&self) -> Report {
         let config = self.config.load();
         let routes = config.routes.routes.iter().chain([&config.routes.defaults]);
-        let routes = routes.map(|route| self.route_report(&config, route)).collect();
+        let routes = routes
+            .map(|route| self.route_report(&config, route))
+            .collect();
         let mut notes = Vec::new();
         if let count @ 1.. = self.metrics.unparsable_requests.get() {
-            let message = format!("{} could not be parsed, and did not reach the API", requests(count));
-            let remedy = "the log has the causes and clients (docs/reference/http.md#unparsable-requests)";
+            let message = format!(
+                "{} could not be parsed, and did not reach the API",
+                requests(count)
+            );
+            let remedy =
+                "the log has the causes and clients (docs/reference/http.md#unparsable-requests)";
             notes.push(Finding::new("unparsable-requests", message).remedy(remedy));
         }
-        let limits = "an instance cannot see a duplicate that has no key, or has another key or body; it sees one \
-                      under another credential only if it handled both attempts";
+        let limits = "an instance cannot see a duplicate that has no key, or has another key or \
+             body; it sees one under another credential only if it handled both attempts";
         notes.push(Finding::new("coverage", limits));
         let unmatched = self.shadow.report.unmatched().busiest();
-        Report { since: Some(timestamp::rfc3339(self.metrics.started_at)), until: None, routes, notes, unmatched }
+        Report {
+            since: Some(timestamp::rfc3339(self.metrics.started_at)),
+            until: None,
+            routes,
+            notes,
+            unmatched,
+        }
     }
 
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
@@ -63,14 +80,23 @@ impl Proxy {
         let mut report = RouteReport {
             name: route.name.to_string(),
             mode: policy.mode.as_str().to_owned(),
-            lost_response: Some(Finding::new("unprotected", "every retry is forwarded, and may execute again")),
+            lost_response: Some(Finding::new(
+                "unprotected",
+                "every retry is forwarded, and may execute again",
+            )),
             ..RouteReport::default()
         };
         report.add_suspected_duplicates(metrics.count(RouteEvent::SuspectedDuplicate));
         if let count @ 1.. = metrics.count(RouteEvent::Undecided) {
-            let message = format!("{} without a key had a `when` field that could not be read", requests(count));
-            let remedy = "these were forwarded unprotected; with a key, an enforcing route would reject them";
-            report.notes.push(Finding::new("undecided-requests", message).remedy(remedy));
+            let message = format!(
+                "{} without a key had a `when` field that could not be read",
+                requests(count)
+            );
+            let remedy = "these were forwarded unprotected; with a key, an enforcing route would \
+                 reject them";
+            report
+                .notes
+                .push(Finding::new("undecided-requests", message).remedy(remedy));
         }
         if policy.mode == Mode::Shadow {
             report.add_shadow(self.shadow.report.stats(&route.name.0));
@@ -79,23 +105,44 @@ impl Proxy {
             return report;
         }
         let tally = &metrics.tally;
-        report.requests = Some(Requests { with_key: tally.with_key.get(), without_key: Some(tally.without_key.get()) });
+        report.requests = Some(Requests {
+            with_key: tally.with_key.get(),
+            without_key: Some(tally.without_key.get()),
+        });
         report.lost_response = Some(match &policy.unknown {
-            OnUnknown::Hold => Finding::new("operator", "an operator decides, and retries get 409 until then"),
-            OnUnknown::Retry => Finding::new("executes-again", "a retry executes again, because unknown = 'retry'"),
+            OnUnknown::Hold => Finding::new(
+                "operator",
+                "an operator decides, and retries get 409 until then",
+            ),
+            OnUnknown::Retry => Finding::new(
+                "executes-again",
+                "a retry executes again, because unknown = 'retry'",
+            ),
             OnUnknown::Probe(plan) => {
                 let (history, now) = (self.probe_checks.history(route), BootTime::now());
                 add_checks(&mut report, &history, now);
                 recovery_by_probe(plan, &history, now)
             }
         });
-        let references = route.own_fields.references.iter().map(|field| ("reference", field, &tally.references));
-        let stamps = route.own_fields.stamp.iter().map(|field| ("stamp", field, &tally.stamps));
+        let references = route
+            .own_fields
+            .references
+            .iter()
+            .map(|field| ("reference", field, &tally.references));
+        let stamps = route
+            .own_fields
+            .stamp
+            .iter()
+            .map(|field| ("stamp", field, &tally.stamps));
         for (setting, field, missing) in references.chain(stamps) {
             if let count @ MISSING_FIELD_REQUESTS.. = missing.never_present_in(field) {
-                let message = format!("none of {count} requests could supply the {setting} `{field}`");
-                let remedy = "correct the setting, and try it on a real request with `oncegate explain`";
-                report.problems.push(Finding::new(&format!("{setting}-missing"), message).remedy(remedy));
+                let message =
+                    format!("none of {count} requests could supply the {setting} `{field}`");
+                let remedy =
+                    "correct the setting, and try it on a real request with `oncegate explain`";
+                report
+                    .problems
+                    .push(Finding::new(&format!("{setting}-missing"), message).remedy(remedy));
             }
         }
         report
@@ -105,48 +152,78 @@ impl Proxy {
 /// Adds what the checks of a probe have found.
 fn add_checks(report: &mut RouteReport, history: &History, now: BootTime) {
     if history.has_missed(now) {
-        let message = "in the last hour, a check of the probe missed an operation that had just executed";
-        let remedy = "correct probe.path and probe.match, and use a lookup that reads committed rows";
-        report.problems.push(Finding::new("probe-missed", message).remedy(remedy));
+        let message =
+            "in the last hour, a check of the probe missed an operation that had just executed";
+        let remedy =
+            "correct probe.path and probe.match, and use a lookup that reads committed rows";
+        report
+            .problems
+            .push(Finding::new("probe-missed", message).remedy(remedy));
     }
     if history.has_failed_control(now) {
-        let message = "in the last hour, the probe's control said \"executed\" for an operation that does not exist";
-        let remedy = "correct probe.path, or set probe.match so that the body decides instead of the status";
-        report.problems.push(Finding::new("probe-control", message).remedy(remedy));
+        let message = "in the last hour, the probe's control said \"executed\" for an operation \
+             that does not exist";
+        let remedy =
+            "correct probe.path, or set probe.match so that the body decides instead of the status";
+        report
+            .problems
+            .push(Finding::new("probe-control", message).remedy(remedy));
     }
     if let count @ INCONCLUSIVE_CHECKS.. = history.inconclusive_in_a_row {
         let message = format!("the last {count} checks of the probe were inconclusive");
-        let remedy = "find the cause in the log, under \"check of the probe was inconclusive\", and correct the probe";
-        report.problems.push(Finding::new("probe-inconclusive", message).remedy(remedy));
+        let remedy = "find the cause in the log, under \"check of the probe was inconclusive\", \
+             and correct the probe";
+        report
+            .problems
+            .push(Finding::new("probe-inconclusive", message).remedy(remedy));
     }
     if let Some(difference) = &history.replay_difference {
-        let message = format!("compared with the API's response, a recovered response {difference}");
+        let message =
+            format!("compared with the API's response, a recovered response {difference}");
         let remedy = "if clients depend on that, set probe.status or probe.fetch";
-        report.notes.push(Finding::new("replay-differs", message).remedy(remedy));
+        report
+            .notes
+            .push(Finding::new("replay-differs", message).remedy(remedy));
     }
 }
 
 /// Returns what happens after a lost response on a route with this probe.
 fn recovery_by_probe(plan: &ProbePlan, history: &History, now: BootTime) -> Finding {
-    let confirms =
-        |cause| Finding::new("confirms-only", format!("the probe only confirms executions, because {cause}"));
+    let confirms = |cause| {
+        Finding::new(
+            "confirms-only",
+            format!("the probe only confirms executions, because {cause}"),
+        )
+    };
     let automatic = |caveat| Finding::new("automatic", format!("recovery is automatic{caveat}"));
     if history.has_failed_control(now) || history.inconclusive_in_a_row >= INCONCLUSIVE_CHECKS {
-        return Finding::new("operator", "an operator decides, because the probe fails its checks");
+        return Finding::new(
+            "operator",
+            "an operator decides, because the probe fails its checks",
+        );
     }
     if history.has_missed(now) {
         return confirms("a check has missed");
     }
     if plan.verify && !history.has_found {
-        return Finding::new("unchecked", "the probe is not checked yet, so no retry executes again");
+        return Finding::new(
+            "unchecked",
+            "the probe is not checked yet, so no retry executes again",
+        );
     }
     match (plan.settle, history.shows_absence) {
-        (None, Some(false)) => confirms("probe.settle is not set, and its control cannot show absence"),
+        (None, Some(false)) => {
+            confirms("probe.settle is not set, and its control cannot show absence")
+        }
         (None, _) => confirms("probe.settle is not set"),
         (Some(_), Some(false)) => confirms("its control cannot show absence")
             .remedy("set probe.total for a list, or probe.not_executed for a probe by status"),
         (Some(_), Some(true)) => automatic(""),
-        (Some(_), None) if plan.verify => automatic(" if the probe can show absence, which it has no control to test"),
-        (Some(_), None) => automatic(", but the probe is never checked, because probe.verify = false"),
+        (Some(_), None) if plan.verify => {
+            automatic(" if the probe can show absence, which it has no control to test")
+        }
+        (Some(_), None) => {
+            automatic(", but the probe is never checked, because probe.verify = false")
+        }
     }
 }

@@ -1,5 +1,5 @@
-//! The per-request context: the validated head, the client, and the configuration snapshot. It also rewrites the
-//! *inbound* head, as the client sent it, into the *outbound* head for the upstream.
+//! The per-request context: the validated head, the client, and the configuration snapshot. It also
+//! rewrites the *inbound* head, as the client sent it, into the *outbound* head for the upstream.
 
 pub(crate) mod client;
 pub(super) mod key_forwarding;
@@ -36,7 +36,8 @@ pub(crate) struct RequestContext {
     pub(super) response_timeout: Duration,
 }
 
-/// A validated request head as received. It is shared with tasks that may outlive the client connection.
+/// A validated request head as received. It is shared with tasks that may outlive the client
+/// connection.
 pub(super) struct InboundHead {
     pub(super) parts: Parts,
     pub(super) validated: ValidatedHead,
@@ -56,19 +57,38 @@ impl RequestContext {
         validated: ValidatedHead,
     ) -> Self {
         let (peer, is_encrypted) = (client.peer(), client.is_encrypted());
-        let inbound =
-            Arc::new(InboundHead { parts, validated, peer, is_encrypted, withholding_route: OnceLock::new() });
-        Self { response_timeout: config.upstream.settings().response_timeout, proxy, config, client, inbound }
+        let inbound = Arc::new(InboundHead {
+            parts,
+            validated,
+            peer,
+            is_encrypted,
+            withholding_route: OnceLock::new(),
+        });
+        Self {
+            response_timeout: config.upstream.settings().response_timeout,
+            proxy,
+            config,
+            client,
+            inbound,
+        }
     }
 
-    /// Makes a streaming response body fail when the client disconnects, which also drops the upstream's response.
+    /// Makes a streaming response body fail when the client disconnects, which also drops the
+    /// upstream's response.
     pub(super) fn abort_on_disconnect(&self, body: Body, grace: HalfCloseGrace) -> Body {
         // HTTP/2 needs no wrapper, because hyper drops the body when the stream is reset.
         if self.inbound.parts.version == Version::HTTP_2 {
             return body;
         }
         let (client, response_timeout) = (Arc::clone(&self.client), self.response_timeout);
-        AbortOnDisconnect { body, client, grace, response_timeout, disconnected: None }.boxed_unsync()
+        AbortOnDisconnect {
+            body,
+            client,
+            grace,
+            response_timeout,
+            disconnected: None,
+        }
+        .boxed_unsync()
     }
 
     /// Returns a copy of the request head, rewritten for the upstream.
@@ -76,20 +96,27 @@ impl RequestContext {
         self.inbound.outbound_head(&self.proxy, &self.config, kind)
     }
 
-    /// Like [`Self::outbound_head`], but moves the head if it is not shared. Afterwards only the HTTP version in
-    /// `inbound.parts` is valid.
+    /// Like [`Self::outbound_head`], but moves the head if it is not shared. Afterwards only the
+    /// HTTP version in `inbound.parts` is valid.
     pub(super) fn take_outbound_head(&mut self, kind: RequestKind) -> Result<Parts, ProtocolError> {
-        let Some(inbound) = Arc::get_mut(&mut self.inbound) else { return self.outbound_head(kind) };
+        let Some(inbound) = Arc::get_mut(&mut self.inbound) else {
+            return self.outbound_head(kind);
+        };
         let mut placeholder = Request::new(()).into_parts().0;
         placeholder.version = inbound.parts.version;
         let head = std::mem::replace(&mut inbound.parts, placeholder);
-        self.inbound.rewrite_for_upstream(&self.proxy, &self.config, head, kind)
+        self.inbound
+            .rewrite_for_upstream(&self.proxy, &self.config, head, kind)
     }
 
-    /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request towards the
-    /// `max_executions` of `route`, so that it cannot use up the upstream connections or memory of other routes.
+    /// Counts a `forward-auth`, `replay.authorize`, probe or `store_down = "bypass"` request
+    /// towards the `max_executions` of `route`, so that it cannot use up the upstream connections
+    /// or memory of other routes.
     pub(super) fn route_permit(&self, route: &Route) -> Result<ExecutionPermit, Overload> {
-        self.proxy.executions.try_acquire(&route.name, route.policy.max_executions).ok_or(Overload::Executions)
+        self.proxy
+            .executions
+            .try_acquire(&route.name, route.policy.max_executions)
+            .ok_or(Overload::Executions)
     }
 }
 
@@ -111,8 +138,8 @@ impl InboundHead {
         self.rewrite_for_upstream(proxy, config, self.parts.clone(), kind)
     }
 
-    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's client. The head may be
-    /// that of another request, such as a probe.
+    /// Removes hop-by-hop headers from `head` and adds forwarding headers for this request's
+    /// client. The head may be that of another request, such as a probe.
     pub(super) fn rewrite_for_upstream(
         &self,
         proxy: &Proxy,
@@ -143,10 +170,12 @@ impl InboundHead {
         if let Some(route) = self.withholding_route.get() {
             key_forwarding::remove_key(&mut outbound.headers, &route.policy);
         }
-        // Keep key and scope headers out of the trailers, which the proxy does not check. Trailers are forwarded only
-        // for unprotected requests, and only HTTP/2 and chunked bodies can have them.
+        // Keep key and scope headers out of the trailers, which the proxy does not check. Trailers
+        // are forwarded only for unprotected requests, and only HTTP/2 and chunked bodies can have
+        // them.
         if kind != RequestKind::Protected
-            && (self.parts.version == Version::HTTP_2 || outbound.headers.contains_key(header::TRANSFER_ENCODING))
+            && (self.parts.version == Version::HTTP_2
+                || outbound.headers.contains_key(header::TRANSFER_ENCODING))
         {
             headers::exclude_from_trailers(&mut outbound, &config.settings.key_and_scope_headers);
         }
@@ -156,28 +185,61 @@ impl InboundHead {
 
 /// Returns whether the peer is in `server.trusted_proxies`. Unix socket peers are always trusted.
 pub(super) fn is_trusted(config: &ConfigSnapshot, peer: Option<IpAddr>) -> bool {
-    peer.is_none_or(|peer| config.settings.trusted_proxies.iter().any(|network| network.contains(&peer)))
+    peer.is_none_or(|peer| {
+        config
+            .settings
+            .trusted_proxies
+            .iter()
+            .any(|network| network.contains(&peer))
+    })
 }
 
-/// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a redirect loop.
+/// Warns once that a forwarding header is dropped. Behind a load balancer, this typically causes a
+/// redirect loop.
 fn warn_about_untrusted_peer(config: &ConfigSnapshot, peer: IpAddr, head: &Parts) {
-    // Skip names such as `X_Forwarded_For`: they are dropped even from a trusted peer, so the advice would not help.
-    let mut names = head.headers.keys().filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));
+    // Skip names such as `X_Forwarded_For`: they are dropped even from a trusted peer, so the
+    // advice would not help.
+    let mut names = head
+        .headers
+        .keys()
+        .filter(|name| headers::is_forwarding(name) && !name.as_str().contains('_'));
     let Some(header) = names.next() else { return };
     config.untrusted_peer_warning.call_once(|| {
         // Single quotes, so that the line can be copied from a JSON log.
-        let networks = config.settings.trusted_proxies.iter().copied().chain([peer.into()]);
-        let list = networks.map(|network| format!("'{network}'")).collect::<Vec<_>>().join(", ");
+        let networks = config
+            .settings
+            .trusted_proxies
+            .iter()
+            .copied()
+            .chain([peer.into()]);
+        let list = networks
+            .map(|network| format!("'{network}'"))
+            .collect::<Vec<_>>()
+            .join(", ");
         tracing::warn!(
             %peer, %header,
-            "dropped a forwarding header from an untrusted peer; only if this peer is your load balancer, set \
-             `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or ONCEGATE_TRUSTED_PROXIES)"
+            "dropped a forwarding header from an untrusted peer; only if this peer is your load \
+             balancer, set `trusted_proxies = [{list}]` in [server] (or --trusted-proxies, or \
+             ONCEGATE_TRUSTED_PROXIES)"
         );
     });
 }
 
-/// Returns the view of the request head that is routed and fingerprinted. The path and query are not normalized.
-pub(super) fn request_head(InboundHead { parts, validated, .. }: &InboundHead) -> RequestHead<'_> {
-    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
-    RequestHead { method: &parts.method, authority: &validated.authority, target, headers: &parts.headers }
+/// Returns the view of the request head that is routed and fingerprinted. The path and query are
+/// not normalized.
+pub(super) fn request_head(
+    InboundHead {
+        parts, validated, ..
+    }: &InboundHead,
+) -> RequestHead<'_> {
+    let target = parts
+        .uri
+        .path_and_query()
+        .map_or("/", |target| target.as_str());
+    RequestHead {
+        method: &parts.method,
+        authority: &validated.authority,
+        target,
+        headers: &parts.headers,
+    }
 }

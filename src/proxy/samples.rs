@@ -1,4 +1,5 @@
-//! A request context for unit tests, with a memory store and an upstream socket that the test controls.
+//! A request context for unit tests, with a memory store and an upstream socket that the test
+//! controls.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -40,7 +41,10 @@ impl Fixture {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("api.sock");
         let listener = UnixListener::bind(&path).unwrap();
-        let upstream = upstream::Settings { max_execution: TIMEOUT, ..upstream::tests::settings(Target::Unix(path)) };
+        let upstream = upstream::Settings {
+            max_execution: TIMEOUT,
+            ..upstream::tests::settings(Target::Unix(path))
+        };
         let defaults = Route {
             name: RouteName::DEFAULTS.into(),
             matcher: Matcher::any(),
@@ -48,14 +52,40 @@ impl Fixture {
             index: 0,
             own_fields: OwnFields::default(),
         };
-        let routes = RouteTable { routes: Vec::new(), defaults: Arc::new(defaults), authority: upstream.authority() };
+        let routes = RouteTable {
+            routes: Vec::new(),
+            defaults: Arc::new(defaults),
+            authority: upstream.authority(),
+        };
         let (upstream, metrics) = (Arc::new(Upstream::new(upstream)), Metrics::new());
-        let config = ConfigSnapshot::new(settings(), routes, upstream, None, Tracer::default(), &metrics);
+        let config = ConfigSnapshot::new(
+            settings(),
+            routes,
+            upstream,
+            None,
+            Tracer::default(),
+            &metrics,
+        );
         let store = store::open(&store::tests::settings()).await.unwrap();
-        let proxy = Proxy::new(config, store, HashKey::PLAIN, Shutdown::default(), metrics, MemoryBudget::new(0));
-        let (config, validated) = (proxy.config.load_full(), validate_head(&head, &proxy.pseudonym).unwrap());
-        let context = RequestContext::new(proxy, config, Arc::new(ConnectedClient), head, validated);
-        Self { context, upstream: listener, _directory: directory }
+        let proxy = Proxy::new(
+            config,
+            store,
+            HashKey::PLAIN,
+            Shutdown::default(),
+            metrics,
+            MemoryBudget::new(0),
+        );
+        let (config, validated) = (
+            proxy.config.load_full(),
+            validate_head(&head, &proxy.pseudonym).unwrap(),
+        );
+        let context =
+            RequestContext::new(proxy, config, Arc::new(ConnectedClient), head, validated);
+        Self {
+            context,
+            upstream: listener,
+            _directory: directory,
+        }
     }
 
     pub(super) fn route(&self) -> &Arc<Route> {
@@ -65,7 +95,12 @@ impl Fixture {
 
 /// Returns the head of a payment request.
 pub(super) fn head() -> Parts {
-    Request::post("/payments").header("host", "api.test").body(()).unwrap().into_parts().0
+    Request::post("/payments")
+        .header("host", "api.test")
+        .body(())
+        .unwrap()
+        .into_parts()
+        .0
 }
 
 fn settings() -> Settings {
@@ -85,7 +120,11 @@ fn settings() -> Settings {
         shutdown_delay: TIMEOUT,
         shutdown_grace: TIMEOUT,
         problem_base: String::new(),
-        cors: cors::Settings { allow_origins: Vec::new(), allow_credentials: false, key_headers: Vec::new() },
+        cors: cors::Settings {
+            allow_origins: Vec::new(),
+            allow_credentials: false,
+            key_headers: Vec::new(),
+        },
         log_path: false,
         namespace: "test".to_owned(),
         body_memory: 1 << 20,
@@ -116,7 +155,11 @@ impl ClientConnection for ConnectedClient {
         Box::pin(std::future::pending())
     }
 
-    fn disconnected_during_response(self: Arc<Self>, _: HalfCloseGrace, _: Duration) -> BoxFuture<'static, ()> {
+    fn disconnected_during_response(
+        self: Arc<Self>,
+        _: HalfCloseGrace,
+        _: Duration,
+    ) -> BoxFuture<'static, ()> {
         Box::pin(std::future::pending())
     }
 }

@@ -1,5 +1,6 @@
-//! The entry point for requests. `server` calls [`prepare`] to validate the head, and then [`respond`], which matches a
-//! route and acts on the route's [`Admission`]: the decision to protect, shadow, pass through or reject the request.
+//! The entry point for requests. `server` calls [`prepare`] to validate the head, and then
+//! [`respond`], which matches a route and acts on the route's [`Admission`]: the decision to
+//! protect, shadow, pass through or reject the request.
 
 use std::sync::Arc;
 
@@ -15,7 +16,9 @@ use super::{
     error::problem_reply,
     passthrough,
     protect::{identify, operation, protect},
-    reply::{IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem},
+    reply::{
+        IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem,
+    },
     report,
     request::{
         RequestContext,
@@ -27,8 +30,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Admission, PassthroughReason, Rejection, RequestHead, identity::caller::strip_untrusted_headers, policy::Mode,
-        protocol::decide::is_grpc,
+        Admission, PassthroughReason, Rejection, RequestHead,
+        identity::caller::strip_untrusted_headers, policy::Mode, protocol::decide::is_grpc,
     },
     routes::{Route, Routed},
     runtime::{blocking, shutdown::Phase},
@@ -41,8 +44,9 @@ pub(crate) enum Prepared<U> {
     Invalid(Arc<ConfigSnapshot>, Box<(Parts, U, ProtocolError)>),
 }
 
-/// Takes a configuration snapshot and validates the request head. This is separate from [`respond`] to keep the large
-/// `Request` value out of the request future. The caller must apply the [`CorsRequest`] to the response.
+/// Takes a configuration snapshot and validates the request head. This is separate from [`respond`]
+/// to keep the large `Request` value out of the request future. The caller must apply the
+/// [`CorsRequest`] to the response.
 pub(crate) fn prepare<U: Upload>(
     proxy: Arc<Proxy>,
     client: Arc<dyn ClientConnection>,
@@ -52,52 +56,81 @@ pub(crate) fn prepare<U: Upload>(
     let cors = CorsRequest::prepare(&config.settings.cors, &mut request);
     let upgrade = passthrough::take_upgrade(&mut request);
     let (mut parts, upload) = request.into_parts();
-    // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust them too.
-    strip_untrusted_headers(&mut parts.headers, &config.settings.trusted_headers, is_trusted(&config, client.peer()));
+    // Remove spoofed `trusted-header:` values first, on every route, because the upstream may trust
+    // them too.
+    strip_untrusted_headers(
+        &mut parts.headers,
+        &config.settings.trusted_headers,
+        is_trusted(&config, client.peer()),
+    );
     identify::warn_if_ntlm(&parts.headers);
     let prepared = match validate::validate_head(&parts, &proxy.pseudonym) {
-        Ok(validated) => {
-            Prepared::Valid(Box::new((RequestContext::new(proxy, config, client, parts, validated), upload, upgrade)))
-        }
+        Ok(validated) => Prepared::Valid(Box::new((
+            RequestContext::new(proxy, config, client, parts, validated),
+            upload,
+            upgrade,
+        ))),
         Err(error) => Prepared::Invalid(config, Box::new((parts, upload, error))),
     };
     (prepared, cors)
 }
 
 /// Routes the request and returns its response. Every error becomes a problem response.
-pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut AccessLog) -> Response<Body> {
+pub(crate) async fn respond(
+    prepared: Prepared<impl Upload>,
+    access: &mut AccessLog,
+) -> Response<Body> {
     let (mut context, mut upload, upgrade) = match prepared {
         Prepared::Valid(valid) => *valid,
         Prepared::Invalid(config, invalid) => {
             let (parts, mut upload, error) = *invalid;
             let problem = (Problem::protocol_error(error), RequestOutcome::Invalid);
-            let reply = Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
+            let reply =
+                Box::pin(problem_reply(problem, &config, &parts, &mut upload, access)).await;
             return finish(reply, seems_enforced(&config, &parts), &parts, access);
         }
     };
     // `OPTIONS` with `Max-Forwards: 0` must not be forwarded.
     if context.inbound.validated.is_final_recipient {
         let parts = &context.inbound.parts;
-        return finish(final_recipient_reply(), seems_enforced(&context.config, parts), parts, access);
+        return finish(
+            final_recipient_reply(),
+            seems_enforced(&context.config, parts),
+            parts,
+            access,
+        );
     }
 
     let config = Arc::clone(&context.config);
     let parts = &context.inbound.parts;
-    // Route by the head alone. If `when` or the key of an enforcing route needs the body, read it and route again.
-    let Routed { route, mut admission, body_limit, .. } = config.routes.admit(&request_head(&context.inbound), None);
+    // Route by the head alone. If `when` or the key of an enforcing route needs the body, read it
+    // and route again.
+    let Routed {
+        route,
+        mut admission,
+        body_limit,
+        ..
+    } = config.routes.admit(&request_head(&context.inbound), None);
     let (mut route, mut buffered) = (Arc::clone(route), None);
     access.set_route(&route, &config, &context.inbound, &admission);
     let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
-    let key_needs_body = matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
+    let key_needs_body =
+        matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
     if body_limit.is_some() || (key_needs_body && !is_draining) {
         let reading = admit_with_body(&context, route, admission, body_limit, &mut upload, access);
         (route, admission, buffered) = Box::pin(reading).await;
     }
 
-    // The shadow report lists the paths that match no route. Paths may contain secrets, so this requires `log.path`.
+    // The shadow report lists the paths that match no route. Paths may contain secrets, so this
+    // requires `log.path`.
     let is_unmatched = route.template().is_none();
     if config.settings.log_path && is_unmatched {
-        context.proxy.shadow.report.unmatched().add(parts.method.as_str(), parts.uri.path());
+        context
+            .proxy
+            .shadow
+            .report
+            .unmatched()
+            .add(parts.method.as_str(), parts.uri.path());
     }
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
@@ -107,22 +140,51 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
         access.start_span(&route, &context);
     }
     // Reject a request whose method override header would bypass `key.required`.
-    let admission = config.routes.check_method_override(&request_head(&context.inbound), admission);
+    let admission = config
+        .routes
+        .check_method_override(&request_head(&context.inbound), admission);
     let is_enforced = is_enforced || matches!(admission, Admission::Reject(_));
     report::count_key(&context, &route, &admission);
 
-    // The protected and shadow futures are boxed, so that passthrough requests do not reserve memory for them.
+    // The protected and shadow futures are boxed, so that passthrough requests do not reserve
+    // memory for them.
     let result = match admission {
         Admission::Reject(rejection) => Err(rejection.into()),
         _ if is_draining => Err(Rejection::Draining.into()),
-        Admission::Protect(key) => Box::pin(protect(&context, &route, &key, &mut upload, buffered, access)).await,
+        Admission::Protect(key) => {
+            Box::pin(protect(
+                &context,
+                &route,
+                &key,
+                &mut upload,
+                buffered,
+                access,
+            ))
+            .await
+        }
         Admission::Shadow(key) => {
             let upload = Resumed::new(buffered, upload);
-            return Box::pin(shadow::forward(&mut context, route, Some(key), upload, upgrade, access)).await;
+            return Box::pin(shadow::forward(
+                &mut context,
+                route,
+                Some(key),
+                upload,
+                upgrade,
+                access,
+            ))
+            .await;
         }
         // This is a shadow route, because an enforcing route has read the body by now.
         Admission::NeedsBody => {
-            return Box::pin(shadow::forward(&mut context, route, None, upload, upgrade, access)).await;
+            return Box::pin(shadow::forward(
+                &mut context,
+                route,
+                None,
+                upload,
+                upgrade,
+                access,
+            ))
+            .await;
         }
         Admission::Passthrough(reason) => {
             count_ignored_key(&context, &route, reason);
@@ -137,17 +199,30 @@ pub(crate) async fn respond(prepared: Prepared<impl Upload>, access: &mut Access
     let reply = match result {
         Ok(reply) => reply,
         Err(error) => {
-            Box::pin(problem_reply(error.report(&context, &route), &config, parts, &mut upload, access)).await
+            Box::pin(problem_reply(
+                error.report(&context, &route),
+                &config,
+                parts,
+                &mut upload,
+                access,
+            ))
+            .await
         }
     };
     finish(reply, is_enforced, parts, access)
 }
 
-/// Counts an unprotected request that has a key header, and warns about the first of each method. Its client expects
-/// protection, so the configuration probably lacks a method or route.
+/// Counts an unprotected request that has a key header, and warns about the first of each method.
+/// Its client expects protection, so the configuration probably lacks a method or route.
 fn count_ignored_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
     let parts = &context.inbound.parts;
-    if !context.config.settings.key_headers.iter().any(|name| parts.headers.contains_key(name)) {
+    if !context
+        .config
+        .settings
+        .key_headers
+        .iter()
+        .any(|name| parts.headers.contains_key(name))
+    {
         return;
     }
     let cause = match reason {
@@ -164,14 +239,25 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: Passthroug
     if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
         tracing::warn!(
             method, route = %route.name,
-            "a request with an idempotency key was forwarded unprotected, because {cause} (logged once per method)"
+            "a request with an idempotency key was forwarded unprotected, because {cause} (logged \
+             once per method)"
         );
     }
 }
 
-/// Records the reply in the access log and returns its response, with `Idempotency-Status` if the rules apply.
-fn finish(reply: Reply, is_enforced: bool, parts: &Parts, access: &mut AccessLog) -> Response<Body> {
-    let Reply { mut response, status, outcome } = reply;
+/// Records the reply in the access log and returns its response, with `Idempotency-Status` if the
+/// rules apply.
+fn finish(
+    reply: Reply,
+    is_enforced: bool,
+    parts: &Parts,
+    access: &mut AccessLog,
+) -> Response<Body> {
+    let Reply {
+        mut response,
+        status,
+        outcome,
+    } = reply;
     access.outcome = outcome;
     if is_enforced {
         add_idempotency_headers(response.headers_mut(), status, &parts.headers);
@@ -180,14 +266,32 @@ fn finish(reply: Reply, is_enforced: bool, parts: &Parts, access: &mut AccessLog
     response
 }
 
-/// Returns whether the idempotency rules would protect or reject this request. This is called before routing, so the
-/// request may be malformed and the result is only an estimate.
+/// Returns whether the idempotency rules would protect or reject this request. This is called
+/// before routing, so the request may be malformed and the result is only an estimate.
 fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
-    let host_header = parts.headers.get(header::HOST).and_then(|host| host.to_str().ok());
-    let authority = parts.uri.authority().map(|authority| authority.as_str()).or(host_header).unwrap_or_default();
-    let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
-    let head = RequestHead { method: &parts.method, authority, target, headers: &parts.headers };
-    let Routed { route, admission, .. } = config.routes.admit(&head, None);
+    let host_header = parts
+        .headers
+        .get(header::HOST)
+        .and_then(|host| host.to_str().ok());
+    let authority = parts
+        .uri
+        .authority()
+        .map(|authority| authority.as_str())
+        .or(host_header)
+        .unwrap_or_default();
+    let target = parts
+        .uri
+        .path_and_query()
+        .map_or("/", |target| target.as_str());
+    let head = RequestHead {
+        method: &parts.method,
+        authority,
+        target,
+        headers: &parts.headers,
+    };
+    let Routed {
+        route, admission, ..
+    } = config.routes.admit(&head, None);
     is_enforced(route, &admission)
 }
 
@@ -200,11 +304,16 @@ fn is_enforced(route: &Route, admission: &Admission) -> bool {
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
     *response.status_mut() = StatusCode::NO_CONTENT;
-    Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Passthrough }
+    Reply {
+        response,
+        status: IdempotencyStatus::NotExecuted,
+        outcome: RequestOutcome::Passthrough,
+    }
 }
 
-/// Reads the body, and admits the request again. `route`, `admission` and `body_limit` were derived from the head.
-/// Returns the final route and admission, and what has been read. For a protected request, that is the whole body.
+/// Reads the body, and admits the request again. `route`, `admission` and `body_limit` were derived
+/// from the head. Returns the final route and admission, and what has been read. For a protected
+/// request, that is the whole body.
 async fn admit_with_body(
     context: &RequestContext,
     route: Arc<Route>,
@@ -217,7 +326,9 @@ async fn admit_with_body(
     let body = if is_enforced(&route, &admission) {
         match operation::read_body(context, limit, upload, access).await {
             Ok(body) => body,
-            Err(Rejection::RequestTooLarge { .. }) if body_limit.is_some() => return (route, admission, None),
+            Err(Rejection::RequestTooLarge { .. }) if body_limit.is_some() => {
+                return (route, admission, None);
+            }
             Err(rejection) => return (route, Admission::Reject(rejection), None),
         }
     } else if is_grpc(&context.inbound.parts.headers) {
@@ -225,15 +336,30 @@ async fn admit_with_body(
         return (route, admission, None);
     } else {
         // No route would protect this request, so no limit may reject it.
-        match body::peek(upload, limit, context.config.settings.body_timeout, &context.proxy.shadow.memory).await {
+        match body::peek(
+            upload,
+            limit,
+            context.config.settings.body_timeout,
+            &context.proxy.shadow.memory,
+        )
+        .await
+        {
             Ok(body) if upload.is_fully_read() => body,
             Ok(start) => return (route, admission, Some(start)),
             Err(rejection) => return (route, Admission::Reject(rejection), None),
         }
     };
-    let (config, inbound, content) = (Arc::clone(&context.config), Arc::clone(&context.inbound), body.clone());
+    let (config, inbound, content) = (
+        Arc::clone(&context.config),
+        Arc::clone(&context.inbound),
+        body.clone(),
+    );
     let decide = move || {
-        let Routed { route, admission, .. } = config.routes.admit(&request_head(&inbound), Some(&content[..]));
+        let Routed {
+            route, admission, ..
+        } = config
+            .routes
+            .admit(&request_head(&inbound), Some(&content[..]));
         (Arc::clone(route), admission)
     };
     // The blocking pool is unavailable during shutdown.

@@ -1,8 +1,9 @@
 //! Shadow mode: forwards requests unprotected, and reports how enforcement would have handled them.
 //!
-//! Observation must not change or delay the traffic. [`ObservedUpload`] hashes the body as it streams. A detached
-//! [`Observer`] task then claims a *shadow record*, which is separate from the real one and keeps only a status, and
-//! reports its prediction: execute, replay or reject. Requests that cannot be observed are counted separately.
+//! Observation must not change or delay the traffic. [`ObservedUpload`] hashes the body as it
+//! streams. A detached [`Observer`] task then claims a *shadow record*, which is separate from the
+//! real one and keeps only a status, and reports its prediction: execute, replay or reject.
+//! Requests that cannot be observed are counted separately.
 
 use std::{
     pin::Pin,
@@ -33,7 +34,8 @@ use super::{
 use crate::{
     BoxError,
     idempotency::{
-        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey, Outcome, Rejection,
+        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
+        Outcome, Rejection,
         identity::caller::VerifiedIdentity,
         protocol::{acquire::Event, decide},
         record::UnknownReason,
@@ -56,8 +58,9 @@ const STORE_ATTEMPTS: u32 = 3;
 pub(super) struct ShadowState {
     pub(super) report: ShadowRegistry,
     permits: Arc<Semaphore>,
-    /// The memory budget for bodies that must be buffered to compute their fingerprint, or to route an unprotected
-    /// request. It is separate from the main budget so that enforcing routes are unaffected.
+    /// The memory budget for bodies that must be buffered to compute their fingerprint, or to route
+    /// an unprotected request. It is separate from the main budget so that enforcing routes are
+    /// unaffected.
     pub(super) memory: MemoryBudget,
 }
 
@@ -75,8 +78,8 @@ impl ShadowState {
     }
 }
 
-/// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends on the body, and an
-/// error if enforcement would reject the request.
+/// Forwards a request unprotected and observes it in the background. `key` is `None` if it depends
+/// on the body, and an error if enforcement would reject the request.
 pub(super) async fn forward(
     context: &mut RequestContext,
     route: Arc<Route>,
@@ -92,15 +95,24 @@ pub(super) async fn forward(
     let (status, headers) = (response.status(), response.headers());
     let (status, outcome) = match outcome {
         // The body is not observed, so no condition on it in `outcome` matches.
-        ForwardOutcome::Responded => {
-            (Some(status), Outcome::Responded { status, headers, content: None, response: shadow::status_only(status) })
-        }
+        ForwardOutcome::Responded => (
+            Some(status),
+            Outcome::Responded {
+                status,
+                headers,
+                content: None,
+                response: shadow::status_only(status),
+            },
+        ),
         ForwardOutcome::NotSent => (None, Outcome::NotSent),
         ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
     };
     let disposition = decide::on_outcome(&route.policy, &request::request_head(&inbound), outcome);
     // The receiver is gone if the observation was skipped.
-    let _ = sender.send(Forwarded { status, disposition });
+    let _ = sender.send(Forwarded {
+        status,
+        disposition,
+    });
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
 }
@@ -115,7 +127,10 @@ impl Forwarded {
     /// Stands in for the result of a request that was cancelled.
     const CANCELLED: Self = Self {
         status: None,
-        disposition: Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None },
+        disposition: Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        },
     };
 }
 
@@ -129,18 +144,30 @@ fn start_observer(
 ) -> Body {
     let proxy = &context.proxy;
     if limits::refuses_new_keys(&proxy.store, &context.config.routes, &route) {
-        proxy.shadow.report.record_not_observed(&route.name, "the rest of the store is reserved for enforcing routes");
+        proxy.shadow.report.record_not_observed(
+            &route.name,
+            "the rest of the store is reserved for enforcing routes",
+        );
         return upload.boxed_unsync();
     }
     let Ok(permit) = Arc::clone(&proxy.shadow.permits).try_acquire_owned() else {
-        proxy.shadow.report.record_not_observed(&route.name, "too many concurrent shadow observations");
+        proxy
+            .shadow
+            .report
+            .record_not_observed(&route.name, "too many concurrent shadow observations");
         return upload.boxed_unsync();
     };
     // A caller that cannot be identified matters only if the request turns out to have a key.
     let pending = match key {
         Some(Err(rejection)) => Err(rejection),
-        Some(Ok(key)) => identify(context, &route).map(|caller| PendingRequest { key: Some(key), caller: Ok(caller) }),
-        None => Ok(PendingRequest { key: None, caller: identify(context, &route) }),
+        Some(Ok(key)) => identify(context, &route).map(|caller| PendingRequest {
+            key: Some(key),
+            caller: Ok(caller),
+        }),
+        None => Ok(PendingRequest {
+            key: None,
+            caller: identify(context, &route),
+        }),
     };
     let (upload, request) = match pending {
         Ok(pending) => {
@@ -212,27 +239,52 @@ impl Observer {
         forwarded: oneshot::Receiver<Forwarded>,
     ) {
         let claim = match request {
-            Ok((pending, observed_body)) => self.build_claim(pending, observed_body.await.ok()).await,
+            Ok((pending, observed_body)) => {
+                self.build_claim(pending, observed_body.await.ok()).await
+            }
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
         let (claim, request_hash) = match claim {
             Ok(built) => built,
             Err(NoClaim::Rejected(rejection)) => {
                 let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
-                return self.report_prediction(None, &ShadowDecision::Reject(rejection.label()), status);
+                return self.report_prediction(
+                    None,
+                    &ShadowDecision::Reject(rejection.label()),
+                    status,
+                );
             }
-            Err(NoClaim::NoKey) => return self.proxy.shadow.report.record_without_key(&self.route.name),
+            Err(NoClaim::NoKey) => {
+                return self
+                    .proxy
+                    .shadow
+                    .report
+                    .record_without_key(&self.route.name);
+            }
             Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
         // The time for all claim attempts is the same as on an enforcing route.
-        let attempt = tokio::time::timeout(self.config.settings.store_timeout * 4, self.attempt_claim(&claim)).await;
+        let attempt = tokio::time::timeout(
+            self.config.settings.store_timeout * 4,
+            self.attempt_claim(&claim),
+        )
+        .await;
         let Ok(Some((prediction, owns_claim))) = attempt else {
             return self.report_skipped("the store is unavailable or is not accepting new keys");
         };
-        let Forwarded { status, disposition } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
+        let Forwarded {
+            status,
+            disposition,
+        } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
         // Any other prediction is already reported as a duplicate or a rejection.
         if let (Some(request), ShadowDecision::Execute) = (request_hash, &prediction) {
-            self.proxy.recent_executions.record(&self.config, &self.route, request, &claim, &disposition);
+            self.proxy.recent_executions.record(
+                &self.config,
+                &self.route,
+                request,
+                &claim,
+                &disposition,
+            );
         }
         if owns_claim {
             self.store_outcome(&claim, disposition).await;
@@ -240,37 +292,58 @@ impl Observer {
         self.report_prediction(Some(&claim), &prediction, status);
     }
 
-    fn report_prediction(&self, claim: Option<&Claim>, prediction: &ShadowDecision, status: Option<StatusCode>) {
+    fn report_prediction(
+        &self,
+        claim: Option<&Claim>,
+        prediction: &ShadowDecision,
+        status: Option<StatusCode>,
+    ) {
         let record_id = claim.map(|claim| &claim.id);
-        self.proxy.shadow.report.record_verdict(&self.route.name, record_id, prediction, status);
+        self.proxy
+            .shadow
+            .report
+            .record_verdict(&self.route.name, record_id, prediction, status);
     }
 
     fn report_skipped(&self, reason: &str) {
-        self.proxy.shadow.report.record_not_observed(&self.route.name, reason);
+        self.proxy
+            .shadow
+            .report
+            .record_not_observed(&self.route.name, reason);
     }
 
-    /// Builds the shadow claim, once the observed body provides the fingerprint and any key that depends on it.
+    /// Builds the shadow claim, once the observed body provides the fingerprint and any key that
+    /// depends on it.
     async fn build_claim(
         &self,
         pending: PendingRequest,
         observed_body: Option<ObservedBody>,
     ) -> Result<(Claim, Option<RequestHash>), NoClaim> {
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
-        let observed_body = observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
+        let observed_body =
+            observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
         let (policy, mut key) = (&self.route.policy, pending.key);
         let rules = &policy.fingerprint;
         let head = request::request_head(&self.inbound);
         let fingerprint = match observed_body {
             ObservedBody::Hashed(hasher) => hasher.fingerprint(rules, &head),
             ObservedBody::Buffered(bytes, _reservation) => {
-                let (route, inbound, needs_key) = (Arc::clone(&self.route), Arc::clone(&self.inbound), key.is_none());
+                let (route, inbound, needs_key) = (
+                    Arc::clone(&self.route),
+                    Arc::clone(&self.inbound),
+                    key.is_none(),
+                );
                 let parsed = blocking::run_for_body(bytes.len(), move || {
                     let head = request::request_head(&inbound);
                     let admission = needs_key.then(|| route.admit(&head, Some(&bytes[..])));
-                    (admission, Fingerprint::compute(&route.policy.fingerprint, &head, &bytes))
+                    (
+                        admission,
+                        Fingerprint::compute(&route.policy.fingerprint, &head, &bytes),
+                    )
                 });
-                let (admission, fingerprint) =
-                    parsed.await.map_err(|_| NoClaim::Skipped("oncegate is shutting down"))?;
+                let (admission, fingerprint) = parsed
+                    .await
+                    .map_err(|_| NoClaim::Skipped("oncegate is shutting down"))?;
                 if let Some(Admission::Shadow(found)) = admission {
                     key = Some(found.map_err(NoClaim::Rejected)?);
                 }
@@ -281,13 +354,18 @@ impl Observer {
                 return Err(NoClaim::Rejected(Rejection::RequestTooLarge { limit }));
             }
             ObservedBody::MemoryLimit => {
-                let reason = "the request body exceeds the memory available to shadow mode (limits.body_memory)";
+                let reason = "the request body exceeds the memory available to shadow mode \
+                     (limits.body_memory)";
                 return Err(NoClaim::Skipped(reason));
             }
         };
         let key = key.ok_or(NoClaim::NoKey)?;
-        let caller =
-            pending.caller.map_err(NoClaim::Rejected)?.resolve(&self.route).await.map_err(NoClaim::Rejected)?;
+        let caller = pending
+            .caller
+            .map_err(NoClaim::Rejected)?
+            .resolve(&self.route)
+            .await
+            .map_err(NoClaim::Rejected)?;
         let claim_request = ClaimRequest {
             id: shadow::record_id(&self.config.settings.namespace, &caller, &key),
             fingerprint,
@@ -299,40 +377,73 @@ impl Observer {
             retention: policy.retention,
             window: key.window(&policy.key),
         };
-        let request = shadow::claim_request(claim_request, policy, self.config.upstream.settings().max_execution);
+        let request = shadow::claim_request(
+            claim_request,
+            policy,
+            self.config.upstream.settings().max_execution,
+        );
         let taken_over_record = None;
-        let claim = request.keyed(&self.proxy.hash_key).to_claim(claim::random_token(), taken_over_record);
-        Ok((claim, self.proxy.recent_executions.hash(&self.route, &caller, &key, fingerprint)))
+        let claim = request
+            .keyed(&self.proxy.hash_key)
+            .to_claim(claim::random_token(), taken_over_record);
+        Ok((
+            claim,
+            self.proxy
+                .recent_executions
+                .hash(&self.route, &caller, &key, fingerprint),
+        ))
     }
 
-    /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None` if every attempt
-    /// failed.
+    /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None`
+    /// if every attempt failed.
     async fn attempt_claim(&self, claim: &Claim) -> Option<(ShadowDecision, bool)> {
         for _ in 0..STORE_ATTEMPTS {
-            let result = self.proxy.store.swap(&claim.id, Expect::Absent, &claim.acquire()).await;
+            let result = self
+                .proxy
+                .store
+                .swap(&claim.id, Expect::Absent, &claim.acquire())
+                .await;
             match result.map(|swapped| Event::from_claim(claim, swapped)) {
-                // `UnsafeClaim` means that the claim was written, but the store may have lost an earlier record. The
-                // request is forwarded in any case, so that claim is kept and gets its outcome.
-                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => return Some((ShadowDecision::Execute, true)),
+                // `UnsafeClaim` means that the claim was written, but the store may have lost an
+                // earlier record. The request is forwarded in any case, so that claim is kept and
+                // gets its outcome.
+                Ok(Event::Done) | Err(StoreError::UnsafeClaim(_)) => {
+                    return Some((ShadowDecision::Execute, true));
+                }
                 Ok(Event::Found(Some(current))) => {
-                    let decision = decide::on_existing(&self.route.policy, claim.caller, claim.fingerprint, &current);
+                    let decision = decide::on_existing(
+                        &self.route.policy,
+                        claim.caller,
+                        claim.fingerprint,
+                        &current,
+                    );
                     return Some((ShadowDecision::from_decision(&decision), false));
                 }
                 // The conflicting record has disappeared.
                 Ok(_) => {}
-                Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to claim a shadow record"),
+                Err(error) => {
+                    tracing::debug!(record_id = %claim.id, %error, "failed to claim a shadow record")
+                }
             }
         }
         None
     }
 
-    /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a concurrent duplicate.
+    /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a
+    /// concurrent duplicate.
     async fn store_outcome(&self, claim: &Claim, disposition: Disposition) {
         let write = claim.finish(disposition);
         for _ in 0..STORE_ATTEMPTS {
-            match self.proxy.store.swap(&claim.id, Expect::HeldBy(claim.token), &write).await {
+            match self
+                .proxy
+                .store
+                .swap(&claim.id, Expect::HeldBy(claim.token), &write)
+                .await
+            {
                 Ok(_) => return,
-                Err(error) => tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome"),
+                Err(error) => {
+                    tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome")
+                }
             }
         }
     }
@@ -366,17 +477,28 @@ struct ObservedUpload<U> {
 }
 
 impl<U: Upload> ObservedUpload<U> {
-    fn new(body: U, context: &RequestContext, route: &Route) -> (Self, oneshot::Receiver<ObservedBody>) {
+    fn new(
+        body: U,
+        context: &RequestContext,
+        route: &Route,
+    ) -> (Self, oneshot::Receiver<ObservedBody>) {
         let (sender, observed_body) = oneshot::channel();
-        let key_needs_body = route.policy.key.has_body_field() || route.policy.key.has_request_hash();
-        let state =
-            if key_needs_body || shadow::needs_whole_body(&route.policy.fingerprint, &context.inbound.parts.headers) {
-                ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
-            } else {
-                ObservedBody::Hashed(BodyHasher::default())
-            };
+        let key_needs_body =
+            route.policy.key.has_body_field() || route.policy.key.has_request_hash();
+        let state = if key_needs_body
+            || shadow::needs_whole_body(&route.policy.fingerprint, &context.inbound.parts.headers)
+        {
+            ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
+        } else {
+            ObservedBody::Hashed(BodyHasher::default())
+        };
         let limit = route.policy.max_request_body;
-        let mut upload = Self { body, length: 0, limit, observed: Some((state, sender)) };
+        let mut upload = Self {
+            body,
+            length: 0,
+            limit,
+            observed: Some((state, sender)),
+        };
         // hyper never polls an empty body.
         if upload.body.is_end_stream() {
             upload.finish();
@@ -385,7 +507,9 @@ impl<U: Upload> ObservedUpload<U> {
     }
 
     fn update(&mut self, data: &[u8]) {
-        let Some((state, _)) = &mut self.observed else { return };
+        let Some((state, _)) = &mut self.observed else {
+            return;
+        };
         self.length += data.len() as u64;
         match state {
             _ if self.length > self.limit => *state = ObservedBody::TooLarge,
@@ -402,7 +526,9 @@ impl<U: Upload> ObservedUpload<U> {
     }
 
     fn finish(&mut self) {
-        let Some((observed_body, sender)) = self.observed.take() else { return };
+        let Some((observed_body, sender)) = self.observed.take() else {
+            return;
+        };
         // The observer task may already have ended.
         let _ = sender.send(observed_body);
     }
@@ -412,7 +538,10 @@ impl<U: Upload> http_body::Body for ObservedUpload<U> {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         let frame = ready!(Pin::new(&mut this.body).poll_frame(cx));
         match &frame {

@@ -1,8 +1,9 @@
 //! Notices a retry that executed again because its credential had changed.
 //!
-//! A refreshed token or session cookie makes a retry a new caller, with its own record. It cannot be blocked, because
-//! two callers may really send the same key and request. A wrong `scope` causes this again and again, so it is enough
-//! that each instance compares its own recent executions, in memory.
+//! A refreshed token or session cookie makes a retry a new caller, with its own record. It cannot
+//! be blocked, because two callers may really send the same key and request. A wrong `scope` causes
+//! this again and again, so it is enough that each instance compares its own recent executions, in
+//! memory.
 
 use std::{
     collections::VecDeque,
@@ -22,7 +23,8 @@ use crate::{
     telemetry::{LogLimiter, metrics::RouteEvent, timestamp},
 };
 
-/// Each bucket keeps its latest executions. Together they take 1.5 MiB, and have 98% of the last 50,000.
+/// Each bucket keeps its latest executions. Together they take 1.5 MiB, and have 98% of the last
+/// 50,000.
 const BUCKETS: usize = 1024;
 const BUCKET_SIZE: usize = 64;
 
@@ -42,7 +44,8 @@ struct Execution {
 
 /// This instance's recent executions.
 pub(super) struct RecentExecutions {
-    /// Randomly keyed, so that a client cannot choose a bucket. SHA-256 would cost several times as much.
+    /// Randomly keyed, so that a client cannot choose a bucket. SHA-256 would cost several times as
+    /// much.
     hasher: RandomState,
     buckets: Vec<Mutex<VecDeque<Execution>>>,
     warnings: LogLimiter<60>,
@@ -51,11 +54,16 @@ pub(super) struct RecentExecutions {
 impl RecentExecutions {
     pub(super) fn new() -> Self {
         let buckets = (0..BUCKETS).map(|_| Mutex::default()).collect();
-        Self { hasher: RandomState::new(), buckets, warnings: LogLimiter::new() }
+        Self {
+            hasher: RandomState::new(),
+            buckets,
+            warnings: LogLimiter::new(),
+        }
     }
 
-    /// Returns the hash by which to compare a request, or `None` if an equal request from another caller is no sign of
-    /// a retry: a verified caller keeps its ID, and all equal requests have the same `request-hash` key.
+    /// Returns the hash by which to compare a request, or `None` if an equal request from another
+    /// caller is no sign of a retry: a verified caller keeps its ID, and all equal requests have
+    /// the same `request-hash` key.
     pub(super) fn hash(
         &self,
         route: &Route,
@@ -64,11 +72,16 @@ impl RecentExecutions {
         fingerprint: Fingerprint,
     ) -> Option<RequestHash> {
         // The mode is included because one caller has other record IDs in shadow mode.
-        (!caller.is_verified() && !key.is_request_hash())
-            .then(|| RequestHash(self.hasher.hash_one((route.policy.mode as u8, key, fingerprint))))
+        (!caller.is_verified() && !key.is_request_hash()).then(|| {
+            RequestHash(
+                self.hasher
+                    .hash_one((route.policy.mode as u8, key, fingerprint)),
+            )
+        })
     }
 
-    /// Remembers how the execution under `claim` has ended. Counts and logs it if it is a suspected duplicate.
+    /// Remembers how the execution under `claim` has ended. Counts and logs it if it is a suspected
+    /// duplicate.
     pub(super) fn record(
         &self,
         config: &ConfigSnapshot,
@@ -78,31 +91,42 @@ impl RecentExecutions {
         disposition: &Disposition,
     ) {
         let has_succeeded = match disposition {
-            Disposition::Complete(stored) if stored.status.is_some_and(|code| matches!(code.as_u16(), 200..400)) => {
+            Disposition::Complete(stored)
+                if stored
+                    .status
+                    .is_some_and(|code| matches!(code.as_u16(), 200..400)) =>
+            {
                 true
             }
             Disposition::Unknown { .. } => false,
             Disposition::Complete(_) | Disposition::Release => return,
         };
         let [a, b, c, d, ..] = claim.id.0;
-        let execution = Execution { request, record: [a, b, c, d], ended_at: timestamp::now(), has_succeeded };
+        let execution = Execution {
+            request,
+            record: [a, b, c, d],
+            ended_at: timestamp::now(),
+            has_succeeded,
+        };
         if !self.insert(execution, claim.started_at, claim.retention) {
             return;
         }
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
-        // A route's first one is always logged, so that `oncegate report --log` finds every affected route.
+        // A route's first one is always logged, so that `oncegate report --log` finds every
+        // affected route.
         if self.warnings.allow() || metrics.count(RouteEvent::SuspectedDuplicate) == 1 {
             tracing::warn!(
                 target: SUSPECTED_LOG_TARGET, record_id = %claim.id, route = %route.name,
                 mode = route.policy.mode.as_str(),
-                "suspected duplicate: the same key and request executed again under another credential; \
-                 {SUSPECTED_REMEDY}"
+                "suspected duplicate: the same key and request executed again under another \
+                 credential; {SUSPECTED_REMEDY}"
             );
         }
     }
 
-    /// Adds `new`. Returns whether it and an earlier execution under another record ID are a suspected duplicate.
+    /// Adds `new`. Returns whether it and an earlier execution under another record ID are a
+    /// suspected duplicate.
     fn insert(&self, new: Execution, started_at: WallMillis, retention: Duration) -> bool {
         let is_duplicate = |old: &Execution| {
             old.request == new.request
@@ -128,9 +152,23 @@ mod tests {
     const RETENTION: Duration = Duration::from_millis(1000);
 
     /// Adds an execution that ran during the milliseconds in `time`.
-    fn add(table: &RecentExecutions, request: u64, record: u8, time: [u64; 2], has_succeeded: bool) -> bool {
-        let (request, ended_at) = (RequestHash(table.hasher.hash_one(request)), WallMillis(time[1]));
-        let execution = Execution { request, record: [record; 4], ended_at, has_succeeded };
+    fn add(
+        table: &RecentExecutions,
+        request: u64,
+        record: u8,
+        time: [u64; 2],
+        has_succeeded: bool,
+    ) -> bool {
+        let (request, ended_at) = (
+            RequestHash(table.hasher.hash_one(request)),
+            WallMillis(time[1]),
+        );
+        let execution = Execution {
+            request,
+            record: [record; 4],
+            ended_at,
+            has_succeeded,
+        };
         table.insert(execution, WallMillis(time[0]), RETENTION)
     }
 
@@ -150,7 +188,11 @@ mod tests {
             let table = RecentExecutions::new();
             assert!(!add(&table, 7, 1, [10, 20], first_succeeded));
             assert!(!add(&table, 8, record, time, second_succeeded));
-            assert_eq!(add(&table, 7, record, time, second_succeeded), expected, "{first_succeeded} {record} {time:?}");
+            assert_eq!(
+                add(&table, 7, record, time, second_succeeded),
+                expected,
+                "{first_succeeded} {record} {time:?}"
+            );
         }
     }
 
@@ -158,9 +200,17 @@ mod tests {
     fn table_has_a_fixed_size_and_keeps_the_latest_executions() {
         let table = RecentExecutions::new();
         (0..200_000).for_each(|request| assert!(!add(&table, request, 1, [0, 0], true)));
-        let slots: usize = table.buckets.iter().map(|bucket| bucket.lock().capacity()).sum();
+        let slots: usize = table
+            .buckets
+            .iter()
+            .map(|bucket| bucket.lock().capacity())
+            .sum();
         assert_eq!(slots * size_of::<Execution>(), 1536 << 10);
-        let found = |requests: std::ops::Range<u64>| requests.filter(|&n| add(&table, n, 2, [0, 0], true)).count();
+        let found = |requests: std::ops::Range<u64>| {
+            requests
+                .filter(|&n| add(&table, n, 2, [0, 0], true))
+                .count()
+        };
         assert!(found(150_000..151_000) > 900);
         assert_eq!(found(0..1000), 0);
     }

@@ -1,7 +1,7 @@
 //! Path canonicalization and path templates.
 //!
-//! Canonicalization makes two spellings compare equal if an upstream may treat them as the same path. A canonical path
-//! is ASCII, with all other bytes percent-encoded in uppercase.
+//! Canonicalization makes two spellings compare equal if an upstream may treat them as the same
+//! path. A canonical path is ASCII, with all other bytes percent-encoded in uppercase.
 
 use std::borrow::Cow;
 
@@ -10,9 +10,9 @@ use percent_encoding::percent_decode_str;
 
 /// Returns the canonical form of `path`, without its query.
 ///
-/// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves dot segments and
-/// removes a trailing slash, in that order. Case, backslashes, suffixes, double encoding and the asterisk form (`*`)
-/// are unchanged.
+/// This decodes unreserved characters and `%2F`, removes `;parameters`, merges slashes, resolves
+/// dot segments and removes a trailing slash, in that order. Case, backslashes, suffixes, double
+/// encoding and the asterisk form (`*`) are unchanged.
 pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
     let path = without_query(path);
     if path == "*" || is_canonical(path) {
@@ -21,19 +21,25 @@ pub(crate) fn canonical(path: &str) -> Cow<'_, str> {
     Cow::Owned(normalize_segments(&decode(path, EncodedSlash::Decode)))
 }
 
-/// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before decoding. Returns
-/// `None` if the path has no `%2F`.
+/// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before
+/// decoding. Returns `None` if the path has no `%2F`.
 pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
     let path = without_query(path);
-    let has_slash = path.as_bytes().windows(3).any(|window| window.eq_ignore_ascii_case(b"%2f"));
+    let has_slash = path
+        .as_bytes()
+        .windows(3)
+        .any(|window| window.eq_ignore_ascii_case(b"%2f"));
     has_slash.then(|| normalize_segments(&decode(path, EncodedSlash::Keep)))
 }
 
-/// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not resolve them may give
-/// the request to another handler than that of the canonical path.
+/// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not
+/// resolve them may give the request to another handler than that of the canonical path.
 pub(super) fn is_ambiguous(path: &str) -> bool {
     let decoded = decode(without_query(path), EncodedSlash::Keep);
-    decoded.contains("%2F") || decoded.split('/').any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
+    decoded.contains("%2F")
+        || decoded
+            .split('/')
+            .any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
 }
 
 fn without_query(path: &str) -> &str {
@@ -57,7 +63,8 @@ fn normalize_segments(decoded: &str) -> String {
     format!("/{}", segments.join("/"))
 }
 
-/// Returns `true` if `path` is certainly canonical already, which saves most requests an allocation.
+/// Returns `true` if `path` is certainly canonical already, which saves most requests an
+/// allocation.
 fn is_canonical(path: &str) -> bool {
     let bytes = path.as_bytes();
     if path == "/" {
@@ -65,8 +72,12 @@ fn is_canonical(path: &str) -> bool {
     }
     bytes.starts_with(b"/")
         && !bytes.ends_with(b"/")
-        && bytes.iter().all(|byte| byte.is_ascii() && !matches!(byte, b'%' | b';'))
-        && bytes.windows(2).all(|pair| pair[0] != b'/' || !matches!(pair[1], b'/' | b'.'))
+        && bytes
+            .iter()
+            .all(|byte| byte.is_ascii() && !matches!(byte, b'%' | b';'))
+        && bytes
+            .windows(2)
+            .all(|pair| pair[0] != b'/' || !matches!(pair[1], b'/' | b'.'))
 }
 
 /// How [`decode`] treats `%2F`.
@@ -76,8 +87,8 @@ enum EncodedSlash {
     Keep,
 }
 
-/// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and encodes non-ASCII
-/// bytes.
+/// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and
+/// encodes non-ASCII bytes.
 fn decode(path: &str, slashes: EncodedSlash) -> String {
     let bytes = path.as_bytes();
     let mut decoded = String::with_capacity(bytes.len());
@@ -101,7 +112,8 @@ fn decode(path: &str, slashes: EncodedSlash) -> String {
                 }
                 at += 2;
             }
-            // Encode a stray `%`, so that it cannot form a new escape with the characters decoded after it.
+            // Encode a stray `%`, so that it cannot form a new escape with the characters decoded
+            // after it.
             None => decoded.push_str("%25"),
         }
     }
@@ -122,7 +134,8 @@ fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }
 
-/// Case-folds a canonical path, including non-ASCII letters, which some upstreams also match case-insensitively.
+/// Case-folds a canonical path, including non-ASCII letters, which some upstreams also match
+/// case-insensitively.
 pub(super) fn fold_case(canonical: &str) -> String {
     let lower = canonical.to_ascii_lowercase();
     if !lower.contains('%') {
@@ -144,16 +157,21 @@ pub(super) fn fold_case(canonical: &str) -> String {
         }
     }
     match String::from_utf8(bytes) {
-        // Going through uppercase also merges letters that share only their uppercase form, such as `ſ` and `s`.
-        Ok(text) => text.chars().flat_map(char::to_uppercase).flat_map(char::to_lowercase).collect(),
+        // Going through uppercase also merges letters that share only their uppercase form, such as
+        // `ſ` and `s`.
+        Ok(text) => text
+            .chars()
+            .flat_map(char::to_uppercase)
+            .flat_map(char::to_lowercase)
+            .collect(),
         Err(_) => lower,
     }
 }
 
 /// A path template, such as `/accounts/{id}/transfers` or `/files/{*rest}`.
 ///
-/// `{name}` matches one segment, or the non-empty part of it between a literal prefix and suffix, as in `{id}.json`.
-/// `{*name}` matches the rest of the path, which may be empty.
+/// `{name}` matches one segment, or the non-empty part of it between a literal prefix and suffix,
+/// as in `{id}.json`. `{*name}` matches the rest of the path, which may be empty.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{source}")]
 pub struct PathTemplate {
@@ -186,11 +204,18 @@ struct Text {
 
 impl Text {
     fn new(text: &str) -> Self {
-        Self { exact: text.to_owned(), folded: fold_case(text) }
+        Self {
+            exact: text.to_owned(),
+            folded: fold_case(text),
+        }
     }
 
     fn get(&self, case: Case) -> &str {
-        if case == Case::Ignored { &self.folded } else { &self.exact }
+        if case == Case::Ignored {
+            &self.folded
+        } else {
+            &self.exact
+        }
     }
 }
 
@@ -220,12 +245,18 @@ impl PathTemplate {
             let forbidden = match character {
                 '?' | '#' => &format!("`{character}`: only the path is matched"),
                 ';' => "`;parameters`: they are removed before matching",
-                _ if character.is_whitespace() || character.is_control() => "whitespace or control characters",
+                _ if character.is_whitespace() || character.is_control() => {
+                    "whitespace or control characters"
+                }
                 _ => continue,
             };
             return Err(format!("a path template must not contain {forbidden}"));
         }
-        let mut template = Self { source: source.to_owned(), segments: Vec::new(), rest: false };
+        let mut template = Self {
+            source: source.to_owned(),
+            segments: Vec::new(),
+            rest: false,
+        };
         let mut names: Vec<&str> = Vec::new();
         let path = canonical(source);
         let mut segments = segments(&path);
@@ -241,11 +272,15 @@ impl PathTemplate {
             names.push(bare);
             if name.starts_with('*') {
                 if segments.next().is_some() {
-                    return Err(format!("`{segment}` matches the rest of the path, so it must be the last segment"));
+                    return Err(format!(
+                        "`{segment}` matches the rest of the path, so it must be the last segment"
+                    ));
                 }
                 template.rest = true;
             } else {
-                template.segments.push(Segment::Parameter(Text::new(prefix), Text::new(suffix)));
+                template
+                    .segments
+                    .push(Segment::Parameter(Text::new(prefix), Text::new(suffix)));
             }
         }
         Ok(template)
@@ -253,7 +288,11 @@ impl PathTemplate {
 
     /// Returns `/{*rest}`, which matches every path.
     pub fn any() -> Self {
-        Self { source: "/{*rest}".to_owned(), segments: Vec::new(), rest: true }
+        Self {
+            source: "/{*rest}".to_owned(),
+            segments: Vec::new(),
+            rest: true,
+        }
     }
 
     /// Returns the template as configured.
@@ -267,12 +306,16 @@ impl PathTemplate {
     }
 
     fn segment_index_of(&self, name: &str) -> Option<usize> {
-        let has_name = |text: &str| matches!(split_parameter(text), Ok(Some((_, found, _))) if found == name);
-        segments(&canonical(&self.source)).position(has_name).filter(|_| !name.starts_with('*'))
+        let has_name =
+            |text: &str| matches!(split_parameter(text), Ok(Some((_, found, _))) if found == name);
+        segments(&canonical(&self.source))
+            .position(has_name)
+            .filter(|_| !name.starts_with('*'))
     }
 
-    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if it is not UTF-8, or
-    /// if upstreams could disagree about it because the path matches only after canonicalization changed its segments.
+    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if
+    /// it is not UTF-8, or if upstreams could disagree about it because the path matches only after
+    /// canonicalization changed its segments.
     pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
         let decoded = decode(path, EncodedSlash::Keep);
         if normalize_segments(&decoded) != decoded.trim_end_matches('/')
@@ -281,35 +324,45 @@ impl PathTemplate {
             return None;
         }
         let position = self.segment_index_of(name)?;
-        let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else { return None };
+        let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else {
+            return None;
+        };
         // Percent-decode the segment and the literal text around `{name}`, then cut that text off.
         let [found, prefix, suffix] = [segments(path).nth(position)?, &prefix.exact, &suffix.exact]
             .map(|text| percent_decode_str(text).collect::<Vec<_>>());
         let (start, rest) = found.split_at_checked(prefix.len())?;
         let (value, end) = rest.split_at(rest.len().checked_sub(suffix.len())?);
-        // The match above used canonical text. After full decoding, the prefix and suffix may no longer fit.
+        // The match above used canonical text. After full decoding, the prefix and suffix may no
+        // longer fit.
         let has_affixes = start.eq_ignore_ascii_case(&prefix) && end.eq_ignore_ascii_case(&suffix);
-        String::from_utf8(value.to_vec()).ok().filter(|_| has_affixes)
+        String::from_utf8(value.to_vec())
+            .ok()
+            .filter(|_| has_affixes)
     }
 
-    /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from [`fold_case`].
+    /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from
+    /// [`fold_case`].
     pub(super) fn matches(&self, path: &str, case: Case) -> bool {
         if !path.starts_with('/') {
             return false;
         }
         let mut path = segments(path);
-        let all = self.segments.iter().all(|segment| path.next().is_some_and(|found| segment.matches(found, case)));
+        let all = self.segments.iter().all(|segment| {
+            path.next()
+                .is_some_and(|found| segment.matches(found, case))
+        });
         all && (self.rest || path.next().is_none())
     }
 
-    /// Returns whether `self` takes precedence over `other`. The templates are compared at the first segment that
-    /// differs in kind. From highest to lowest precedence, the kinds are: a literal, `{name}` with the longer prefix
-    /// and suffix, the end of the template, `{*rest}`.
+    /// Returns whether `self` takes precedence over `other`. The templates are compared at the
+    /// first segment that differs in kind. From highest to lowest precedence, the kinds are: a
+    /// literal, `{name}` with the longer prefix and suffix, the end of the template, `{*rest}`.
     pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
         self.ranks().gt(other.ranks())
     }
 
-    /// Returns the precedence of each segment, followed by that of the template's end: 1, or 0 for `{*rest}`.
+    /// Returns the precedence of each segment, followed by that of the template's end: 1, or 0 for
+    /// `{*rest}`.
     fn ranks(&self) -> impl Iterator<Item = usize> + '_ {
         let segments = self.segments.iter().map(|segment| match segment {
             Segment::Literal(_) => usize::MAX,
@@ -327,8 +380,10 @@ impl PathTemplate {
                 other.matches(&text.folded, Case::Ignored)
             }
             (Segment::Parameter(prefix_a, suffix_a), Segment::Parameter(prefix_b, suffix_b)) => {
-                (prefix_a.folded.starts_with(&prefix_b.folded) || prefix_b.folded.starts_with(&prefix_a.folded))
-                    && (suffix_a.folded.ends_with(&suffix_b.folded) || suffix_b.folded.ends_with(&suffix_a.folded))
+                (prefix_a.folded.starts_with(&prefix_b.folded)
+                    || prefix_b.folded.starts_with(&prefix_a.folded))
+                    && (suffix_a.folded.ends_with(&suffix_b.folded)
+                        || suffix_b.folded.ends_with(&suffix_a.folded))
             }
         };
         lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
@@ -339,7 +394,9 @@ impl PathTemplate {
         let equal = |a: &Text, b: &Text| a.get(case) == b.get(case);
         let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
             (Segment::Literal(a), Segment::Literal(b)) => equal(a, b),
-            (Segment::Parameter(a, a_end), Segment::Parameter(b, b_end)) => equal(a, b) && equal(a_end, b_end),
+            (Segment::Parameter(a, a_end), Segment::Parameter(b, b_end)) => {
+                equal(a, b) && equal(a_end, b_end)
+            }
             (Segment::Literal(_) | Segment::Parameter(..), _) => false,
         };
         self.rest == other.rest
@@ -350,16 +407,22 @@ impl PathTemplate {
 
 /// Returns the segments of a canonical path. The root has none.
 fn segments(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/').skip(1).filter(|segment| !segment.is_empty())
+    path.split('/')
+        .skip(1)
+        .filter(|segment| !segment.is_empty())
 }
 
 /// Returns the text before, inside and after a segment's braces, or `None` for a literal segment.
 fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, String> {
     let braces = segment.matches(['{', '}']).count();
-    let parts = segment.split_once('{').and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
+    let parts = segment
+        .split_once('{')
+        .and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
     let (prefix, name, suffix) = match parts {
         None if braces == 0 => return Ok(None),
-        Some((prefix, (name, suffix))) if braces == 2 && (!name.starts_with('*') || (prefix, suffix) == ("", "")) => {
+        Some((prefix, (name, suffix)))
+            if braces == 2 && (!name.starts_with('*') || (prefix, suffix) == ("", "")) =>
+        {
             (prefix, name, suffix)
         }
         Some(_) | None => {
@@ -371,7 +434,8 @@ fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, String> 
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
     if bare.is_empty() || !bare.bytes().all(is_allowed) {
         return Err(format!(
-            "`{segment}` has an invalid parameter name: use letters, digits, `_` and `-`, as in `{{id}}`"
+            "`{segment}` has an invalid parameter name: use letters, digits, `_` and `-`, as in \
+             `{{id}}`"
         ));
     }
     Ok(Some((prefix, name, suffix)))
@@ -446,7 +510,10 @@ mod tests {
             assert_eq!(canonical(path), "/", "{path}");
         }
         assert_eq!(canonical("*"), "*");
-        assert!(matches!(canonical("/api/payments/42?x=1"), Cow::Borrowed("/api/payments/42")));
+        assert!(matches!(
+            canonical("/api/payments/42?x=1"),
+            Cow::Borrowed("/api/payments/42")
+        ));
     }
 
     #[test]
@@ -467,24 +534,48 @@ mod tests {
             ("/%2f", "/%2F"),
             ("%2Fpay", "/%2Fpay"),
         ] {
-            assert_eq!(canonical_with_encoded_slashes(path).as_deref(), Some(expected), "{path}");
+            assert_eq!(
+                canonical_with_encoded_slashes(path).as_deref(),
+                Some(expected),
+                "{path}"
+            );
         }
-        for path in ["/", "*", "/acc/1/transfers", "/acc/%252f/x", "/a%2", "/a%2e%20", "/a?b=%2f", "/a#%2F"] {
+        for path in [
+            "/",
+            "*",
+            "/acc/1/transfers",
+            "/acc/%252f/x",
+            "/a%2",
+            "/a%2e%20",
+            "/a?b=%2f",
+            "/a#%2F",
+        ] {
             assert_eq!(canonical_with_encoded_slashes(path), None, "{path}");
         }
     }
 
     fn matches(template: &str, path: &str) -> bool {
-        PathTemplate::parse(template).unwrap().matches(&canonical(path), Case::Sensitive)
+        PathTemplate::parse(template)
+            .unwrap()
+            .matches(&canonical(path), Case::Sensitive)
     }
 
     #[test]
     fn parameter_matches_one_segment_and_rest_any_number() {
-        assert!(matches("/accounts/{id}/transfers", "/accounts/42/transfers"));
-        assert!(matches("/accounts/{id}/transfers", "/accounts/a%20b/transfers/"));
+        assert!(matches(
+            "/accounts/{id}/transfers",
+            "/accounts/42/transfers"
+        ));
+        assert!(matches(
+            "/accounts/{id}/transfers",
+            "/accounts/a%20b/transfers/"
+        ));
         assert!(!matches("/accounts/{id}/transfers", "/accounts/transfers"));
         assert!(!matches("/accounts/{id}/transfers", "/accounts//transfers"));
-        assert!(!matches("/accounts/{id}/transfers", "/accounts/a%2Fb/transfers"));
+        assert!(!matches(
+            "/accounts/{id}/transfers",
+            "/accounts/a%2Fb/transfers"
+        ));
         assert!(!matches("/accounts/{id}", "/accounts"));
         for path in ["/files", "/files/", "/files/a", "/files/a/b/c"] {
             assert!(matches("/files/{*rest}", path), "{path}");
@@ -501,22 +592,44 @@ mod tests {
     fn parameter_may_have_a_prefix_and_a_suffix() {
         let parse = |text| PathTemplate::parse(text).unwrap();
         let template = parse("/issues/v{id}.json");
-        for (path, value) in
-            [("/issues/v1.json", "1"), ("/issues/%76a%20b%2Ejson/", "a b"), ("/issues/vv.json.json", "v.json")]
-        {
-            assert!(template.matches(&canonical(path), Case::Sensitive), "{path}");
+        for (path, value) in [
+            ("/issues/v1.json", "1"),
+            ("/issues/%76a%20b%2Ejson/", "a b"),
+            ("/issues/vv.json.json", "v.json"),
+        ] {
+            assert!(
+                template.matches(&canonical(path), Case::Sensitive),
+                "{path}"
+            );
             assert_eq!(template.parameter("id", path).as_deref(), Some(value));
         }
-        for path in ["/issues/v.json", "/issues/1.json", "/issues/v1.xml", "/issues/v1/2.json", "/issues/v1"] {
-            assert!(!template.matches(path, Case::Sensitive) && template.parameter("id", path).is_none(), "{path}");
+        for path in [
+            "/issues/v.json",
+            "/issues/1.json",
+            "/issues/v1.xml",
+            "/issues/v1/2.json",
+            "/issues/v1",
+        ] {
+            assert!(
+                !template.matches(path, Case::Sensitive)
+                    && template.parameter("id", path).is_none(),
+                "{path}"
+            );
         }
         assert!(
             !template.matches("/issues/VAb.JSON", Case::Sensitive)
                 && template.matches(&fold_case("/issues/VAb.JSON"), Case::Ignored)
         );
-        assert_eq!(template.parameter("id", "/issues/VAb.JSON").as_deref(), Some("Ab"));
+        assert_eq!(
+            template.parameter("id", "/issues/VAb.JSON").as_deref(),
+            Some("Ab")
+        );
         assert!(!matches("/a{id}a", "/a"));
-        assert_eq!(parse("/{id}0").parameter("id", "/a%20"), None, "the suffix is part of an escape");
+        assert_eq!(
+            parse("/{id}0").parameter("id", "/a%20"),
+            None,
+            "the suffix is part of an escape"
+        );
 
         for (other, overlaps, is_equivalent) in [
             ("/issues/v{x}.json", true, true),
@@ -539,7 +652,13 @@ mod tests {
 
     #[test]
     fn templates_are_canonicalized() {
-        for template in ["/payments", "/payments/", "//payments", "/%70ayments", "/x/../payments"] {
+        for template in [
+            "/payments",
+            "/payments/",
+            "//payments",
+            "/%70ayments",
+            "/x/../payments",
+        ] {
             assert!(matches(template, "/payments"), "{template}");
         }
         assert!(matches("/café", "/caf%c3%a9"));
@@ -549,7 +668,9 @@ mod tests {
     #[test]
     fn case_folding_covers_non_ascii() {
         let matches = |template: &str, path: &str| {
-            PathTemplate::parse(template).unwrap().matches(&fold_case(&canonical(path)), Case::Ignored)
+            PathTemplate::parse(template)
+                .unwrap()
+                .matches(&fold_case(&canonical(path)), Case::Ignored)
         };
         assert!(matches("/API/Payments", "/api/PAYMENTS/"));
         assert!(matches("/café", "/CAF%C3%89"));
@@ -584,7 +705,11 @@ mod tests {
         let parse = |text: &str| PathTemplate::parse(text).unwrap();
         for (index, one) in ranked.iter().enumerate() {
             for (other_index, other) in ranked.iter().enumerate() {
-                assert_eq!(parse(one).is_more_specific_than(&parse(other)), index < other_index, "{one} and {other}");
+                assert_eq!(
+                    parse(one).is_more_specific_than(&parse(other)),
+                    index < other_index,
+                    "{one} and {other}"
+                );
             }
         }
     }
@@ -598,11 +723,26 @@ mod tests {
         assert!(parse("/a#b").contains("must not contain `#`"));
         assert!(parse("/a;b").contains("`;parameters`"));
         assert!(parse("/a b").contains("whitespace"));
-        for mixed in ["{*id}.json", "a{*id}", "{a}{b}", "{a}.{b}", "}a{", "{", "}", "{a", "a}"] {
-            assert!(parse(&format!("/{mixed}")).contains(&format!("`{mixed}` is not a valid segment")));
+        for mixed in [
+            "{*id}.json",
+            "a{*id}",
+            "{a}{b}",
+            "{a}.{b}",
+            "}a{",
+            "{",
+            "}",
+            "{a",
+            "a}",
+        ] {
+            assert!(
+                parse(&format!("/{mixed}")).contains(&format!("`{mixed}` is not a valid segment"))
+            );
         }
         for nameless in ["{}", "{*}", "{a.b}", "{**}"] {
-            assert!(parse(&format!("/{nameless}")).contains(&format!("`{nameless}` has an invalid parameter name")));
+            assert!(
+                parse(&format!("/{nameless}"))
+                    .contains(&format!("`{nameless}` has an invalid parameter name"))
+            );
         }
         assert!(parse("/{a}/{a}").contains("`a` appears more than once"));
         assert!(parse("/{a}/{*a}").contains("`a` appears more than once"));

@@ -1,6 +1,8 @@
-//! What each route guarantees: the document that `GET /report` returns, and `oncegate report` and the console print.
+//! What each route guarantees: the document that `GET /report` returns, and `oncegate report` and
+//! the console print.
 //!
-//! `proxy::report` builds it for a running instance. The findings here are those that a log can show too.
+//! `proxy::report` builds it for a running instance. The findings here are those that a log can
+//! show too.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +10,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::idempotency::{Rejection, shadow::ShadowStats};
 
-/// The log target of the warning about a suspected duplicate, which `oncegate report --log` filters on.
-pub(crate) const SUSPECTED_LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::suspected_duplicates");
+/// The log target of the warning about a suspected duplicate, which `oncegate report --log` filters
+/// on.
+pub(crate) const SUSPECTED_LOG_TARGET: &str =
+    concat!(env!("CARGO_CRATE_NAME"), "::suspected_duplicates");
 
 /// Uses single quotes, so that it can be copied from a JSON log.
-pub(crate) const SUSPECTED_REMEDY: &str = "if credentials change between attempts, set scope = ['forward-auth'] or \
-    ['jwt:sub'], or key.uniqueness = 'global' for random keys (docs/guides/caller-scope.md)";
+pub(crate) const SUSPECTED_REMEDY: &str = "if credentials change between attempts, set scope = \
+     ['forward-auth'] or ['jwt:sub'], or key.uniqueness = 'global' for random keys \
+     (docs/guides/caller-scope.md)";
 
-/// The report on all routes. `docs/reference/report.md` describes each member. Timestamps are RFC 3339 in UTC.
+/// The report on all routes. `docs/reference/report.md` describes each member. Timestamps are
+/// RFC 3339 in UTC.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) since: Option<String>,
@@ -23,11 +29,13 @@ pub(crate) struct Report {
     pub(crate) until: Option<String>,
     pub(crate) routes: Vec<RouteReport>,
     pub(crate) notes: Vec<Finding>,
-    /// The busiest requests that matched no route, by method and path. Empty unless `log.path` is set.
+    /// The busiest requests that matched no route, by method and path. Empty unless `log.path` is
+    /// set.
     pub(crate) unmatched: BTreeMap<String, u64>,
 }
 
-/// The report on one route. A member is `None` if it does not apply to the mode, or a log does not show it.
+/// The report on one route. A member is `None` if it does not apply to the mode, or a log does not
+/// show it.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteReport {
     pub(crate) name: String,
@@ -59,11 +67,18 @@ pub(crate) struct Finding {
 
 impl Finding {
     pub(crate) fn new(kind: &str, message: impl Into<String>) -> Self {
-        Self { kind: kind.to_owned(), message: message.into(), remedy: None }
+        Self {
+            kind: kind.to_owned(),
+            message: message.into(),
+            remedy: None,
+        }
     }
 
     pub(crate) fn remedy(self, remedy: &str) -> Self {
-        Self { remedy: Some(remedy.to_owned()), ..self }
+        Self {
+            remedy: Some(remedy.to_owned()),
+            ..self
+        }
     }
 }
 
@@ -72,22 +87,42 @@ impl RouteReport {
     pub(crate) fn add_suspected_duplicates(&mut self, count: u64) {
         if count > 0 {
             let repeats = requests(count);
-            let message = format!("at least {repeats} executed again with the same key, under another credential");
-            self.problems.push(Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY));
+            let message = format!(
+                "at least {repeats} executed again with the same key, under another credential"
+            );
+            self.problems
+                .push(Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY));
         }
     }
 
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        let rejected = |rejection: Rejection| stats.would_reject.get(rejection.label()).copied().unwrap_or(0);
-        let (missing, changed) = (rejected(Rejection::KeyMissing), rejected(Rejection::CallerChanged));
+        let rejected = |rejection: Rejection| {
+            stats
+                .would_reject
+                .get(rejection.label())
+                .copied()
+                .unwrap_or(0)
+        };
+        let (missing, changed) = (
+            rejected(Rejection::KeyMissing),
+            rejected(Rejection::CallerChanged),
+        );
         let with_key = stats.observed() + stats.not_observed - missing;
-        self.requests = Some(Requests { with_key, without_key: Some(stats.without_key + missing) });
+        self.requests = Some(Requests {
+            with_key,
+            without_key: Some(stats.without_key + missing),
+        });
         let duplicates = stats.total_duplicates() + changed;
         if duplicates > 0 {
-            let message = format!("{} repeated an earlier one and reached the API", requests(duplicates));
-            let remedy = "check the API for duplicates, and set mode = 'enforce' (docs/guides/shadow-rollout.md)";
-            self.problems.push(Finding::new("shadow-duplicates", message).remedy(remedy));
+            let message = format!(
+                "{} repeated an earlier one and reached the API",
+                requests(duplicates)
+            );
+            let remedy = "check the API for duplicates, and set mode = 'enforce' \
+                 (docs/guides/shadow-rollout.md)";
+            self.problems
+                .push(Finding::new("shadow-duplicates", message).remedy(remedy));
         }
         self.shadow = Some(stats);
     }

@@ -18,14 +18,20 @@ pub(crate) struct AtomicInstant {
 impl Default for AtomicInstant {
     /// Returns the current time.
     fn default() -> Self {
-        Self { created: Instant::now(), last: AtomicU64::new(0) }
+        Self {
+            created: Instant::now(),
+            last: AtomicU64::new(0),
+        }
     }
 }
 
 impl AtomicInstant {
     /// Sets the timestamp to the current time.
     pub(crate) fn touch(&self) {
-        self.last.store(u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX), Relaxed);
+        self.last.store(
+            u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX),
+            Relaxed,
+        );
     }
 
     /// Returns the time at which this value was created.

@@ -1,7 +1,7 @@
 //! Runs CPU-intensive work off the worker threads, with limited concurrency.
 //!
-//! tokio starts up to 512 blocking threads per runtime. Their stacks, heaps and temporary buffers are outside
-//! `limits.body_memory`, and more threads than CPUs do not finish sooner.
+//! tokio starts up to 512 blocking threads per runtime. Their stacks, heaps and temporary buffers
+//! are outside `limits.body_memory`, and more threads than CPUs do not finish sooner.
 
 use std::sync::LazyLock;
 
@@ -16,10 +16,12 @@ static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::d
 static MEDIUM_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 static LARGE_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 
-/// The largest body that is parsed or hashed on a worker thread, which takes about a millisecond in the worst case.
+/// The largest body that is parsed or hashed on a worker thread, which takes about a millisecond in
+/// the worst case.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// Leaves half of the CPUs to the workers. The upper bound keeps the parsers' memory independent of the CPU count.
+/// Leaves half of the CPUs to the workers. The upper bound keeps the parsers' memory independent of
+/// the CPU count.
 fn body_permits() -> Semaphore {
     Semaphore::new((workers::default_count() / 2).clamp(1, 4))
 }
@@ -28,14 +30,17 @@ fn body_permits() -> Semaphore {
 ///
 /// # Errors
 /// Fails if `work` panics or the runtime is shutting down.
-pub(crate) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, JoinError> {
+pub(crate) async fn run<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, JoinError> {
     run_limited(&PERMITS, work).await
 }
 
-/// Runs `work`, which copies, parses or hashes a body of `length` bytes, without delaying much smaller requests.
+/// Runs `work`, which copies, parses or hashes a body of `length` bytes, without delaying much
+/// smaller requests.
 ///
-/// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies each have their own
-/// queue, and neither takes the permits of [`run`], which replays need.
+/// A small body is handled inline, which is cheaper than switching threads. Medium and large bodies
+/// each have their own queue, and neither takes the permits of [`run`], which replays need.
 ///
 /// # Errors
 /// See [`run`].
@@ -46,7 +51,11 @@ pub(crate) async fn run_for_body<T: Send + 'static>(
     if length <= MAX_INLINE_BYTES {
         return Ok(work());
     }
-    let permits = if length as u64 > LARGE_REQUEST_BYTES { &LARGE_BODY_PERMITS } else { &MEDIUM_BODY_PERMITS };
+    let permits = if length as u64 > LARGE_REQUEST_BYTES {
+        &LARGE_BODY_PERMITS
+    } else {
+        &MEDIUM_BODY_PERMITS
+    };
     run_limited(permits, work).await
 }
 
@@ -76,7 +85,11 @@ mod tests {
     async fn cancelled_work_keeps_its_permit_until_it_ends() {
         static ONE: Semaphore = Semaphore::const_new(1);
         let (finish, finished) = mpsc::channel::<()>();
-        assert!(poll_immediate(run_limited(&ONE, move || finished.recv())).await.is_none());
+        assert!(
+            poll_immediate(run_limited(&ONE, move || finished.recv()))
+                .await
+                .is_none()
+        );
         assert_eq!(ONE.available_permits(), 0);
         let mut next = pin!(run_limited(&ONE, || 7));
         assert!(poll_immediate(&mut next).await.is_none());
@@ -90,7 +103,11 @@ mod tests {
         let _busy = LARGE_BODY_PERMITS.acquire_many(all).await.unwrap();
         let mut large = pin!(run_for_body(2 << 20, || ()));
         assert!(poll_immediate(&mut large).await.is_none());
-        assert!(poll_immediate(run_for_body(MAX_INLINE_BYTES, || ())).await.is_some());
+        assert!(
+            poll_immediate(run_for_body(MAX_INLINE_BYTES, || ()))
+                .await
+                .is_some()
+        );
         run_for_body(1 << 20, || ()).await.unwrap();
         run(|| ()).await.unwrap();
         assert!(poll_immediate(&mut large).await.is_none());

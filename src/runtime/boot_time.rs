@@ -4,14 +4,18 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Returns `CLOCK_BOOTTIME`. It cannot be set and, unlike `Instant`, advances while the machine is suspended.
+/// Returns `CLOCK_BOOTTIME`. It cannot be set and, unlike `Instant`, advances while the machine is
+/// suspended.
 pub(crate) fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
-    Duration::new(u64::try_from(now.tv_sec).unwrap_or_default(), u32::try_from(now.tv_nsec).unwrap_or_default())
+    Duration::new(
+        u64::try_from(now.tv_sec).unwrap_or_default(),
+        u32::try_from(now.tv_nsec).unwrap_or_default(),
+    )
 }
 
-/// A point in time measured from boot. Unlike `Instant`, it advances while the machine is suspended, as a lease in the
-/// store does.
+/// A point in time measured from boot. Unlike `Instant`, it advances while the machine is
+/// suspended, as a lease in the store does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootTime(Duration);
 

@@ -1,11 +1,11 @@
 //! Accounting for memory used by buffered bodies (`limits.body_memory`).
 //!
-//! One budget covers request bodies, upstream responses, and stored responses loaded for replay. When it is exhausted,
-//! unfinished uploads are *shed* to make room: their buffers are freed and their requests fail. Callers decide how to
-//! handle a reservation that still does not fit.
+//! One budget covers request bodies, upstream responses, and stored responses loaded for replay.
+//! When it is exhausted, unfinished uploads are *shed* to make room: their buffers are freed and
+//! their requests fail. Callers decide how to handle a reservation that still does not fit.
 //!
-//! Responses that wait for their clients are shed too. Only their own tasks can free them, so they are shed before the
-//! budget is exhausted.
+//! Responses that wait for their clients are shed too. Only their own tasks can free them, so they
+//! are shed before the budget is exhausted.
 //!
 //! | Reservation | May use |
 //! |---|---|
@@ -16,8 +16,8 @@
 //! | Responses that wait for their clients | 3/4 of the limit together |
 //! | Anything else | The limit |
 //!
-//! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it uses
-//! besides its body, such as its task and connection buffers.
+//! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it
+//! uses besides its body, such as its task and connection buffers.
 
 mod responses;
 mod uploads;
@@ -33,26 +33,30 @@ use tokio::{sync::Notify, time::Instant};
 pub(crate) use self::responses::UnreadResponse;
 use self::{responses::WaitingResponses, uploads::WaitingUploads};
 
-/// Small requests may exceed the limit by the limit divided by this. While all uploads together use less than that
-/// share, only stalled ones are shed, because other bodies are then the cause of the shortage.
+/// Small requests may exceed the limit by the limit divided by this. While all uploads together use
+/// less than that share, only stalled ones are shed, because other bodies are then the cause of the
+/// shortage.
 const SMALL_SHARE_DIVISOR: u64 = 16;
-/// Uploads that were shed but have not closed yet may always hold this much memory, so that one upload can displace
-/// several from a small budget.
+/// Uploads that were shed but have not closed yet may always hold this much memory, so that one
+/// upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
-/// Small replays may exceed the limit by this fraction of it. Small requests get a smaller fraction, so that an
-/// admitted retry has room for its response.
+/// Small replays may exceed the limit by this fraction of it. Small requests get a smaller
+/// fraction, so that an admitted retry has room for its response.
 const REPLAY_SHARE_DIVISOR: u64 = 8;
-/// Small replays may always exceed the limit by this much, so that a very small budget still replays its responses.
+/// Small replays may always exceed the limit by this much, so that a very small budget still
+/// replays its responses.
 const MIN_REPLAY_SHARE: u64 = 1 << 20;
 /// Waiting responses must leave this fraction of the limit to other bodies.
 const HEADROOM_DIVISOR: u64 = 4;
-/// One request's overhead is capped at this fraction of the limit, so that a very small budget remains usable.
+/// One request's overhead is capped at this fraction of the limit, so that a very small budget
+/// remains usable.
 const MAX_OVERHEAD_DIVISOR: u64 = 32;
 /// The memory for the task and store command of a write that is retried in the background.
 const RETRY_OVERHEAD: usize = 16 << 10;
 /// The largest body of a small request.
 const SMALL_REQUEST_BYTES: usize = 16 << 10;
-/// Request bodies over this size share at most half of the limit, so that a few of them cannot block all others.
+/// Request bodies over this size share at most half of the limit, so that a few of them cannot
+/// block all others.
 pub(crate) const LARGE_REQUEST_BYTES: u64 = 1 << 20;
 
 /// The received blocks of an unfinished request body, and their reservation.
@@ -89,10 +93,16 @@ impl Counters {
     fn shed_excess_responses(&self) {
         let (used, limit) = (self.used.load(Relaxed), self.limit.load(Relaxed));
         let headroom = limit / HEADROOM_DIVISOR;
-        // `allowance` is the most that waiting responses may hold. It shrinks when usage exceeds the limit, because
-        // running requests then need more than the headroom, and they cannot be shed.
-        let allowance = if used > limit { headroom } else { limit - headroom };
-        // Replays of one record can share a body, so the sum of their sizes alone does not show a shortage.
+        // `allowance` is the most that waiting responses may hold. It shrinks when usage exceeds
+        // the limit, because running requests then need more than the headroom, and they cannot be
+        // shed.
+        let allowance = if used > limit {
+            headroom
+        } else {
+            limit - headroom
+        };
+        // Replays of one record can share a body, so the sum of their sizes alone does not show a
+        // shortage.
         if used > allowance {
             self.responses.shed_above(allowance);
         }
@@ -123,10 +133,16 @@ impl Drop for WaitingResponse {
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
-        Self { counters: Arc::new(Counters { limit: AtomicU64::new(limit), ..Counters::default() }) }
+        Self {
+            counters: Arc::new(Counters {
+                limit: AtomicU64::new(limit),
+                ..Counters::default()
+            }),
+        }
     }
 
-    /// Changes the limit, and sheds the waiting responses that no longer fit. Other reservations are unaffected.
+    /// Changes the limit, and sheds the waiting responses that no longer fit. Other reservations
+    /// are unaffected.
     pub fn resize(&self, limit: u64) {
         self.counters.limit.store(limit, Relaxed);
         self.counters.shed_excess_responses();
@@ -134,11 +150,15 @@ impl MemoryBudget {
 
     /// Returns `(used, limit)` in bytes.
     pub fn usage(&self) -> (u64, u64) {
-        (self.counters.used.load(Relaxed), self.counters.limit.load(Relaxed))
+        (
+            self.counters.used.load(Relaxed),
+            self.counters.limit.load(Relaxed),
+        )
     }
 
-    /// Completes once more than half of the budget is in use. A duplicate that is waiting for the first request must
-    /// then stop and free its body. The other half leaves time for that, since only its own task can free the body.
+    /// Completes once more than half of the budget is in use. A duplicate that is waiting for the
+    /// first request must then stop and free its body. The other half leaves time for that, since
+    /// only its own task can free the body.
     pub(crate) async fn pressure(&self) {
         loop {
             let notified = self.counters.pressure.notified();
@@ -149,8 +169,8 @@ impl MemoryBudget {
         }
     }
 
-    /// Waits for more `input` after `length` bytes. Returns `None` if the upload is refused or shed. Uploads are shed
-    /// in the order of their `last_progress`.
+    /// Waits for more `input` after `length` bytes. Returns `None` if the upload is refused or
+    /// shed. Uploads are shed in the order of their `last_progress`.
     pub(crate) async fn wait_for_upload<F: Future>(
         &self,
         upload: PartialUpload,
@@ -158,26 +178,37 @@ impl MemoryBudget {
         last_progress: Instant,
         input: F,
     ) -> Option<(PartialUpload, F::Output)> {
-        // A shed upload keeps its connection buffers until its task runs. During a burst, thousands of other tasks can
-        // run first, so stop admitting uploads until that memory is free. Small uploads are refused last.
-        let share = (self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
-        let max_closing = if length <= SMALL_REQUEST_BYTES { 3 * share } else { share };
+        // A shed upload keeps its connection buffers until its task runs. During a burst, thousands
+        // of other tasks can run first, so stop admitting uploads until that memory is free. Small
+        // uploads are refused last.
+        let share =
+            (self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
+        let max_closing = if length <= SMALL_REQUEST_BYTES {
+            3 * share
+        } else {
+            share
+        };
         if self.counters.uploads.closing_bytes() > max_closing {
             return None;
         }
         let bytes = upload.1.bytes;
         let overhead = bytes.saturating_sub(length as u64);
-        self.counters.uploads.wait(upload, bytes, overhead, last_progress, input).await
+        self.counters
+            .uploads
+            .wait(upload, bytes, overhead, last_progress, input)
+            .await
     }
 
     /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
-        // `shed_one` sheds an active upload only if all uploads together exceed its first argument, in bytes.
+        // `shed_one` sheds an active upload only if all uploads together exceed its first argument,
+        // in bytes.
         while self.counters.uploads.shed_one(u64::MAX, |_| true) {}
     }
 
-    /// Registers a response that holds `reserved` bytes of the budget, and reserves `overhead` more for it. Sheds
-    /// responses, possibly including this one, if together they leave too little headroom.
+    /// Registers a response that holds `reserved` bytes of the budget, and reserves `overhead` more
+    /// for it. Sheds responses, possibly including this one, if together they leave too little
+    /// headroom.
     pub(crate) fn add_waiting_response(
         &self,
         response: impl UnreadResponse + 'static,
@@ -187,14 +218,19 @@ impl MemoryBudget {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
         // Without the cap, a response that is larger than the allowance could never be delivered.
-        let bytes = (reserved as u64 + reservation.bytes).min(self.counters.limit.load(Relaxed) / 2);
+        let bytes =
+            (reserved as u64 + reservation.bytes).min(self.counters.limit.load(Relaxed) / 2);
         let id = self.counters.responses.insert(Box::new(response), bytes);
         self.counters.shed_excess_responses();
-        WaitingResponse { id, overhead: reservation }
+        WaitingResponse {
+            id,
+            overhead: reservation,
+        }
     }
 
-    /// Reserves the overhead of a store write that is retried in the background, plus `bytes` for any part of its
-    /// response that has no reservation. The write cannot be refused, so this may exceed the limit.
+    /// Reserves the overhead of a store write that is retried in the background, plus `bytes` for
+    /// any part of its response that has no reservation. The write cannot be refused, so this may
+    /// exceed the limit.
     pub(crate) fn reserve_for_retry(&self, bytes: usize) -> Reservation {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(bytes + self.cap_overhead(RETRY_OVERHEAD));
@@ -203,13 +239,20 @@ impl MemoryBudget {
 
     /// Returns how many bytes of one request's `overhead` to reserve.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
-        overhead.min(usize::try_from(self.counters.limit.load(Relaxed) / MAX_OVERHEAD_DIVISOR).unwrap_or(usize::MAX))
+        overhead.min(
+            usize::try_from(self.counters.limit.load(Relaxed) / MAX_OVERHEAD_DIVISOR)
+                .unwrap_or(usize::MAX),
+        )
     }
 
     /// Returns an empty reservation, to be extended with [`Reservation::grow`].
     #[must_use]
     pub fn reserve(&self) -> Reservation {
-        Reservation { counters: Arc::clone(&self.counters), bytes: 0, large: 0 }
+        Reservation {
+            counters: Arc::clone(&self.counters),
+            bytes: 0,
+            large: 0,
+        }
     }
 }
 
@@ -218,8 +261,9 @@ impl Reservation {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
 
-    /// Reserves `additional` bytes. Sheds uploads if necessary. Returns `false` and reserves nothing if the bytes still
-    /// do not fit; stalled responses are then shed to make room for a retry.
+    /// Reserves `additional` bytes. Sheds uploads if necessary. Returns `false` and reserves
+    /// nothing if the bytes still do not fit; stalled responses are then shed to make room for a
+    /// retry.
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
         let limit = self.counters.limit.load(Relaxed);
@@ -227,15 +271,17 @@ impl Reservation {
             let upload_allowance = limit / SMALL_SHARE_DIVISOR;
             if !self.counters.uploads.shed_one(upload_allowance, |_| true) {
                 self.counters.shed_excess_responses();
-                self.counters.responses.shed_stalled(self.bytes + additional as u64);
+                self.counters
+                    .responses
+                    .shed_stalled(self.bytes + additional as u64);
                 return false;
             }
         }
         true
     }
 
-    /// Grows the reservation to at least `bytes`, for a request body of `length` bytes. A small body may exceed the
-    /// limit slightly, so that large ones cannot block it.
+    /// Grows the reservation to at least `bytes`, for a request body of `length` bytes. A small
+    /// body may exceed the limit slightly, so that large ones cannot block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
         let share = self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR;
         if length as u64 > LARGE_REQUEST_BYTES && !self.ensure_large(length as u64) {
@@ -244,12 +290,22 @@ impl Reservation {
         self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
     }
 
-    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large uploads, stalled or
-    /// not, if necessary.
+    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large
+    /// uploads, stalled or not, if necessary.
     fn ensure_large(&mut self, length: u64) -> bool {
-        let Counters { large, limit, uploads, .. } = &*self.counters;
+        let Counters {
+            large,
+            limit,
+            uploads,
+            ..
+        } = &*self.counters;
         let (missing, share) = (length.saturating_sub(self.large), limit.load(Relaxed) / 2);
-        while large.fetch_update(Relaxed, Relaxed, |sum| Some(sum + missing).filter(|&sum| sum <= share)).is_err() {
+        while large
+            .fetch_update(Relaxed, Relaxed, |sum| {
+                Some(sum + missing).filter(|&sum| sum <= share)
+            })
+            .is_err()
+        {
             if length > share || !uploads.shed_one(0, |(_, reservation)| reservation.large > 0) {
                 return false;
             }
@@ -258,15 +314,16 @@ impl Reservation {
         true
     }
 
-    /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes. A small body may exceed the limit
-    /// slightly.
+    /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes. A small body
+    /// may exceed the limit slightly.
     pub(crate) fn ensure_for_replay(&mut self, bytes: usize, length: u64) -> bool {
-        let share = (self.counters.limit.load(Relaxed) / REPLAY_SHARE_DIVISOR).max(MIN_REPLAY_SHARE);
+        let share =
+            (self.counters.limit.load(Relaxed) / REPLAY_SHARE_DIVISOR).max(MIN_REPLAY_SHARE);
         self.ensure(bytes, (length <= SMALL_RESPONSE_BYTES).then_some(share))
     }
 
-    /// Grows the reservation to at least `bytes`, and returns whether it could. If shedding does not make room, exceeds
-    /// the limit by up to `excess`.
+    /// Grows the reservation to at least `bytes`, and returns whether it could. If shedding does
+    /// not make room, exceeds the limit by up to `excess`.
     fn ensure(&mut self, bytes: usize, excess: Option<u64>) -> bool {
         let missing = bytes.saturating_sub(self.bytes());
         let limit = self.counters.limit.load(Relaxed);
@@ -275,13 +332,13 @@ impl Reservation {
             || excess.is_some_and(|excess| self.grow_within(missing, limit.saturating_add(excess)))
     }
 
-    /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did. Sheds nothing.
+    /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did.
+    /// Sheds nothing.
     fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
         let additional = additional as u64;
-        let reserved = self
-            .counters
-            .used
-            .fetch_update(Relaxed, Relaxed, |used| used.checked_add(additional).filter(|&sum| sum <= limit));
+        let reserved = self.counters.used.fetch_update(Relaxed, Relaxed, |used| {
+            used.checked_add(additional).filter(|&sum| sum <= limit)
+        });
         if reserved.is_ok() {
             self.bytes += additional;
         }
@@ -291,12 +348,17 @@ impl Reservation {
         reserved.is_ok()
     }
 
-    /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up to 64 KiB.
+    /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up
+    /// to 64 KiB.
     ///
-    /// The operation has already executed, so discarding a small response would leave retries with nothing to replay.
-    /// Usage can therefore exceed the budget. New request bodies are then rejected until usage drops again.
+    /// The operation has already executed, so discarding a small response would leave retries with
+    /// nothing to replay. Usage can therefore exceed the budget. New request bodies are then
+    /// rejected until usage drops again.
     pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
-        self.ensure(length, (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX))
+        self.ensure(
+            length,
+            (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX),
+        )
     }
 
     fn grow_beyond_limit(&mut self, additional: usize) {
@@ -306,7 +368,8 @@ impl Reservation {
         }
     }
 
-    /// Ties the reservation to `bytes`. It is released when the last clone or slice of the result is dropped.
+    /// Ties the reservation to `bytes`. It is released when the last clone or slice of the result
+    /// is dropped.
     #[must_use]
     pub fn attach_to(self, bytes: Bytes) -> Bytes {
         with_guard(bytes, self)
@@ -324,7 +387,10 @@ impl Drop for Reservation {
 
 /// Keeps `guard` alive until the last clone or slice of the result is dropped.
 pub(crate) fn with_guard(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
-    Bytes::from_owner(GuardedBytes { bytes, _guard: guard })
+    Bytes::from_owner(GuardedBytes {
+        bytes,
+        _guard: guard,
+    })
 }
 
 struct GuardedBytes<G> {
@@ -373,7 +439,10 @@ mod tests {
             let (reader, mut body) = (Arc::<Reader>::default(), budget.reserve());
             assert!(body.grow(bytes));
             let waiting = budget.add_waiting_response(Arc::clone(&reader), bytes, 0);
-            Self { reader, _memory: (body, waiting) }
+            Self {
+                reader,
+                _memory: (body, waiting),
+            }
         }
 
         fn is_shed(&self) -> bool {
@@ -389,7 +458,10 @@ mod tests {
         advance(Duration::from_millis(10)).await;
         responses[0].reader.progress.touch();
         assert!(!Response::wait(&budget, 1).is_shed());
-        assert_eq!(responses.each_ref().map(Response::is_shed), [false, true, false]);
+        assert_eq!(
+            responses.each_ref().map(Response::is_shed),
+            [false, true, false]
+        );
     }
 
     #[test]
@@ -399,7 +471,10 @@ mod tests {
         let mut running = budget.reserve();
         assert!(running.grow(400 << 20));
         let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, 10);
-        assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
+        assert_eq!(
+            responses.each_ref().map(Response::is_shed),
+            [true, true, false]
+        );
     }
 
     #[test]
@@ -407,7 +482,10 @@ mod tests {
         let budget = MemoryBudget::new(1000 << 20);
         let responses = [200 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
         budget.resize(700 << 20);
-        assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
+        assert_eq!(
+            responses.each_ref().map(Response::is_shed),
+            [true, false, false]
+        );
     }
 
     #[test]
@@ -431,7 +509,10 @@ mod tests {
         assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
         advance(STALLED_AFTER).await;
         assert!(!budget.reserve().grow(400 << 20));
-        assert_eq!(responses.each_ref().map(Response::is_shed), [true, true, false]);
+        assert_eq!(
+            responses.each_ref().map(Response::is_shed),
+            [true, true, false]
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -441,7 +522,10 @@ mod tests {
         assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
         advance(STALLED_AFTER).await;
         assert!(!Response::wait(&budget, 1).is_shed());
-        assert_eq!(responses.each_ref().map(Response::is_shed), [true, false, false]);
+        assert_eq!(
+            responses.each_ref().map(Response::is_shed),
+            [true, false, false]
+        );
     }
 
     #[test]
@@ -450,10 +534,17 @@ mod tests {
         let budget = MemoryBudget::new(64 << 20);
         let mut running = budget.reserve();
         assert!(running.grow(64 << 20));
-        assert!(!budget.reserve().ensure_for_replay(SMALL + 1, SMALL_RESPONSE_BYTES + 1));
+        assert!(
+            !budget
+                .reserve()
+                .ensure_for_replay(SMALL + 1, SMALL_RESPONSE_BYTES + 1)
+        );
         let mut replays: Vec<_> = (0..1000).map(|_| budget.reserve()).collect();
         replays.retain_mut(|replay| replay.ensure_for_replay(SMALL, SMALL_RESPONSE_BYTES));
         assert_eq!(budget.usage().0, 72 << 20);
-        assert!(budget.reserve().ensure_for_response(SMALL), "an executed request must keep its response");
+        assert!(
+            budget.reserve().ensure_for_response(SMALL),
+            "an executed request must keep its response"
+        );
     }
 }

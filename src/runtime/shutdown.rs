@@ -10,11 +10,14 @@ pub enum Phase {
     /// Shutdown has not started.
     #[default]
     Running,
-    /// The readiness check fails and clients are told to reconnect, but requests are served (`server.shutdown_delay`).
+    /// The readiness check fails and clients are told to reconnect, but requests are served
+    /// (`server.shutdown_delay`).
     NotReady,
-    /// The listener is closed. Running requests finish and new ones get 503 (`server.shutdown_grace`).
+    /// The listener is closed. Running requests finish and new ones get 503
+    /// (`server.shutdown_grace`).
     Draining,
-    /// The grace period has expired. Requests still waiting for the upstream have their outcome recorded as unknown.
+    /// The grace period has expired. Requests still waiting for the upstream have their outcome
+    /// recorded as unknown.
     GraceExpired,
 }
 
@@ -48,8 +51,8 @@ impl Shutdown {
         let _ = watcher.wait_for(|current| *current >= phase).await;
     }
 
-    /// Steps through the phases, waiting for `delay` and then `grace`. A concurrent [`advance`](Self::advance) shortens
-    /// the waits.
+    /// Steps through the phases, waiting for `delay` and then `grace`. A concurrent
+    /// [`advance`](Self::advance) shortens the waits.
     pub async fn run(&self, delay: Duration, grace: Duration) {
         self.advance(Phase::NotReady);
         let _ = tokio::time::timeout(delay, self.reached(Phase::Draining)).await;

@@ -1,11 +1,12 @@
 //! Lets the memory budget *shed* (abort) protected responses that their clients do not read.
 //!
-//! A response's *backlog* is the data that has been passed to hyper but not written to the socket. hyper can hold that
-//! data long after it has dropped the body, so the data itself keeps the [`Backlog`] alive. Most backlogs are gone by
-//! the time hyper yields, and the budget never learns of them.
+//! A response's *backlog* is the data that has been passed to hyper but not written to the socket.
+//! hyper can hold that data long after it has dropped the body, so the data itself keeps the
+//! [`Backlog`] alive. Most backlogs are gone by the time hyper yields, and the budget never learns
+//! of them.
 //!
-//! Each response has a [`BacklogTracker`], which creates its backlogs. [`Backlogs::monitor`] registers those that
-//! remain with the budget, which sheds one through its [`BacklogHandle`].
+//! Each response has a [`BacklogTracker`], which creates its backlogs. [`Backlogs::monitor`]
+//! registers those that remain with the budget, which sheds one through its [`BacklogHandle`].
 
 use std::{
     collections::VecDeque,
@@ -34,7 +35,8 @@ use crate::{
 pub(super) const MAX_STREAMS: u16 = 200;
 /// The state and buffers of an HTTP/1 connection, including 64 KiB of TLS output.
 const CONNECTION_OVERHEAD: usize = 128 << 10;
-/// The task and state of an HTTP/2 stream, and the unused part of the buffer that its body was read into.
+/// The task and state of an HTTP/2 stream, and the unused part of the buffer that its body was read
+/// into.
 const STREAM_OVERHEAD: usize = 16 << 10;
 
 /// The backlogs of one connection.
@@ -48,7 +50,8 @@ pub(super) struct Backlogs {
 struct Lists {
     /// Created since the connection was last polled.
     new: Vec<Weak<Backlog>>,
-    /// The heads of HTTP/2 responses. Flow control does not delay them, so they wait only on a blocked socket.
+    /// The heads of HTTP/2 responses. Flow control does not delay them, so they wait only on a
+    /// blocked socket.
     heads: VecDeque<Arc<Backlog>>,
     /// Shed, but possibly still in memory.
     shed: Vec<Weak<Backlog>>,
@@ -66,16 +69,19 @@ struct Backlog {
 }
 
 impl Backlogs {
-    /// Reports waiting responses to the budget. Completes when only closing the connection can free a shed response.
+    /// Reports waiting responses to the budget. Completes when only closing the connection can free
+    /// a shed response.
     ///
     /// The connection's task must poll this each time after it has polled hyper.
     pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
         poll_fn(|cx| {
             self.connection_task.register(cx.waker());
-            // If the task has used up its cooperative scheduling budget, tokio may have forced hyper to yield. A
-            // remaining backlog then says nothing about the client, so wait for the next poll.
+            // If the task has used up its cooperative scheduling budget, tokio may have forced
+            // hyper to yield. A remaining backlog then says nothing about the client, so wait for
+            // the next poll.
             drop(ready!(coop::poll_proceed(cx)));
-            // If no socket write is waiting for the client to read, the HTTP/2 heads have been sent.
+            // If no socket write is waiting for the client to read, the HTTP/2 heads have been
+            // sent.
             if !activity.is_blocked() {
                 self.lists.lock().heads.clear();
             }
@@ -87,7 +93,11 @@ impl Backlogs {
                     activity: Arc::clone(activity),
                     proxy: Arc::clone(proxy),
                 };
-                let register = || proxy.memory.add_waiting_response(handle, backlog.reserved, backlog.overhead);
+                let register = || {
+                    proxy
+                        .memory
+                        .add_waiting_response(handle, backlog.reserved, backlog.overhead)
+                };
                 backlog.waiting.get_or_init(register);
             }
             self.poll_must_close(cx)
@@ -95,7 +105,8 @@ impl Backlogs {
         .await;
     }
 
-    /// Adds a backlog for the head of an HTTP/2 response. Keeps at most one head per possible stream.
+    /// Adds a backlog for the head of an HTTP/2 response. Keeps at most one head per possible
+    /// stream.
     fn add_head(&self, bytes: usize) {
         let backlog = Arc::new(Backlog {
             reserved: 0,
@@ -117,23 +128,29 @@ impl Backlogs {
         std::iter::from_fn(|| lists.new.pop()).find_map(|backlog| backlog.upgrade())
     }
 
-    /// Returns `Ready` if a shed backlog is still in memory and has no stream left to reset. This happens on HTTP/1,
-    /// which has no streams, and on HTTP/2 if the socket is blocked.
+    /// Returns `Ready` if a shed backlog is still in memory and has no stream left to reset. This
+    /// happens on HTTP/1, which has no streams, and on HTTP/2 if the socket is blocked.
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut lists = self.lists.lock();
         lists.shed.retain(|backlog| backlog.strong_count() > 0);
         for backlog in lists.shed.iter().filter_map(Weak::upgrade) {
-            if backlog.stream.as_ref().is_none_or(|stream| stream.is_finished()) {
+            if backlog
+                .stream
+                .as_ref()
+                .is_none_or(|stream| stream.is_finished())
+            {
                 return Poll::Ready(());
             }
-            // The aborted stream task is already scheduled on this thread. Check again after it has run.
+            // The aborted stream task is already scheduled on this thread. Check again after it has
+            // run.
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 }
 
-/// The budget's reference to a backlog. It is weak, because dropping the backlog removes it from the budget.
+/// The budget's reference to a backlog. It is weak, because dropping the backlog removes it from
+/// the budget.
 struct BacklogHandle {
     backlog: Weak<Backlog>,
     backlogs: Weak<Backlogs>,
@@ -144,7 +161,10 @@ struct BacklogHandle {
 
 impl UnreadResponse for BacklogHandle {
     fn last_progress(&self) -> Instant {
-        self.stream.as_ref().map_or_else(|| self.activity.last_write_progress(), |stream| stream.last_chunk())
+        self.stream.as_ref().map_or_else(
+            || self.activity.last_write_progress(),
+            |stream| stream.last_chunk(),
+        )
     }
 
     fn shed(&self) {
@@ -164,11 +184,13 @@ pub(super) struct BacklogTracker {
     backlogs: Arc<Backlogs>,
     /// The response's HTTP/2 stream, or `None` on HTTP/1.
     stream: Option<Arc<StreamProgress>>,
-    /// Counted for as long as the body waits, because a stored response's headers and body share a buffer.
+    /// Counted for as long as the body waits, because a stored response's headers and body share a
+    /// buffer.
     head_bytes: usize,
     /// The memory that the body holds to produce its next frames.
     streaming: StreamingMemory,
-    /// The backlog of the unwritten data. It is weak, so that a response that only waits for the upstream is not shed.
+    /// The backlog of the unwritten data. It is weak, so that a response that only waits for the
+    /// upstream is not shed.
     current: Weak<Backlog>,
 }
 
@@ -180,20 +202,33 @@ impl BacklogTracker {
             backlogs.add_head(head_bytes);
         }
         let streaming = response.extensions().get().copied().unwrap_or_default();
-        Self { backlogs, stream, head_bytes, streaming, current: Weak::new() }
+        Self {
+            backlogs,
+            stream,
+            head_bytes,
+            streaming,
+            current: Weak::new(),
+        }
     }
 
     /// Adds `data` to the backlog until the result is dropped.
     pub(super) fn track(&mut self, data: Bytes) -> Bytes {
-        let backlog = self.current.upgrade().unwrap_or_else(|| self.start_backlog(data.len()));
+        let backlog = self
+            .current
+            .upgrade()
+            .unwrap_or_else(|| self.start_backlog(data.len()));
         with_guard(data, backlog)
     }
 
-    /// Creates a backlog. Only the size of its first frame is counted, because a buffered body is a single frame, and
-    /// so is the buffered prefix of a streaming body.
+    /// Creates a backlog. Only the size of its first frame is counted, because a buffered body is a
+    /// single frame, and so is the buffered prefix of a streaming body.
     fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
         let is_h2 = self.stream.is_some();
-        let transport = if is_h2 { STREAM_OVERHEAD } else { CONNECTION_OVERHEAD };
+        let transport = if is_h2 {
+            STREAM_OVERHEAD
+        } else {
+            CONNECTION_OVERHEAD
+        };
         let backlog = Arc::new(Backlog {
             reserved: first_frame_bytes + self.streaming.reserved,
             overhead: transport + self.head_bytes + self.streaming.buffers,
@@ -201,7 +236,11 @@ impl BacklogTracker {
             waiting: OnceLock::new(),
         });
         self.current = Arc::downgrade(&backlog);
-        self.backlogs.lists.lock().new.push(Arc::downgrade(&backlog));
+        self.backlogs
+            .lists
+            .lock()
+            .new
+            .push(Arc::downgrade(&backlog));
         // HTTP/1 needs no wake-up, because the connection's own task polls the body.
         if is_h2 {
             self.backlogs.connection_task.wake();

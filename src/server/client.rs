@@ -1,7 +1,7 @@
 //! A client connection's socket, with or without TLS, and disconnect detection.
 //!
-//! One [`Socket`] has two users. hyper reads and writes it through [`Transport`]. Requests see it as a [`Client`],
-//! which peeks at it to notice a disconnect while hyper is not reading.
+//! One [`Socket`] has two users. hyper reads and writes it through [`Transport`]. Requests see it
+//! as a [`Client`], which peeks at it to notice a disconnect while hyper is not reading.
 
 use std::{
     io,
@@ -36,7 +36,8 @@ pub(super) enum Socket {
     Unix(UnixStream),
 }
 
-/// Evaluates an expression on either kind of stream. The two types have the same methods but no common trait.
+/// Evaluates an expression on either kind of stream. The two types have the same methods but no
+/// common trait.
 macro_rules! with_stream {
     ($socket:expr, |$stream:ident| $body:expr) => {
         match $socket {
@@ -48,9 +49,9 @@ macro_rules! with_stream {
 
 /// How long a client that has closed its write side is assumed to be still reading.
 ///
-/// A FIN can mean either "no more requests" or a full close (RFC 9112 §9.6), and the socket cannot distinguish them.
-/// After this long without output, an unprotected request is cancelled. Responses that cannot be replayed get longer:
-/// see [`ClientConnection::disconnected_during_response`].
+/// A FIN can mean either "no more requests" or a full close (RFC 9112 §9.6), and the socket cannot
+/// distinguish them. After this long without output, an unprotected request is cancelled. Responses
+/// that cannot be replayed get longer: see [`ClientConnection::disconnected_during_response`].
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 
 /// The client connection that a request arrived on.
@@ -68,25 +69,37 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(socket: Arc<Socket>, peer: Option<IpAddr>) -> Self {
-        Self { socket, peer, backlogs: Arc::default(), is_encrypted: false, certificate: None }
+        Self {
+            socket,
+            peer,
+            backlogs: Arc::default(),
+            is_encrypted: false,
+            certificate: None,
+        }
     }
 
     /// Records the result of the TLS handshake.
     pub(super) fn with_tls(self, identity: Option<&Identity>) -> Self {
         let certificate = identity.map(|identity| CertificateName(identity.encoded().into()));
-        Self { is_encrypted: true, certificate, ..self }
+        Self {
+            is_encrypted: true,
+            certificate,
+            ..self
+        }
     }
 
-    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With TLS, input that is
-    /// short enough to be a `close_notify` alert and is followed by a FIN also counts as the end, because the alert
-    /// stays unread while a request is being served.
+    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With
+    /// TLS, input that is short enough to be a `close_notify` alert and is followed by a FIN also
+    /// counts as the end, because the alert stays unread while a request is being served.
     async fn peek_len(&self) -> io::Result<usize> {
         let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
         let peeked = self.socket.peek(&mut buffer).await?;
         if !self.is_encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
             return Ok(peeked);
         }
-        let ready = with_stream!(&*self.socket, |stream| stream.ready(Interest::READABLE).await)?;
+        let ready = with_stream!(&*self.socket, |stream| stream
+            .ready(Interest::READABLE)
+            .await)?;
         Ok(if ready.is_read_closed() { 0 } else { peeked })
     }
 }
@@ -109,7 +122,8 @@ impl ClientConnection for Client {
             loop {
                 match self.peek_len().await {
                     Ok(0) => return tokio::time::sleep(HALF_CLOSE_GRACE).await,
-                    // Unread upload or pipelined bytes hide a FIN from `peek`, so check again later.
+                    // Unread upload or pipelined bytes hide a FIN from `peek`, so check again
+                    // later.
                     Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
                     Err(_) => return,
                 }
@@ -130,12 +144,15 @@ impl ClientConnection for Client {
             loop {
                 match self.peek_len().await {
                     Ok(0) => return tokio::time::sleep(grace).await,
-                    // Input may stay unread until the response ends, so check the socket's close flags instead.
+                    // Input may stay unread until the response ends, so check the socket's close
+                    // flags instead.
                     Ok(_) => match self.socket.readiness().await {
                         // The client has reset the connection.
                         Ok(ready) if ready.is_write_closed() => return,
                         // The unread input may be an upload that the upstream is consuming slowly.
-                        Ok(ready) if ready.is_read_closed() => return tokio::time::sleep(response_timeout).await,
+                        Ok(ready) if ready.is_read_closed() => {
+                            return tokio::time::sleep(response_timeout).await;
+                        }
                         Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
                         Err(_) => return,
                     },
@@ -155,7 +172,8 @@ impl Socket {
         }
     }
 
-    /// Makes closing the socket send a TCP reset, even if the process crashes. Has no effect on Unix sockets.
+    /// Makes closing the socket send a TCP reset, even if the process crashes. Has no effect on
+    /// Unix sockets.
     pub(super) fn reset_on_close(&self) {
         self.set_linger(Some(Duration::ZERO));
     }
@@ -175,18 +193,26 @@ impl Socket {
 
     /// Waits for input and copies it to `buffer` without consuming it.
     async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        with_stream!(self, |stream| stream.async_io(Interest::READABLE, || peek(stream, buffer)).await)
+        with_stream!(self, |stream| stream
+            .async_io(Interest::READABLE, || peek(stream, buffer))
+            .await)
     }
 
-    /// Returns the flags that show whether the peer has closed the connection, regardless of unread input.
+    /// Returns the flags that show whether the peer has closed the connection, regardless of unread
+    /// input.
     async fn readiness(&self) -> io::Result<Ready> {
-        with_stream!(self, |stream| stream.ready(Interest::READABLE | Interest::WRITABLE).await)
+        with_stream!(self, |stream| stream
+            .ready(Interest::READABLE | Interest::WRITABLE)
+            .await)
     }
 
-    /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket is marked readable.
+    /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket
+    /// is marked readable.
     pub(super) fn has_unread_input(&self) -> bool {
         let mut buffer = [0_u8; 1];
-        with_stream!(self, |stream| stream.try_io(Interest::READABLE, || peek(stream, &mut buffer)).is_ok())
+        with_stream!(self, |stream| stream
+            .try_io(Interest::READABLE, || peek(stream, &mut buffer))
+            .is_ok())
     }
 
     /// Waits for data or the end of the stream.
@@ -210,22 +236,31 @@ fn peek(socket: impl std::os::fd::AsFd, buffer: &mut [u8]) -> io::Result<usize> 
     Ok(length)
 }
 
-/// Implements async I/O on a shared [`Socket`]. Only the connection task reads and writes; requests only peek.
+/// Implements async I/O on a shared [`Socket`]. Only the connection task reads and writes; requests
+/// only peek.
 #[derive(Debug)]
 pub(super) struct SocketIo(pub(super) Arc<Socket>);
 
 impl AsyncRead for SocketIo {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         loop {
             ready!(with_stream!(&*self.0, |stream| stream.poll_read_ready(cx)))?;
             let mut is_short_read = false;
             let read = with_stream!(&*self.0, |stream| {
                 stream.try_io(Interest::READABLE, || {
                     let capacity = buf.remaining();
-                    // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes tokio clear its
-                    // readiness, which saves a system call.
+                    // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes
+                    // tokio clear its readiness, which saves a system call.
                     is_short_read = (1..capacity).contains(&stream.try_read_buf(buf)?);
-                    if is_short_read { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+                    if is_short_read {
+                        Err(io::ErrorKind::WouldBlock.into())
+                    } else {
+                        Ok(())
+                    }
                 })
             });
             match read {
@@ -259,8 +294,14 @@ impl SocketIo {
 }
 
 impl AsyncWrite for SocketIo {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        self.poll_write_with(cx, |socket| with_stream!(socket, |stream| stream.try_write(buf)))
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write_with(cx, |socket| {
+            with_stream!(socket, |stream| stream.try_write(buf))
+        })
     }
 
     fn poll_write_vectored(
@@ -268,7 +309,9 @@ impl AsyncWrite for SocketIo {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.poll_write_with(cx, |socket| with_stream!(socket, |stream| stream.try_write_vectored(bufs)))
+        self.poll_write_with(cx, |socket| {
+            with_stream!(socket, |stream| stream.try_write_vectored(bufs))
+        })
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -280,7 +323,10 @@ impl AsyncWrite for SocketIo {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = with_stream!(&*self.0, |stream| rustix::net::shutdown(stream, rustix::net::Shutdown::Write));
+        let result = with_stream!(&*self.0, |stream| rustix::net::shutdown(
+            stream,
+            rustix::net::Shutdown::Write
+        ));
         match result {
             // `NOTCONN` means that the peer closed the connection first.
             Ok(()) | Err(rustix::io::Errno::NOTCONN) => Poll::Ready(Ok(())),

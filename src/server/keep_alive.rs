@@ -1,9 +1,10 @@
 //! Decides whether an HTTP/1.1 connection can be reused after a chunked request body.
 //!
-//! hyper consumes a trailer section up to `CRLF CRLF`, but stops parsing it at the first empty line, which may end in a
-//! bare `LF`. It discards the bytes in between. A proxy in front of oncegate could treat those bytes as another request
-//! and then deliver responses to the wrong clients (request smuggling, RFC 9112 §11.2). The connection is therefore
-//! closed after a chunked body that had trailers or was not read to its end.
+//! hyper consumes a trailer section up to `CRLF CRLF`, but stops parsing it at the first empty
+//! line, which may end in a bare `LF`. It discards the bytes in between. A proxy in front of
+//! oncegate could treat those bytes as another request and then deliver responses to the wrong
+//! clients (request smuggling, RFC 9112 §11.2). The connection is therefore closed after a chunked
+//! body that had trailers or was not read to its end.
 
 use std::{
     pin::Pin,
@@ -31,8 +32,8 @@ impl KeepAliveCheck {
     }
 }
 
-/// A request body that reports its end to a [`KeepAliveCheck`], and to an [`UploadGuard`], which tells the connection's
-/// timeouts whether an upload is in progress.
+/// A request body that reports its end to a [`KeepAliveCheck`], and to an [`UploadGuard`], which
+/// tells the connection's timeouts whether an upload is in progress.
 #[derive(Debug)]
 pub(super) struct KeepAliveBody<B> {
     body: B,
@@ -44,7 +45,12 @@ pub(super) struct KeepAliveBody<B> {
 impl<B: Body> KeepAliveBody<B> {
     pub(super) fn new(body: B, version: Version, uploading: Option<UploadGuard>) -> Self {
         let is_chunked = version != Version::HTTP_2 && body.size_hint().exact().is_none();
-        Self { body, keep_alive: KeepAliveCheck(is_chunked.then(Arc::default)), has_trailers: false, uploading }
+        Self {
+            body,
+            keep_alive: KeepAliveCheck(is_chunked.then(Arc::default)),
+            has_trailers: false,
+            uploading,
+        }
     }
 
     pub(super) fn keep_alive(&self) -> KeepAliveCheck {
@@ -56,7 +62,10 @@ impl<B: Body<Data = Bytes> + Unpin> Body for KeepAliveBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let polled = ready!(Pin::new(&mut self.body).poll_frame(cx));
         match (&polled, &self.keep_alive.0) {
             (None, Some(safe)) => safe.store(!self.has_trailers, Relaxed),

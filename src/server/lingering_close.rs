@@ -1,7 +1,7 @@
 //! Closes a connection in stages (RFC 9112 §9.6).
 //!
-//! Closing a socket while the client is still sending causes a TCP reset, which can destroy a response that the client
-//! has not read yet.
+//! Closing a socket while the client is still sending causes a TCP reset, which can destroy a
+//! response that the client has not read yet.
 
 use std::{
     future::poll_fn,
@@ -47,15 +47,24 @@ pub(super) async fn close(mut io: impl AsyncRead + AsyncWrite + Unpin) {
     let _ = timeout(MAX_DURATION, discard_all).await;
 }
 
-/// Reads and discards one chunk. The buffer is on the stack so that waiting connections do not each hold one.
-fn poll_discard(io: &mut (impl AsyncRead + Unpin), cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+/// Reads and discards one chunk. The buffer is on the stack so that waiting connections do not each
+/// hold one.
+fn poll_discard(
+    io: &mut (impl AsyncRead + Unpin),
+    cx: &mut Context<'_>,
+) -> Poll<io::Result<usize>> {
     let mut buffer = [MaybeUninit::uninit(); 64 << 10];
     let mut read = ReadBuf::uninit(&mut buffer);
-    Pin::new(io).poll_read(cx, &mut read).map_ok(|()| read.filled().len())
+    Pin::new(io)
+        .poll_read(cx, &mut read)
+        .map_ok(|()| read.filled().len())
 }
 
 /// Like [`close`], but stops [`SHUTDOWN_TIMEOUT`] after `drained` is cancelled.
-pub(super) async fn close_with_shutdown(io: impl AsyncRead + AsyncWrite + Unpin, drained: &CancellationToken) {
+pub(super) async fn close_with_shutdown(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    drained: &CancellationToken,
+) {
     tokio::select! {
         () = close(io) => {}
         () = async { drained.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => {}

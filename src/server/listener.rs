@@ -1,6 +1,8 @@
-//! Accepts client connections, up to `server.max_connections`, and starts a task for each on a worker thread.
+//! Accepts client connections, up to `server.max_connections`, and starts a task for each on a
+//! worker thread.
 //!
-//! The task performs the TLS handshake, detects the HTTP version, and passes the connection to `connection`.
+//! The task performs the TLS handshake, detects the HTTP version, and passes the connection to
+//! `connection`.
 
 use std::{
     io,
@@ -65,25 +67,33 @@ impl Listener {
         match listen {
             ListenAddress::Tcp(address) => {
                 let listener = TcpListener::bind(address.as_str()).await?;
-                // Lengthen tokio's default accept queue, if the OS allows it. A full queue drops SYNs, which clients
-                // resend only after a second.
+                // Lengthen tokio's default accept queue, if the OS allows it. A full queue drops
+                // SYNs, which clients resend only after a second.
                 let _ = rustix::net::listen(&listener, ACCEPT_QUEUE_LENGTH);
                 limit_unsent_bytes(&listener);
                 let local_address = listener.local_addr()?.to_string();
-                Ok(Self { acceptor: Acceptor::Tcp(listener), local_address })
+                Ok(Self {
+                    acceptor: Acceptor::Tcp(listener),
+                    local_address,
+                })
             }
             ListenAddress::Unix(path) => {
-                let is_socket = std::fs::symlink_metadata(path).is_ok_and(|found| found.file_type().is_socket());
+                let is_socket = std::fs::symlink_metadata(path)
+                    .is_ok_and(|found| found.file_type().is_socket());
                 if is_socket && tokio::net::UnixStream::connect(path).await.is_err() {
                     std::fs::remove_file(path)?;
                 }
                 let socket = UnixSocket::new_stream()?;
                 socket.bind(path)?;
-                // Peers are trusted, so the umask must not decide who can connect. Nobody can before `listen`.
+                // Peers are trusted, so the umask must not decide who can connect. Nobody can
+                // before `listen`.
                 std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
                 let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
                 let local_address = format!("unix:{}", path.display());
-                Ok(Self { acceptor: Acceptor::Unix(listener, path.clone()), local_address })
+                Ok(Self {
+                    acceptor: Acceptor::Unix(listener, path.clone()),
+                    local_address,
+                })
             }
         }
     }
@@ -95,14 +105,15 @@ impl Listener {
 
     /// Returns a connection and, on TCP, its peer's address.
     ///
-    /// The address must come from `accept`. `peer_addr` fails once the client has reset the connection, although its
-    /// request is still readable, and a peer without an address would be trusted as a Unix socket client.
+    /// The address must come from `accept`. `peer_addr` fails once the client has reset the
+    /// connection, although its request is still readable, and a peer without an address would be
+    /// trusted as a Unix socket client.
     async fn accept(&self) -> io::Result<(Socket, Option<IpAddr>)> {
         match &self.acceptor {
             Acceptor::Tcp(listener) => {
                 let (stream, peer) = listener.accept().await?;
-                // Nagle's algorithm would delay small responses. If this fails because the client is gone, the first
-                // read fails too.
+                // Nagle's algorithm would delay small responses. If this fails because the client
+                // is gone, the first read fails too.
                 let _ = stream.set_nodelay(true);
                 Ok((Socket::Tcp(stream), Some(peer.ip().to_canonical())))
             }
@@ -131,10 +142,15 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
         };
         match accepted {
             Ok((socket, peer)) => {
-                let (server, token, worker) = (Arc::clone(server), server.connections.token(), workers.assign());
+                let (server, token, worker) = (
+                    Arc::clone(server),
+                    server.connections.token(),
+                    workers.assign(),
+                );
                 // `None` selects the main runtime, where the socket is already registered.
                 let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
-                // Create the connection future inside the task. A future moved into an async block is stored twice.
+                // Create the connection future inside the task. A future moved into an async block
+                // is stored twice.
                 runtime.spawn(async move {
                     let socket = if worker.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
                     match socket {
@@ -152,12 +168,13 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
                 tracing::debug!(%error, "connection closed before it was accepted")
             }
             Err(error) => {
-                // Usually the process is out of file descriptors. Back off so that other connections can close.
+                // Usually the process is out of file descriptors. Back off so that other
+                // connections can close.
                 if error_log.allow() {
                     tracing::warn!(
                         %error,
-                        "failed to accept a connection; raise the open file limit or lower server.max_connections \
-                         (logged once per minute)"
+                        "failed to accept a connection; raise the open file limit or lower \
+                         server.max_connections (logged once per minute)"
                     );
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -177,7 +194,10 @@ async fn wait_for_capacity(server: &Server) {
 
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
-    matches!(error.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted)
+    matches!(
+        error.kind(),
+        ConnectionAborted | ConnectionRefused | ConnectionReset | Interrupted
+    )
 }
 
 const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -189,17 +209,36 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     let client = Client::new(Arc::clone(&socket), peer);
     let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
     let timeout = activity.shortest_timeout();
-    // Each stage is boxed separately, so that an idle connection holds only the memory of its current stage.
-    let negotiation = Box::pin(tokio::time::timeout(timeout, negotiate(settings.tls.as_ref(), socket, client)));
+    // Each stage is boxed separately, so that an idle connection holds only the memory of its
+    // current stage.
+    let negotiation = Box::pin(tokio::time::timeout(
+        timeout,
+        negotiate(settings.tls.as_ref(), socket, client),
+    ));
     let negotiated = tokio::select! {
         negotiated = negotiation => negotiated,
         // No request has started, so the connection can be closed immediately.
         () = server.proxy.shutdown.reached(Phase::Draining) => return,
     };
-    let Ok(Some(Negotiated { sniffed, h2, io, client })) = negotiated else { return };
+    let Ok(Some(Negotiated {
+        sniffed,
+        h2,
+        io,
+        client,
+    })) = negotiated
+    else {
+        return;
+    };
     let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
-    let connection = Connection { server, settings, client: Arc::new(client), activity };
-    let Connection { client, activity, .. } = &connection;
+    let connection = Connection {
+        server,
+        settings,
+        client: Arc::new(client),
+        activity,
+    };
+    let Connection {
+        client, activity, ..
+    } = &connection;
     let serving = if h2 {
         activity.set_h2();
         serve_http2(&connection, io).boxed()
@@ -209,7 +248,8 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     tokio::select! {
         biased;
         () = serving => {}
-        // Completes if the memory budget aborts an unread response that only closing the connection can free.
+        // Completes if the memory budget aborts an unread response that only closing the connection
+        // can free.
         () = client.backlogs.monitor(&server.proxy, activity) => {
             // A normal close would leave the unread output in the kernel's memory.
             client.socket.reset_on_close();
@@ -227,12 +267,22 @@ struct Negotiated {
     client: Client,
 }
 
-/// Performs the TLS handshake, if configured, and detects the HTTP version. Returns `None` if either fails.
-async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, client: Client) -> Option<Negotiated> {
+/// Performs the TLS handshake, if configured, and detects the HTTP version. Returns `None` if
+/// either fails.
+async fn negotiate(
+    tls: Option<&tls::server::Server>,
+    socket: Arc<Socket>,
+    client: Client,
+) -> Option<Negotiated> {
     let Some(tls) = tls else {
         let mut io = SocketIo(socket);
         let sniffed = sniff(&mut io).await.ok()?;
-        return Some(Negotiated { h2: sniffed == H2_PREFACE, sniffed, io: Transport::Left(io), client });
+        return Some(Negotiated {
+            h2: sniffed == H2_PREFACE,
+            sniffed,
+            io: Transport::Left(io),
+            client,
+        });
     };
     let first = socket.peek_first_byte().await.ok()??;
     // An HTTP request starts with a method name, and a TLS handshake with the byte 0x16.
@@ -240,7 +290,11 @@ async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, clien
         reject_plaintext(socket).await;
         return None;
     }
-    let Accepted { mut stream, h2, identity } = match tls.accept(SocketIo(socket)).await {
+    let Accepted {
+        mut stream,
+        h2,
+        identity,
+    } = match tls.accept(SocketIo(socket)).await {
         Ok(accepted) => accepted,
         Err(error) => {
             tracing::debug!(
@@ -251,12 +305,18 @@ async fn negotiate(tls: Option<&tls::server::Server>, socket: Arc<Socket>, clien
         }
     };
     let sniffed = sniff(&mut stream).await.ok()?;
-    Some(Negotiated { sniffed, h2, io: Transport::Right(stream), client: client.with_tls(identity.as_ref()) })
+    Some(Negotiated {
+        sniffed,
+        h2,
+        io: Transport::Right(stream),
+        client: client.with_tls(identity.as_ref()),
+    })
 }
 
 /// Sends a plaintext 400 to a client that used HTTP on the HTTPS port.
 async fn reject_plaintext(socket: Arc<Socket>) {
-    const RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 33\r\n\
+    const RESPONSE: &[u8] =
+        b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 33\r\n\
         Connection: close\r\n\r\nThis port speaks HTTPS, not HTTP\n";
     let mut io = SocketIo(socket);
     if io.write_all(RESPONSE).await.is_ok() {

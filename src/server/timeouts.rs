@@ -1,10 +1,12 @@
 //! Enforces the header, idle and write-stall timeouts of a client connection.
 //!
-//! [`ActivityIo`] and each [`ActiveRequest`] record what the connection is doing in a shared [`Activity`].
-//! [`TimedConnection`] polls hyper, and stops when the deadline for that activity has passed.
+//! [`ActivityIo`] and each [`ActiveRequest`] record what the connection is doing in a shared
+//! [`Activity`]. [`TimedConnection`] polls hyper, and stops when the deadline for that activity has
+//! passed.
 //!
-//! `header_timeout` starts at the first byte of a request head, and `idle_timeout` applies between requests. hyper's
-//! `header_read_timeout` cannot separate the two, because it also runs while a keep-alive connection is idle.
+//! `header_timeout` starts at the first byte of a request head, and `idle_timeout` applies between
+//! requests. hyper's `header_read_timeout` cannot separate the two, because it also runs while a
+//! keep-alive connection is idle.
 
 use std::{
     io,
@@ -24,7 +26,8 @@ use tokio::{
 /// A client that reads nothing for this multiple of `idle_timeout` is disconnected.
 const STALL_TIMEOUT_FACTOR: u32 = 4;
 
-/// A keep-alive connection that is idle for this long is parked, which frees its buffers. Resuming takes microseconds.
+/// A keep-alive connection that is idle for this long is parked, which frees its buffers. Resuming
+/// takes microseconds.
 const PARK_AFTER: Duration = Duration::from_secs(1);
 
 /// What a connection is doing. Other modules also use it to decide how to close the connection.
@@ -35,8 +38,9 @@ pub(super) struct Activity {
     idle_timeout: Duration,
 }
 
-/// Reading and writing progress independently, so each has its own fields. On HTTP/2, where requests overlap and
-/// control frames arrive between them, `head` is never `Partial` and `upload` is always `Done`.
+/// Reading and writing progress independently, so each has its own fields. On HTTP/2, where
+/// requests overlap and control frames arrive between them, `head` is never `Partial` and `upload`
+/// is always `Done`.
 #[derive(Debug)]
 struct State {
     is_h2: bool,
@@ -48,11 +52,12 @@ struct State {
     upload: Upload,
     /// Whether the last read returned `Pending`, which shows that no input was left unread.
     is_read_pending: bool,
-    /// Whether the client has closed its write side or the connection was upgraded to another protocol.
+    /// Whether the client has closed its write side or the connection was upgraded to another
+    /// protocol.
     has_http_ended: bool,
 
-    /// Whether a write is waiting for the client to read. This can last long after hyper has consumed the response
-    /// body.
+    /// Whether a write is waiting for the client to read. This can last long after hyper has
+    /// consumed the response body.
     is_blocked: bool,
     /// When the latest blocked write started waiting.
     blocked_since: Instant,
@@ -86,16 +91,23 @@ impl State {
         self.upload != Upload::Done || self.head == Head::Partial
     }
 
-    /// Returns whether a request is active and not blocked on the client, in which case no connection timeout applies.
+    /// Returns whether a request is active and not blocked on the client, in which case no
+    /// connection timeout applies.
     fn is_serving(&self) -> bool {
         self.active_requests > 0 && !self.is_blocked
     }
 
-    /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for any other connection.
+    /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for
+    /// any other connection.
     fn park_deadline(&self) -> Option<Instant> {
-        let is_busy = self.active_requests > 0 || self.has_partial_request() || self.is_blocked || self.has_http_ended;
-        // Require a pending read, because hyper sometimes yields to other tasks while unread input remains.
-        let is_idle = self.head == Head::Complete && self.is_read_pending && !self.is_h2 && !is_busy;
+        let is_busy = self.active_requests > 0
+            || self.has_partial_request()
+            || self.is_blocked
+            || self.has_http_ended;
+        // Require a pending read, because hyper sometimes yields to other tasks while unread input
+        // remains.
+        let is_idle =
+            self.head == Head::Complete && self.is_read_pending && !self.is_h2 && !is_busy;
         is_idle.then(|| self.last_progress + PARK_AFTER)
     }
 }
@@ -115,7 +127,11 @@ impl Activity {
             blocked_since: now,
             is_close_delimited: false,
         });
-        Arc::new(Self { state, header_timeout, idle_timeout })
+        Arc::new(Self {
+            state,
+            header_timeout,
+            idle_timeout,
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -132,9 +148,11 @@ impl Activity {
         self.idle_timeout.saturating_mul(STALL_TIMEOUT_FACTOR)
     }
 
-    /// Returns when the connection times out in its current state, or `None` while a request is being served.
+    /// Returns when the connection times out in its current state, or `None` while a request is
+    /// being served.
     ///
-    /// A slow download has no deadline. A fully stalled one does, because it would hold the response's memory forever.
+    /// A slow download has no deadline. A fully stalled one does, because it would hold the
+    /// response's memory forever.
     fn deadline(&self) -> Option<Instant> {
         let state = self.state();
         if state.is_blocked {
@@ -170,8 +188,8 @@ impl Activity {
         self.state().is_close_delimited
     }
 
-    /// Returns whether a request was only partly read: its body is unfinished, or its head is incomplete or was
-    /// rejected.
+    /// Returns whether a request was only partly read: its body is unfinished, or its head is
+    /// incomplete or was rejected.
     pub(super) fn has_partial_request(&self) -> bool {
         self.state().has_partial_request()
     }
@@ -181,13 +199,19 @@ impl Activity {
         self.state().is_blocked
     }
 
-    /// Returns when the socket was last blocked: now if it still is, and otherwise the start of the last blocked write.
+    /// Returns when the socket was last blocked: now if it still is, and otherwise the start of the
+    /// last blocked write.
     pub(super) fn last_blocked(&self) -> Instant {
         let state = self.state();
-        if state.is_blocked { Instant::now() } else { state.blocked_since }
+        if state.is_blocked {
+            Instant::now()
+        } else {
+            state.blocked_since
+        }
     }
 
-    /// Returns when a blocked socket last accepted data, which is when the current write started waiting.
+    /// Returns when a blocked socket last accepted data, which is when the current write started
+    /// waiting.
     pub(super) fn last_write_progress(&self) -> Instant {
         self.state().blocked_since
     }
@@ -203,7 +227,8 @@ impl Activity {
         written
     }
 
-    /// Records received bytes. Empty lines do not start a request (RFC 9112 §2.2); some clients send one after a body.
+    /// Records received bytes. Empty lines do not start a request (RFC 9112 §2.2); some clients
+    /// send one after a body.
     fn record_read(&self, bytes: &[u8]) {
         let mut state = self.state();
         let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
@@ -246,7 +271,10 @@ impl ActiveRequest {
 
     pub(super) fn begin_upload(&self) -> UploadGuard {
         self.0.state().upload = Upload::Receiving;
-        UploadGuard { activity: Arc::clone(&self.0), state_on_drop: Upload::Abandoned }
+        UploadGuard {
+            activity: Arc::clone(&self.0),
+            state_on_drop: Upload::Abandoned,
+        }
     }
 }
 
@@ -258,7 +286,8 @@ impl Drop for ActiveRequest {
     }
 }
 
-/// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as incomplete.
+/// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as
+/// incomplete.
 #[derive(Debug)]
 pub(super) struct UploadGuard {
     activity: Arc<Activity>,
@@ -286,7 +315,11 @@ pub(super) struct ActivityIo<I> {
 
 impl<I: AsyncRead + Unpin> ActivityIo<I> {
     pub(super) fn new(buffered: Bytes, io: I, activity: Arc<Activity>) -> Self {
-        Self { buffered, io, activity }
+        Self {
+            buffered,
+            io,
+            activity,
+        }
     }
 
     /// Queues unparsed bytes to be read again, skipping leading empty lines.
@@ -300,8 +333,8 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
         !self.buffered.is_empty()
     }
 
-    /// Treats a missing TLS `close_notify` as a normal end of stream. HTTP framing already detects truncated requests
-    /// (RFC 9112 §9.8).
+    /// Treats a missing TLS `close_notify` as a normal end of stream. HTTP framing already detects
+    /// truncated requests (RFC 9112 §9.8).
     fn poll_io(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.io).poll_read(cx, buf)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
@@ -315,7 +348,11 @@ fn is_cr_or_lf(byte: u8) -> bool {
 }
 
 impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         if self.buffered.is_empty() {
             let before = buf.filled().len();
             let read = self.poll_io(cx, buf);
@@ -330,7 +367,8 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
             buf.put_slice(&self.buffered[..length]);
             self.activity.record_read(&self.buffered[..length]);
             self.buffered.advance(length);
-            // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
+            // Fill the rest of `buf` now. A second read would make hyper grow its buffer
+            // permanently.
             if buf.remaining() > 0
                 && let Poll::Ready(Err(error)) = self.poll_io(cx, buf)
             {
@@ -342,7 +380,11 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
 }
 
 impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.io).poll_write(cx, buf);
         self.activity.record_write(written)
     }
@@ -370,7 +412,8 @@ impl<I: AsyncWrite + Unpin> AsyncWrite for ActivityIo<I> {
     }
 }
 
-/// A future that drives a hyper connection until it closes, times out, or is idle long enough to free its buffers.
+/// A future that drives a hyper connection until it closes, times out, or is idle long enough to
+/// free its buffers.
 pub(super) struct TimedConnection<C> {
     connection: Pin<Box<C>>,
     activity: Arc<Activity>,
@@ -380,7 +423,11 @@ pub(super) struct TimedConnection<C> {
 impl<C> TimedConnection<C> {
     pub(super) fn new(connection: C, activity: Arc<Activity>) -> Self {
         let timer = Box::pin(tokio::time::sleep(activity.shortest_timeout()));
-        Self { connection: Box::pin(connection), activity, timer }
+        Self {
+            connection: Box::pin(connection),
+            activity,
+            timer,
+        }
     }
 
     pub(super) fn into_inner(self) -> C
@@ -413,10 +460,11 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
         if let Poll::Ready(result) = self.connection.as_mut().poll(cx) {
             return Poll::Ready(StopReason::Closed(result));
         }
-        // Check deadlines after the poll above, which updates `activity`. The timer is reset only when it fires or the
-        // deadline moves earlier, so most requests never touch it.
+        // Check deadlines after the poll above, which updates `activity`. The timer is reset only
+        // when it fires or the deadline moves earlier, so most requests never touch it.
         loop {
-            // Fast path: no timeout applies while a request is being served. Continue only to reset a timer that fired.
+            // Fast path: no timeout applies while a request is being served. Continue only to reset
+            // a timer that fired.
             if self.activity.state().is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
@@ -431,7 +479,11 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
             }
             // Without a deadline, check again after the shortest timeout.
             let next_check = now + self.activity.shortest_timeout();
-            let next = [deadline, park_at].into_iter().flatten().min().unwrap_or(next_check);
+            let next = [deadline, park_at]
+                .into_iter()
+                .flatten()
+                .min()
+                .unwrap_or(next_check);
             if self.timer.is_elapsed() || next < self.timer.deadline() {
                 self.timer.as_mut().reset(next);
             }

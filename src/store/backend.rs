@@ -1,10 +1,11 @@
 //! The [`Backend`] trait: what a database must provide to hold records.
 //!
-//! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest: it chooses the
-//! predicate, encodes, encrypts, charges the memory budget, retries, records metrics and suspends claims.
-//! `tests/conformance` checks the contract.
+//! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest:
+//! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
+//! and suspends claims. `tests/conformance` checks the contract.
 //!
-//! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a large response.
+//! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a
+//! large response.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -26,33 +27,50 @@ use crate::idempotency::{
 /// The most bytes of a row that a backend returns, except for [`Part::Full`].
 pub(crate) const HEAD_LEN: usize = 16 << 10;
 
-/// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from the moment that its
-/// retention ends.
+/// Linearizable storage of rows with expiry, timed by the backend's own clock. A row is absent from
+/// the moment that its retention ends.
 ///
-/// Each operation makes one attempt, and each of its round trips ends within `store.timeout`, or a multiple of it for
-/// a large record. Dropping a future leaves the result unknown, as with [`StoreError::Indeterminate`].
+/// Each operation makes one attempt, and each of its round trips ends within `store.timeout`, or a
+/// multiple of it for a large record. Dropping a future leaves the result unknown, as with
+/// [`StoreError::Indeterminate`].
 ///
-/// Only [`StoreError::Unreachable`] can lead to `store_down = "bypass"`. A server that replies, even to refuse a login,
-/// is not unreachable.
+/// Only [`StoreError::Unreachable`] can lead to `store_down = "bypass"`. A server that replies,
+/// even to refuse a login, is not unreachable.
 #[async_trait]
 pub trait Backend: Send + Sync + 'static {
     /// Atomically applies `change` if `when` holds. Otherwise returns the head of the current row.
-    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError>;
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError>;
 
     /// Returns the row, if there is one.
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError>;
 
-    /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this backend. The work
-    /// per call is bounded regardless of the number of rows.
+    /// Returns a page of up to `limit` rows (at least 1), or `None` if the cursor is not from this
+    /// backend. The work per call is bounded regardless of the number of rows.
     ///
     /// A row needs only its first [`codec::SUMMARY_LEN`] bytes, and its `length` is not used.
-    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError>;
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError>;
 
-    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`. Returns the settings that
-    /// are stored afterwards, or `None` if there are none. The value is opaque and never expires.
-    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError>;
+    /// Atomically stores `new`, if given, provided that the stored settings equal `expected`.
+    /// Returns the settings that are stored afterwards, or `None` if there are none. The value is
+    /// opaque and never expires.
+    async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError>;
 
-    /// Looks for data loss and low capacity. Called about once per second by a running proxy, and never by `doctor`.
+    /// Looks for data loss and low capacity. Called about once per second by a running proxy, and
+    /// never by `doctor`.
     async fn health(&self) -> Result<Health, StoreError>;
 
     /// Checks that the backend is reachable and accepts writes. Used for readiness.
@@ -60,13 +78,14 @@ pub trait Backend: Send + Sync + 'static {
         self.health().await.map(drop)
     }
 
-    /// Returns, without I/O, whether the backend itself refuses some claims for `reason`, as it does in a quarantine.
+    /// Returns, without I/O, whether the backend itself refuses some claims for `reason`, as it
+    /// does in a quarantine.
     fn is_suspended_for(&self, _reason: SuspendReason) -> bool {
         false
     }
 
-    /// For a backend whose index of unresolved rows can be incomplete: does a bounded amount of work to complete it.
-    /// With `restart`, only marks it as incomplete, and returns `Rebuilding`.
+    /// For a backend whose index of unresolved rows can be incomplete: does a bounded amount of
+    /// work to complete it. With `restart`, only marks it as incomplete, and returns `Rebuilding`.
     async fn rebuild_index(&self, _restart: bool) -> Result<IndexProgress, StoreError> {
         Ok(IndexProgress::Idle)
     }
@@ -75,23 +94,32 @@ pub trait Backend: Send + Sync + 'static {
 /// The precondition of [`Backend::write`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum When<'a> {
-    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid matches nothing, except
-    /// that a backend may let the holder of its token overwrite it.
+    /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid
+    /// matches nothing, except that a backend may let the holder of its token overwrite it.
     Matches(&'a Condition),
-    /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an unreadable row.
+    /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
+    /// unreadable row.
     HasHead(&'a [u8]),
 }
 
 impl When<'_> {
-    /// Evaluates the precondition in this process. The backend must keep `current` from changing until it has written.
+    /// Evaluates the precondition in this process. The backend must keep `current` from changing
+    /// until it has written.
     #[must_use]
-    pub fn holds(self, id: &RecordId, current: Option<&Row>, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
+    pub fn holds(
+        self,
+        id: &RecordId,
+        current: Option<&Row>,
+        has_tombstone: impl FnOnce(ClaimToken) -> bool,
+    ) -> bool {
         match (self, current) {
             (Self::Matches(condition), None) => condition.matches_absent(has_tombstone),
-            (Self::Matches(condition), Some(row)) => match (codec::decode_header(id, &row.bytes), row.idle) {
-                (Ok(header), Ok(idle)) => condition.matches_record(&header, idle),
-                (Err(_), _) | (_, Err(_)) => false,
-            },
+            (Self::Matches(condition), Some(row)) => {
+                match (codec::decode_header(id, &row.bytes), row.idle) {
+                    (Ok(header), Ok(idle)) => condition.matches_record(&header, idle),
+                    (Err(_), _) | (_, Err(_)) => false,
+                }
+            }
             (Self::HasHead(head), current) => current.is_some_and(|row| row.bytes == head),
         }
     }
@@ -110,11 +138,13 @@ impl When<'_> {
 pub struct Change<'a> {
     /// The purpose of the write, which determines three duties:
     ///
-    /// - If it [starts an execution](WriteKind::starts_execution) and the backend finds, after writing, that it has
-    ///   lost rows, the result is [`StoreError::UnsafeClaim`].
-    /// - If it [needs replication](WriteKind::needs_replication), so does a conflicting row that has the new row's
-    ///   token: an earlier attempt wrote that row, and the caller is about to rely on it.
-    /// - A [tombstone](WriteKind::leaves_tombstone) for [`When::token`] is stored atomically with the write.
+    /// - If it [starts an execution](WriteKind::starts_execution) and the backend finds, after
+    ///   writing, that it has lost rows, the result is [`StoreError::UnsafeClaim`].
+    /// - If it [needs replication](WriteKind::needs_replication), so does a conflicting row that
+    ///   has the new row's token: an earlier attempt wrote that row, and the caller is about to
+    ///   rely on it.
+    /// - A [tombstone](WriteKind::leaves_tombstone) for [`When::token`] is stored atomically with
+    ///   the write.
     pub kind: WriteKind,
     /// The row to store, which restarts its lease and retention. `None` deletes the row.
     pub row: Option<NewRow<'a>>,
@@ -123,10 +153,11 @@ pub struct Change<'a> {
 /// A row to store.
 #[derive(Clone, Debug)]
 pub struct NewRow<'a> {
-    /// The source of any columns that the backend wants. It is not encrypted, so its response and request details must
-    /// not be stored.
+    /// The source of any columns that the backend wants. It is not encrypted, so its response and
+    /// request details must not be stored.
     pub record: &'a Record,
-    /// The encoded record. A large one blocks other large writes until it is dropped, so keep a copy, not a clone.
+    /// The encoded record. A large one blocks other large writes until it is dropped, so keep a
+    /// copy, not a clone.
     pub bytes: Bytes,
 }
 
@@ -144,8 +175,8 @@ pub enum Written {
 /// A stored row, or its first bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
-    /// The whole row, or its head. A backend chooses one head length per row, between [`codec::SUMMARY_LEN`] and
-    /// [`HEAD_LEN`].
+    /// The whole row, or its head. A backend chooses one head length per row, between
+    /// [`codec::SUMMARY_LEN`] and [`HEAD_LEN`].
     pub bytes: Bytes,
     /// The length of the whole row in bytes.
     pub length: usize,
@@ -165,7 +196,8 @@ impl Row {
 pub enum Part<'a> {
     /// The head, which for a small row is all of it.
     Head,
-    /// The whole row that starts with this head. If the row has been replaced, any part of the new one may be returned.
+    /// The whole row that starts with this head. If the row has been replaced, any part of the new
+    /// one may be returned.
     Full(&'a Row),
 }
 
@@ -174,8 +206,9 @@ pub enum Part<'a> {
 pub enum Selection {
     /// Every row.
     All,
-    /// The claimed and unknown rows in ID order, with [`Cursor::After`]. The work does not depend on the number of
-    /// completed rows. They may come from an advisory index, because no decision about a request depends on them.
+    /// The claimed and unknown rows in ID order, with [`Cursor::After`]. The work does not depend
+    /// on the number of completed rows. They may come from an advisory index, because no decision
+    /// about a request depends on them.
     Unresolved,
 }
 
@@ -185,15 +218,18 @@ pub type RowPage = Page<(RecordId, Row)>;
 /// Far more than the number of executions that are ever released while still running.
 const MAX_TOMBSTONES: usize = 4096;
 
-/// Tombstones for a backend that only one process uses. They need not be durable, because a claim's holder cannot
-/// outlive the process. See [`WriteKind::leaves_tombstone`].
+/// Tombstones for a backend that only one process uses. They need not be durable, because a claim's
+/// holder cannot outlive the process. See [`WriteKind::leaves_tombstone`].
 #[derive(Debug, Default)]
 pub(super) struct Tombstones(VecDeque<(RecordId, ClaimToken)>);
 
 impl Tombstones {
     /// Returns the result of a write to the row `current`, without applying it.
     pub(super) fn evaluate(&self, id: &RecordId, when: When<'_>, current: Option<Row>) -> Written {
-        match (when.holds(id, current.as_ref(), |token| self.0.contains(&(*id, token))), current) {
+        match (
+            when.holds(id, current.as_ref(), |token| self.0.contains(&(*id, token))),
+            current,
+        ) {
             (true, None) => Written::Created,
             (true, Some(_)) => Written::Changed,
             (false, current) => Written::Conflict(current),

@@ -4,7 +4,8 @@
 //! record up to the response │ response as an LZ4 block │ uncompressed response length (u32)
 //! ```
 //!
-//! Encrypted responses are never compressed, because the compressed length would leak information about the content.
+//! Encrypted responses are never compressed, because the compressed length would leak information
+//! about the content.
 
 use bytes::Bytes;
 
@@ -16,8 +17,9 @@ use crate::idempotency::{
 /// Shorter responses rarely compress well.
 const MIN_LEN: usize = 1 << 10;
 
-/// Longer responses are stored uncompressed, because LZ4 blocks the thread for 1-2 ms per MiB. The limit also bounds
-/// how much memory a malicious record can allocate before it is charged to the budget.
+/// Longer responses are stored uncompressed, because LZ4 blocks the thread for 1-2 ms per MiB. The
+/// limit also bounds how much memory a malicious record can allocate before it is charged to the
+/// budget.
 const MAX_LEN: usize = 64 << 10;
 
 /// Returns whether a record of `length` bytes is long enough to hold a compressible response.
@@ -25,7 +27,8 @@ pub(crate) fn may_compress(length: usize) -> bool {
     length >= codec::HEADER_LEN + MIN_LEN
 }
 
-/// Compresses the response that starts at `offset` in a plain encoded record. Returns `None` if that is not worthwhile.
+/// Compresses the response that starts at `offset` in a plain encoded record. Returns `None` if
+/// that is not worthwhile.
 pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     let (head, response) = plain.split_at(offset);
     if !(MIN_LEN..=MAX_LEN).contains(&response.len()) {
@@ -44,7 +47,8 @@ pub(crate) fn compress(plain: &[u8], offset: usize) -> Option<Vec<u8>> {
     saves_enough.then_some(out)
 }
 
-/// Returns the approximate decoded size, so that callers can avoid decompressing a large response they do not need.
+/// Returns the approximate decoded size, so that callers can avoid decompressing a large response
+/// they do not need.
 pub(crate) fn decoded_len(record: &[u8]) -> usize {
     match (Encoding::of(record), record.last_chunk()) {
         (Some(Encoding::Compressed), Some(length)) => u32::from_be_bytes(*length) as usize,
@@ -52,18 +56,22 @@ pub(crate) fn decoded_len(record: &[u8]) -> usize {
     }
 }
 
-/// Converts a compressed record back to the plain encoding, allocating at most its length plus [`MAX_LEN`].
+/// Converts a compressed record back to the plain encoding, allocating at most its length plus
+/// [`MAX_LEN`].
 ///
 /// # Errors
 /// Fails if `bytes` is not a valid compressed record for `id`. Never panics on malformed input.
 pub(crate) fn decompress(id: &RecordId, bytes: &Bytes) -> Result<Bytes, DecodeError> {
     const CORRUPT: DecodeError = DecodeError::Corrupt("the response cannot be decompressed");
-    let offset =
-        codec::response_offset(id, bytes)?.ok_or(DecodeError::Corrupt("marked as compressed but has no response"))?;
+    let offset = codec::response_offset(id, bytes)?.ok_or(DecodeError::Corrupt(
+        "marked as compressed but has no response",
+    ))?;
     let (head, compressed) = bytes.split_at_checked(offset).ok_or(CORRUPT)?;
     let (compressed, length) = compressed.split_last_chunk().ok_or(CORRUPT)?;
-    let length =
-        usize::try_from(u32::from_be_bytes(*length)).ok().filter(|length| *length <= MAX_LEN).ok_or(CORRUPT)?;
+    let length = usize::try_from(u32::from_be_bytes(*length))
+        .ok()
+        .filter(|length| *length <= MAX_LEN)
+        .ok_or(CORRUPT)?;
     let mut plain = vec![0; offset + length];
     plain[..offset].copy_from_slice(head);
     Encoding::Plain.set(&mut plain);
@@ -82,7 +90,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        idempotency::{Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec, samples::record},
+        idempotency::{
+            Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec,
+            samples::record,
+        },
         store::encoder::RecordEncoder,
     };
 
@@ -91,15 +102,27 @@ mod tests {
     fn completed(body: Vec<u8>) -> Record {
         record(State::Completed(StoredResponse {
             status: Some(StatusCode::CREATED),
-            headers: vec![(HeaderName::from_static("content-type"), HeaderValue::from_static("application/json"))],
-            body: StoredBody::Full { bytes: body.into(), trailers: Vec::new() },
+            headers: vec![(
+                HeaderName::from_static("content-type"),
+                HeaderValue::from_static("application/json"),
+            )],
+            body: StoredBody::Full {
+                bytes: body.into(),
+                trailers: Vec::new(),
+            },
         }))
     }
 
     /// Returns a JSON array of `count` payments, about 70 bytes each.
     fn payments(count: usize) -> Vec<u8> {
-        let payment = |id| format!(r#"{{"id":"pay_{id:04}","amount":1999,"currency":"EUR","status":"succeeded"}}"#);
-        format!("[{}]", (0..count).map(payment).collect::<Vec<_>>().join(",")).into()
+        let payment = |id| {
+            format!(r#"{{"id":"pay_{id:04}","amount":1999,"currency":"EUR","status":"succeeded"}}"#)
+        };
+        format!(
+            "[{}]",
+            (0..count).map(payment).collect::<Vec<_>>().join(",")
+        )
+        .into()
     }
 
     /// Returns incompressible pseudo-random bytes.
@@ -122,8 +145,14 @@ mod tests {
     #[test]
     fn golden_record_decompresses() {
         let text = include_str!("../../tests/fixtures/formats/v1/records/completed-compressed.hex");
-        let digits: Vec<u32> = text.chars().filter_map(|digit| digit.to_digit(16)).collect();
-        let bytes: Bytes = digits.chunks(2).map(|pair| u8::try_from(pair[0] * 16 + pair[1]).unwrap()).collect();
+        let digits: Vec<u32> = text
+            .chars()
+            .filter_map(|digit| digit.to_digit(16))
+            .collect();
+        let bytes: Bytes = digits
+            .chunks(2)
+            .map(|pair| u8::try_from(pair[0] * 16 + pair[1]).unwrap())
+            .collect();
         assert_eq!(Encoding::of(&bytes), Some(Encoding::Compressed));
         assert_eq!(plain().decode(&ID, &bytes), Ok(completed(payments(40))));
     }
@@ -132,13 +161,24 @@ mod tests {
     fn large_response_shrinks_and_round_trips() {
         for count in [20, 200, 800] {
             let record = completed(payments(count));
-            let (compressed, uncompressed) = (plain().encode(&ID, &record), codec::encode(&ID, &record));
+            let (compressed, uncompressed) =
+                (plain().encode(&ID, &record), codec::encode(&ID, &record));
             assert_eq!(Encoding::of(&compressed), Some(Encoding::Compressed));
             // The Lua scripts read the header, so it must stay uncompressed.
-            assert_eq!(compressed[..codec::HEADER_LEN - 1], uncompressed[..codec::HEADER_LEN - 1]);
-            assert!(compressed.len() * 2 < uncompressed.len(), "{} of {}", compressed.len(), uncompressed.len());
+            assert_eq!(
+                compressed[..codec::HEADER_LEN - 1],
+                uncompressed[..codec::HEADER_LEN - 1]
+            );
+            assert!(
+                compressed.len() * 2 < uncompressed.len(),
+                "{} of {}",
+                compressed.len(),
+                uncompressed.len()
+            );
             // The decoded length is available without decompressing.
-            let head = codec::response_offset(&ID, &uncompressed.clone().into()).unwrap().unwrap();
+            let head = codec::response_offset(&ID, &uncompressed.clone().into())
+                .unwrap()
+                .unwrap();
             assert_eq!(
                 (decoded_len(&compressed), decoded_len(&uncompressed)),
                 (uncompressed.len() - head, uncompressed.len())
@@ -167,8 +207,14 @@ mod tests {
         assert!(encrypted.len() > codec::encode(&ID, &record).len());
 
         let compressed = Bytes::from(plain().encode(&ID, &record));
-        assert_eq!(encrypting.decode(&ID, &compressed), Err(DecodeError::NotEncrypted));
-        assert_eq!(encrypting.decode_prefix(&ID, &compressed.slice(..256)), Err(DecodeError::NotEncrypted));
+        assert_eq!(
+            encrypting.decode(&ID, &compressed),
+            Err(DecodeError::NotEncrypted)
+        );
+        assert_eq!(
+            encrypting.decode_prefix(&ID, &compressed.slice(..256)),
+            Err(DecodeError::NotEncrypted)
+        );
         let migrating = encoder(vec![Some(StoreKey::new([1; 32])), None]);
         assert_eq!(migrating.decode(&ID, &compressed), Ok(record));
     }
@@ -177,9 +223,18 @@ mod tests {
     fn prefix_yields_token_and_fingerprint() {
         let record = completed(payments(100));
         let compressed = Bytes::from(plain().encode(&ID, &record));
-        let prefix = plain().decode_prefix(&ID, &compressed.slice(..256)).unwrap();
-        assert_eq!((prefix.token, prefix.fingerprint), (record.token, record.fingerprint));
-        let State::Completed(StoredResponse { body: StoredBody::NotLoaded, .. }) = prefix.state else {
+        let prefix = plain()
+            .decode_prefix(&ID, &compressed.slice(..256))
+            .unwrap();
+        assert_eq!(
+            (prefix.token, prefix.fingerprint),
+            (record.token, record.fingerprint)
+        );
+        let State::Completed(StoredResponse {
+            body: StoredBody::NotLoaded,
+            ..
+        }) = prefix.state
+        else {
             panic!("{prefix:?}");
         };
     }
@@ -187,23 +242,47 @@ mod tests {
     #[test]
     fn truncation_and_wrong_length_are_rejected() {
         let compressed = plain().encode(&ID, &completed(payments(20)));
-        let offset = codec::response_offset(&ID, &Bytes::from(compressed.clone())).unwrap().unwrap();
+        let offset = codec::response_offset(&ID, &Bytes::from(compressed.clone()))
+            .unwrap()
+            .unwrap();
         for length in 0..compressed.len() {
-            assert!(plain().decode(&ID, &compressed[..length].to_vec().into()).is_err(), "the first {length} bytes");
+            assert!(
+                plain()
+                    .decode(&ID, &compressed[..length].to_vec().into())
+                    .is_err(),
+                "the first {length} bytes"
+            );
         }
         let end = compressed.len() - 4;
         assert!(offset < end);
         let correct = u32::from_be_bytes(compressed[end..].try_into().unwrap());
-        for wrong in [0, 1, correct - 1, correct + 1, MAX_LEN as u32, MAX_LEN as u32 + 1, u32::MAX] {
+        for wrong in [
+            0,
+            1,
+            correct - 1,
+            correct + 1,
+            MAX_LEN as u32,
+            MAX_LEN as u32 + 1,
+            u32::MAX,
+        ] {
             let mut changed = compressed.clone();
             changed[end..].copy_from_slice(&wrong.to_be_bytes());
             let found = plain().decode(&ID, &changed.into());
-            assert_eq!(found, Err(DecodeError::Corrupt("the response cannot be decompressed")), "{wrong}");
+            assert_eq!(
+                found,
+                Err(DecodeError::Corrupt("the response cannot be decompressed")),
+                "{wrong}"
+            );
         }
         let mut claimed = codec::encode(&ID, &record(State::Claimed));
         Encoding::Compressed.set(&mut claimed);
         let found = plain().decode(&ID, &claimed.into());
-        assert_eq!(found, Err(DecodeError::Corrupt("marked as compressed but has no response")));
+        assert_eq!(
+            found,
+            Err(DecodeError::Corrupt(
+                "marked as compressed but has no response"
+            ))
+        );
     }
 
     proptest! {

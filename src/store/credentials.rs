@@ -1,7 +1,8 @@
 //! Store credentials, and their rotation while oncegate is running.
 //!
-//! A secret file and the server never change at the same moment, and the file may be read while it is being written. A
-//! new connection therefore tries the newest credentials first, and then those that worked before.
+//! A secret file and the server never change at the same moment, and the file may be read while it
+//! is being written. A new connection therefore tries the newest credentials first, and then those
+//! that worked before.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +21,8 @@ pub struct Credentials {
     pub password: Option<String>,
 }
 
-/// Reads the current credentials from files. It may block. Its error is logged, so it must not contain secrets.
+/// Reads the current credentials from files. It may block. Its error is logged, so it must not
+/// contain secrets.
 pub(crate) type CredentialReader = Arc<dyn Fn() -> Result<Credentials, String> + Send + Sync>;
 
 /// The sources of newer credentials than those in the store's settings.
@@ -33,7 +35,8 @@ pub struct Rotation {
 }
 
 impl PartialEq for Rotation {
-    /// Always true: settings are compared to find changes that need a restart, and a reload can replace the sources.
+    /// Always true: settings are compared to find changes that need a restart, and a reload can
+    /// replace the sources.
     fn eq(&self, _: &Self) -> bool {
         true
     }
@@ -78,22 +81,32 @@ impl CredentialSource {
         (state.reloaded, state.reader) = (Some(credentials), reader);
     }
 
-    /// Returns the credentials to try, in order: at least one, without duplicates. `initial` is the value at startup.
-    pub(super) async fn candidates(&self, initial: &Credentials, timeout: Duration) -> Vec<Credentials> {
+    /// Returns the credentials to try, in order: at least one, without duplicates. `initial` is the
+    /// value at startup.
+    pub(super) async fn candidates(
+        &self,
+        initial: &Credentials,
+        timeout: Duration,
+    ) -> Vec<Credentials> {
         let mut candidates = Vec::from_iter(self.read(timeout).await);
         let state = self.state.lock();
-        for known in [state.reloaded.as_ref().unwrap_or(initial)].into_iter().chain(&state.accepted) {
+        for known in [state.reloaded.as_ref().unwrap_or(initial)]
+            .into_iter()
+            .chain(&state.accepted)
+        {
             if !candidates.contains(known) {
                 candidates.push(known.clone());
             }
         }
-        // Try credentials without a password last. They may come from a truncated file, and since they send no `AUTH`,
-        // Redis would not reject the login and the other candidates would never be tried.
+        // Try credentials without a password last. They may come from a truncated file, and since
+        // they send no `AUTH`, Redis would not reject the login and the other candidates would
+        // never be tried.
         candidates.sort_by_key(|credentials| credentials.password.is_none());
         candidates
     }
 
-    /// Records that a server accepted `credentials`. `preferred` is the first candidate that was tried.
+    /// Records that a server accepted `credentials`. `preferred` is the first candidate that was
+    /// tried.
     pub(super) fn record_accepted(&self, credentials: &Credentials, preferred: &Credentials) {
         let mut state = self.state.lock();
         state.accepted.retain(|known| known != credentials);
@@ -103,8 +116,9 @@ impl CredentialSource {
         if is_fallback && state.rejected.as_ref() != Some(preferred) {
             state.rejected = Some(preferred.clone());
             tracing::warn!(
-                "the store rejected the current credentials and accepted earlier ones: correct store.url, \
-                 store.password or store.sentinel_auth before you retire the old password"
+                "the store rejected the current credentials and accepted earlier ones: correct \
+                 store.url, store.password or store.sentinel_auth before you retire the old \
+                 password"
             );
         }
     }
@@ -118,15 +132,21 @@ impl CredentialSource {
                 let _guard = guard;
                 reader()
             });
-            task.await.unwrap_or_else(|_| Err("the task reading the file failed".to_owned()))
+            task.await
+                .unwrap_or_else(|_| Err("the task reading the file failed".to_owned()))
         };
         let result = tokio::time::timeout(timeout, read).await;
         let result = result.unwrap_or_else(|_| Err("reading the file timed out".to_owned()));
-        let previous = std::mem::replace(&mut self.state.lock().read_error, result.as_ref().err().cloned());
+        let previous = std::mem::replace(
+            &mut self.state.lock().read_error,
+            result.as_ref().err().cloned(),
+        );
         if let Err(error) = &result
             && previous.as_ref() != Some(error)
         {
-            tracing::warn!("cannot re-read the store credentials, using the previous ones: {error}");
+            tracing::warn!(
+                "cannot re-read the store credentials, using the previous ones: {error}"
+            );
         }
         result.ok()
     }

@@ -24,7 +24,8 @@ pub enum StoreError {
     /// New claims are suspended.
     #[error("new claims suspended: {0}")]
     Suspended(SuspendReason),
-    /// The claim was written, but the store may have lost an earlier record of its key. It must be released unused.
+    /// The claim was written, but the store may have lost an earlier record of its key. It must be
+    /// released unused.
     #[error("new claims were suspended while this one was being written: {0}")]
     UnsafeClaim(SuspendReason),
     /// The store is overloaded. A retry may succeed.
@@ -47,14 +48,15 @@ pub enum LoadError {
     /// It does not fit in the available `limits.body_memory`.
     #[error("stored response exceeds available `limits.body_memory`")]
     MemoryLimit,
-    /// A record with an outcome was deleted while it was being read. A claim must not be repeated, because it would
-    /// succeed and execute the operation again.
+    /// A record with an outcome was deleted while it was being read. A claim must not be repeated,
+    /// because it would succeed and execute the operation again.
     #[error("the record was deleted while it was being read")]
     Disappeared,
 }
 
 impl StoreError {
-    /// Returns the error's category, which determines how the proxy handles a request whose key could not be claimed.
+    /// Returns the error's category, which determines how the proxy handles a request whose key
+    /// could not be claimed.
     pub fn failure(&self) -> StoreFailure {
         match self {
             Self::Unreachable(_) => StoreFailure::Unreachable,
@@ -84,11 +86,14 @@ impl StoreError {
         }
     }
 
-    /// Converts the error of a later step, once an earlier one has written or found a record. It must no longer say
-    /// that nothing happened.
+    /// Converts the error of a later step, once an earlier one has written or found a record. It
+    /// must no longer say that nothing happened.
     #[must_use]
     pub(super) fn for_existing_record(self) -> Self {
-        if matches!(self, Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy) {
+        if matches!(
+            self,
+            Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy
+        ) {
             Self::Indeterminate(self.into())
         } else {
             self
@@ -96,13 +101,14 @@ impl StoreError {
     }
 }
 
-/// A failure to open a store. An unreachable server does not cause one, because its backend keeps reconnecting.
+/// A failure to open a store. An unreachable server does not cause one, because its backend keeps
+/// reconnecting.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another process uses the file (exit code 73).
     #[error(
-        "the store {} is in use by another process. Only one oncegate may use an embedded store: stop the other \
-         process, or set store.url to PostgreSQL or Redis to run several instances", .0.display()
+        "the store {} is in use by another process. Only one oncegate may use an embedded store: \
+         stop the other process, or set store.url to PostgreSQL or Redis to run several instances", .0.display()
     )]
     InUse(PathBuf),
     /// The file cannot be opened or created, or is not a store (exit code 73).
@@ -114,7 +120,8 @@ pub enum OpenError {
         #[source]
         source: BoxError,
     },
-    /// The server is reachable but has the wrong version, role, settings, schema or credentials (exit code 69).
+    /// The server is reachable but has the wrong version, role, settings, schema or credentials
+    /// (exit code 69).
     #[error("{0}")]
     Unusable(String),
 }

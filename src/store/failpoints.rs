@@ -1,7 +1,7 @@
 //! A backend wrapper that adds failpoints around each write and injects deliberate defects.
 //!
-//! A failpoint is a place where a test can crash the process. A defect is a bug that a test enables to show that it is
-//! detected. Compiled only for unit tests and with the `failpoints` feature.
+//! A failpoint is a place where a test can crash the process. A defect is a bug that a test enables
+//! to show that it is detected. Compiled only for unit tests and with the `failpoints` feature.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,12 +16,13 @@ use super::{
 use crate::{
     failpoint::{self, Defect, Point, Stage},
     idempotency::{
-        Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition, record::codec,
+        Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition,
+        record::codec,
     },
 };
 
-/// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client to receive the
-/// response and retry.
+/// How long the `ResponseBeforeRecord` defect delays storing a response. Long enough for the client
+/// to receive the response and retry.
 const COMPLETION_DELAY: Duration = Duration::from_secs(10);
 
 struct Failpoints(Arc<dyn Backend>);
@@ -33,10 +34,22 @@ pub(super) fn wrap(backend: Box<dyn Backend>) -> Box<dyn Backend> {
 
 #[async_trait]
 impl Backend for Failpoints {
-    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
-        let When::Matches(condition) = when else { return self.0.write(id, when, change).await };
-        // An operator's decision has the same failpoints whether it stores a response or deletes the record.
-        let kind = if change.kind == WriteKind::OperatorRelease { WriteKind::Resolution } else { change.kind };
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let When::Matches(condition) = when else {
+            return self.0.write(id, when, change).await;
+        };
+        // An operator's decision has the same failpoints whether it stores a response or deletes
+        // the record.
+        let kind = if change.kind == WriteKind::OperatorRelease {
+            WriteKind::Resolution
+        } else {
+            change.kind
+        };
         failpoint::hit(Point::Store(kind, Stage::Before));
         let result = self.write_with_defects(id, *condition, change).await;
         failpoint::hit(Point::Store(kind, Stage::Sent));
@@ -50,11 +63,20 @@ impl Backend for Failpoints {
         self.0.read(id, part).await
     }
 
-    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError> {
         self.0.scan(which, from, limit).await
     }
 
-    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+    async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
         self.0.swap_settings(expected, new).await
     }
 
@@ -84,18 +106,43 @@ impl Failpoints {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let forward = async |when: Condition, row: Option<NewRow<'_>>| {
-            self.0.write(id, When::Matches(&when), &Change { kind: change.kind, row }).await
+            self.0
+                .write(
+                    id,
+                    When::Matches(&when),
+                    &Change {
+                        kind: change.kind,
+                        row,
+                    },
+                )
+                .await
         };
         match (change.kind, &change.row) {
             (WriteKind::Claim | WriteKind::Takeover | WriteKind::Renewal, Some(row))
                 if failpoint::is_injected(Defect::TtlIsLease) =>
             {
-                let record = &Record { retention: row.record.lease, ..row.record.clone() };
-                forward(when, Some(NewRow { record, bytes: codec::encode(id, record).into() })).await
+                let record = &Record {
+                    retention: row.record.lease,
+                    ..row.record.clone()
+                };
+                forward(
+                    when,
+                    Some(NewRow {
+                        record,
+                        bytes: codec::encode(id, record).into(),
+                    }),
+                )
+                .await
             }
             (WriteKind::MarkUnknown, Some(row))
                 if failpoint::is_injected(Defect::ReleaseOnTimeout)
-                    && matches!(row.record.state, State::Unknown { reason: UnknownReason::UpstreamTimeout, .. }) =>
+                    && matches!(
+                        row.record.state,
+                        State::Unknown {
+                            reason: UnknownReason::UpstreamTimeout,
+                            ..
+                        }
+                    ) =>
             {
                 forward(when, None).await
             }
@@ -107,13 +154,34 @@ impl Failpoints {
                     RecordPhase::Unknown,
                     RecordPhase::Completed,
                 ];
-                forward(Condition { phases, token: None, ..when }, row.clone()).await
+                forward(
+                    Condition {
+                        phases,
+                        token: None,
+                        ..when
+                    },
+                    row.clone(),
+                )
+                .await
             }
-            (kind @ WriteKind::Completion, Some(row)) if failpoint::is_injected(Defect::ResponseBeforeRecord) => {
-                let (inner, id, record, bytes) = (Arc::clone(&self.0), *id, row.record.clone(), row.bytes.clone());
+            (kind @ WriteKind::Completion, Some(row))
+                if failpoint::is_injected(Defect::ResponseBeforeRecord) =>
+            {
+                let (inner, id, record, bytes) = (
+                    Arc::clone(&self.0),
+                    *id,
+                    row.record.clone(),
+                    row.bytes.clone(),
+                );
                 tokio::spawn(async move {
                     tokio::time::sleep(COMPLETION_DELAY).await;
-                    let change = Change { kind, row: Some(NewRow { record: &record, bytes }) };
+                    let change = Change {
+                        kind,
+                        row: Some(NewRow {
+                            record: &record,
+                            bytes,
+                        }),
+                    };
                     drop(inner.write(&id, When::Matches(&when), &change).await);
                 });
                 Ok(Written::Changed)

@@ -1,5 +1,5 @@
-//! The findings that each backend's checks report to `oncegate doctor`. The checks modify no records and are safe to
-//! run on a store in use.
+//! The findings that each backend's checks report to `oncegate doctor`. The checks modify no
+//! records and are safe to run on a store in use.
 
 /// The result of one diagnostic check.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -30,21 +30,50 @@ pub enum CheckStatus {
 impl Finding {
     /// Creates a finding for a check that passed.
     pub fn ok(check: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { check: check.into(), severity: CheckStatus::Ok, message: message.into(), remedy: String::new() }
+        Self {
+            check: check.into(),
+            severity: CheckStatus::Ok,
+            message: message.into(),
+            remedy: String::new(),
+        }
     }
 
     /// Creates a finding with [`CheckStatus::Warning`].
-    pub fn warning(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { severity: CheckStatus::Warning, remedy: remedy.into(), ..Self::ok(check, message) }
+    pub fn warning(
+        check: impl Into<String>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: CheckStatus::Warning,
+            remedy: remedy.into(),
+            ..Self::ok(check, message)
+        }
     }
 
     /// Creates a finding with [`CheckStatus::Error`].
-    pub fn error(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { severity: CheckStatus::Error, remedy: remedy.into(), ..Self::ok(check, message) }
+    pub fn error(
+        check: impl Into<String>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: CheckStatus::Error,
+            remedy: remedy.into(),
+            ..Self::ok(check, message)
+        }
     }
 
     /// Creates a finding with [`CheckStatus::Unreachable`].
-    pub fn unreachable(check: impl Into<String>, message: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { severity: CheckStatus::Unreachable, remedy: remedy.into(), ..Self::ok(check, message) }
+    pub fn unreachable(
+        check: impl Into<String>,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self {
+            severity: CheckStatus::Unreachable,
+            remedy: remedy.into(),
+            ..Self::ok(check, message)
+        }
     }
 }

@@ -16,7 +16,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Health {
     /// Time until claims may start on a store that was found empty, or zero.
     pub grace_period: Duration,
-    /// Set while the store has too little space for new claims, unless the backend refuses them itself.
+    /// Set while the store has too little space for new claims, unless the backend refuses them
+    /// itself.
     pub low_capacity: Option<LowCapacity>,
     /// The usage and size limit, or `None` if the store has no limit or frees space by eviction.
     pub space: Option<Space>,
@@ -41,10 +42,13 @@ pub(super) struct HealthTracker {
 }
 
 impl HealthTracker {
-    /// Returns the time until the next check, which is early if the grace period ends before the regular one.
+    /// Returns the time until the next check, which is early if the grace period ends before the
+    /// regular one.
     pub(super) fn next_check(&self) -> Duration {
         let now = Instant::now();
-        self.grace_until.filter(|end| *end > now).map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - now))
+        self.grace_until
+            .filter(|end| *end > now)
+            .map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - now))
     }
 
     pub(super) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
@@ -56,10 +60,12 @@ impl HealthTracker {
             }
         }
 
-        // `DataUnverified` is set at startup. Lift it last, so that no claim starts before the other reasons are set.
+        // `DataUnverified` is set at startup. Lift it last, so that no claim starts before the
+        // other reasons are set.
         self.grace_until = self.grace_until.max(Some(now + health.grace_period));
         if self.grace_until.is_some_and(|end| end > now) {
-            let message = "the store is empty; waiting for other instances to report whether it had records";
+            let message =
+                "the store is empty; waiting for other instances to report whether it had records";
             suspensions.suspend(SuspendReason::DataUnverified, message);
         } else {
             suspensions.resume(SuspendReason::DataUnverified);

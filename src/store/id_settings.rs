@@ -1,10 +1,12 @@
-//! The check that this instance derives record IDs like the instances that used the store before it.
+//! The check that this instance derives record IDs like the instances that used the store before
+//! it.
 //!
-//! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or replayed until the
-//! check at startup has passed. Afterwards an instance compares again only when it reloads its own file, so a deploy of
-//! other instances cannot disturb it.
+//! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or
+//! replayed until the check at startup has passed. Afterwards an instance compares again only when
+//! it reloads its own file, so a deploy of other instances cannot disturb it.
 //!
-//! The stored settings also cover routes that do not enforce keys now, so that such a route is checked when it does.
+//! The stored settings also cover routes that do not enforce keys now, so that such a route is
+//! checked when it does.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,7 +16,8 @@ use serde::{Deserialize, Serialize};
 use super::{Store, StoreError, finding::Finding, suspension::SuspendReason};
 use crate::{BoxError, routes::id_settings::IdSettings, telemetry::log::with_sources};
 
-/// How often a check that failed is repeated, and how often to check whether the store has lost data.
+/// How often a check that failed is repeated, and how often to check whether the store has lost
+/// data.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times one check starts over because another instance wrote first.
@@ -23,12 +26,15 @@ const MAX_ATTEMPTS: usize = 8;
 const FORMAT_VERSION: u32 = 1;
 
 const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
-const NEEDLESS_FLAG: &str = "the store already has these settings; omit --accept-config-change on the next deploy";
-const NEW_STORE: &str = "new namespace: the store is new, so retries of requests that used another one execute again";
-const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and `store.namespace`, or copy the \
-    old store's records with `oncegate migrate --from URL`";
+const NEEDLESS_FLAG: &str =
+    "the store already has these settings; omit --accept-config-change on the next deploy";
+const NEW_STORE: &str =
+    "new namespace: the store is new, so retries of requests that used another one execute again";
+const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and \
+     `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
 
-/// Whether an instance may use settings that differ from the accepted ones. [`decide`] has all cases.
+/// Whether an instance may use settings that differ from the accepted ones. [`decide`] has all
+/// cases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConfigChange {
     /// Not at all.
@@ -45,9 +51,12 @@ pub enum Mismatch {
     /// They differ as the text describes.
     #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
     Changed(String),
-    /// The stored settings have this minimum reader. `--accept-config-change` does not replace them, because this
-    /// release may derive other record IDs from the same configuration.
-    #[error("the store's settings need a newer release of oncegate: minimum reader {0}, but this is {FORMAT_VERSION}")]
+    /// The stored settings have this minimum reader. `--accept-config-change` does not replace
+    /// them, because this release may derive other record IDs from the same configuration.
+    #[error(
+        "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
+         {FORMAT_VERSION}"
+    )]
     NewerRelease(u32),
 }
 
@@ -55,7 +64,9 @@ impl Mismatch {
     /// Returns what an operator can do about the mismatch.
     pub fn remedy(&self) -> &'static str {
         match self {
-            Self::Changed(_) => "restore these settings, or start once with `oncegate run --accept-config-change`",
+            Self::Changed(_) => {
+                "restore these settings, or start once with `oncegate run --accept-config-change`"
+            }
             Self::NewerRelease(_) => "run the release that last used this store",
         }
     }
@@ -70,7 +81,8 @@ struct Version {
 /// The value in the store, encoded as JSON.
 #[derive(Serialize, Deserialize)]
 struct Stored {
-    /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs from it.
+    /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs
+    /// from it.
     minimum_reader: u32,
     accepted: IdSettings,
     previous: Option<IdSettings>,
@@ -98,17 +110,26 @@ fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mism
         (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
         (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
         (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
-        (Verdict::Rollback(mismatch), _) => format!("returning to the previous settings: {mismatch}"),
+        (Verdict::Rollback(mismatch), _) => {
+            format!("returning to the previous settings: {mismatch}")
+        }
         (Verdict::Changed(mismatch), Refused | RollbackOnly) => return Err(mismatch),
         (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), Accepted) => return Err(mismatch),
-        (Verdict::Changed(mismatch), Accepted) => format!("accepted by --accept-config-change: {mismatch}"),
+        (Verdict::Changed(mismatch), Accepted) => {
+            format!("accepted by --accept-config-change: {mismatch}")
+        }
     }))
 }
 
 impl Stored {
     /// Returns the value for a store that has no usable one.
     fn first(own: &IdSettings) -> Self {
-        Self { minimum_reader: FORMAT_VERSION, accepted: own.clone(), previous: None, later_fields: Default::default() }
+        Self {
+            minimum_reader: FORMAT_VERSION,
+            accepted: own.clone(),
+            previous: None,
+            later_fields: Default::default(),
+        }
     }
 
     fn decode(value: &[u8]) -> Result<Self, Mismatch> {
@@ -116,17 +137,31 @@ impl Stored {
             (Ok(Version { minimum_reader }), _) if minimum_reader > FORMAT_VERSION => {
                 Err(Mismatch::NewerRelease(minimum_reader))
             }
-            (_, Ok(stored @ Self { minimum_reader: FORMAT_VERSION, .. })) => Ok(stored),
-            _ => Err(Mismatch::Changed("the settings in the store are damaged".to_owned())),
+            (
+                _,
+                Ok(
+                    stored @ Self {
+                        minimum_reader: FORMAT_VERSION,
+                        ..
+                    },
+                ),
+            ) => Ok(stored),
+            _ => Err(Mismatch::Changed(
+                "the settings in the store are damaged".to_owned(),
+            )),
         }
     }
 
     fn verdict(&self, own: &IdSettings) -> Verdict {
         let changes = own.changes_from(&self.accepted);
-        let is_previous = self.previous.as_ref().is_some_and(|previous| own.changes_from(previous).is_empty());
+        let is_previous = self
+            .previous
+            .as_ref()
+            .is_some_and(|previous| own.changes_from(previous).is_empty());
         if changes.is_empty() {
             Verdict::Same
-        // A missing secret looks like a return to the settings before encryption, which may be months old.
+        // A missing secret looks like a return to the settings before encryption, which may be
+        // months old.
         } else if is_previous && !own.drops_hash_key(&self.accepted) {
             Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
         } else {
@@ -136,18 +171,28 @@ impl Stored {
 
     /// Returns the value in which `own` are the accepted settings.
     ///
-    /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore both restart during
-    /// a deploy, and every start that switches between the two logs a warning.
+    /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
+    /// both restart during a deploy, and every start that switches between the two logs a warning.
     fn accept(self, own: &IdSettings) -> Self {
-        // This keeps the accepted settings of routes that `own` no longer enforces, whose records still exist.
+        // This keeps the accepted settings of routes that `own` no longer enforces, whose records
+        // still exist.
         let (accepted, before) = (own.replacing(&self.accepted), self.accepted.enforced());
         // Keep the rollback target unless the settings of enforced routes change.
-        let previous = if accepted.enforced() == before { self.previous } else { Some(before) };
-        Self { accepted, previous, ..self }
+        let previous = if accepted.enforced() == before {
+            self.previous
+        } else {
+            Some(before)
+        };
+        Self {
+            accepted,
+            previous,
+            ..self
+        }
     }
 }
 
-/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on to use `own`.
+/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on
+/// to use `own`.
 fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     match stored.map(Stored::decode) {
         None => (Verdict::New, Stored::first(own)),
@@ -160,14 +205,19 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
 pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
     let check = "store configuration";
     match stored.map(|stored| compare(own, stored.as_deref()).0) {
-        _ if !own.is_enforcing() => Finding::ok(check, "not compared, because no route enforces idempotency"),
+        _ if !own.is_enforcing() => {
+            Finding::ok(check, "not compared, because no route enforces idempotency")
+        }
         Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
         Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
         Ok(Verdict::Rollback(mismatch)) => {
-            let remedy = "none is needed for a rollback: the previous settings start without a flag";
+            let remedy =
+                "none is needed for a rollback: the previous settings start without a flag";
             Finding::warning(check, mismatch.to_string(), remedy)
         }
-        Ok(Verdict::Changed(mismatch)) => Finding::error(check, mismatch.to_string(), mismatch.remedy()),
+        Ok(Verdict::Changed(mismatch)) => {
+            Finding::error(check, mismatch.to_string(), mismatch.remedy())
+        }
         Err(error) => {
             let remedy = "fix any other problems with the store, and run this command again";
             Finding::warning(check, format!("cannot be read: {error}"), remedy)
@@ -175,7 +225,8 @@ pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>
     }
 }
 
-/// Checks that `own`, and the values in the `source` and the `destination` of a migration, derive the same record IDs.
+/// Checks that `own`, and the values in the `source` and the `destination` of a migration, derive
+/// the same record IDs.
 pub(super) fn check_migration(
     own: &IdSettings,
     source: Option<&[u8]>,
@@ -184,14 +235,18 @@ pub(super) fn check_migration(
     let check = |settings, stored, names: &str| match compare(settings, stored).0 {
         Verdict::New | Verdict::Same => Ok(()),
         Verdict::Rollback(mismatch) | Verdict::Changed(mismatch) => Err(format!(
-            "the ID settings of {names} differ: {mismatch}. Move with the source's settings into an unused namespace \
-             or one that has them, and change them afterwards"
+            "the ID settings of {names} differ: {mismatch}. Move with the source's settings into \
+             an unused namespace or one that has them, and change them afterwards"
         )),
     };
     check(own, source, "the source and the configuration")?;
     // `own` may not enforce every route that the source remembers.
     let copied = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
-    check(copied.as_ref().map_or(own, |copied| &copied.accepted), destination, "the destination and the source")
+    check(
+        copied.as_ref().map_or(own, |copied| &copied.accepted),
+        destination,
+        "the destination and the source",
+    )
 }
 
 /// Why a check did not pass.
@@ -213,20 +268,32 @@ pub(crate) struct IdCheck {
 }
 
 impl IdCheck {
-    /// Runs the check. If the store is unavailable, claims stay suspended until [`watch`](Self::watch) completes it.
+    /// Runs the check. If the store is unavailable, claims stay suspended until
+    /// [`watch`](Self::watch) completes it.
     ///
     /// # Errors
-    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts that, or if the
-    /// stored settings need a newer release.
-    pub(crate) async fn start(store: Arc<Store>, own: IdSettings, change: ConfigChange) -> Result<Self, Mismatch> {
-        let mut check = Self { store, own, pending: Some(change), last_seen: None, data_losses: 0 };
+    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts
+    /// that, or if the stored settings need a newer release.
+    pub(crate) async fn start(
+        store: Arc<Store>,
+        own: IdSettings,
+        change: ConfigChange,
+    ) -> Result<Self, Mismatch> {
+        let mut check = Self {
+            store,
+            own,
+            pending: Some(change),
+            last_seen: None,
+            data_losses: 0,
+        };
         check.check_pending().await?;
         Ok(check)
     }
 
     /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
     ///
-    /// After a data loss, also writes the settings back if they are missing, so that the next deploy is still checked.
+    /// After a data loss, also writes the settings back if they are missing, so that the next
+    /// deploy is still checked.
     pub(crate) async fn watch(&mut self) -> Mismatch {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -244,30 +311,54 @@ impl IdCheck {
         }
     }
 
-    /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against the store first.
-    /// `after_restart` is `new` plus the changes in the file that only a restart applies.
+    /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
+    /// the store first. `after_restart` is `new` plus the changes in the file that only a restart
+    /// applies.
     ///
     /// # Errors
     /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
-    pub(crate) async fn reload(&mut self, new: IdSettings, after_restart: &IdSettings) -> Result<(), String> {
+    pub(crate) async fn reload(
+        &mut self,
+        new: IdSettings,
+        after_restart: &IdSettings,
+    ) -> Result<(), String> {
         let refuse = |mismatch| match mismatch {
-            Mismatch::Changed(_) => format!("{mismatch}. To apply the change, restart with --accept-config-change"),
-            Mismatch::NewerRelease(_) => format!("{mismatch}. To apply the change, {}", mismatch.remedy()),
+            Mismatch::Changed(_) => {
+                format!("{mismatch}. To apply the change, restart with --accept-config-change")
+            }
+            Mismatch::NewerRelease(_) => {
+                format!("{mismatch}. To apply the change, {}", mismatch.remedy())
+            }
         };
-        let changes = [new.changes_from(&self.own), after_restart.changes_from(&new)].concat();
+        let changes = [
+            new.changes_from(&self.own),
+            after_restart.changes_from(&new),
+        ]
+        .concat();
         if !changes.is_empty() {
             return Err(refuse(Mismatch::Changed(changes.join("; "))));
         }
-        // An instance that has the previous settings may keep them, but a route must not return to them through shadow
-        // mode without a restart.
-        let change = if new.enforces_more_than(&self.own) { ConfigChange::Refused } else { ConfigChange::RollbackOnly };
-        // Save every change, so that a new shadow route can later start to enforce without --accept-config-change.
-        let checked = if new == self.own { Ok(()) } else { self.check(&new, change).await };
+        // An instance that has the previous settings may keep them, but a route must not return to
+        // them through shadow mode without a restart.
+        let change = if new.enforces_more_than(&self.own) {
+            ConfigChange::Refused
+        } else {
+            ConfigChange::RollbackOnly
+        };
+        // Save every change, so that a new shadow route can later start to enforce without
+        // --accept-config-change.
+        let checked = if new == self.own {
+            Ok(())
+        } else {
+            self.check(&new, change).await
+        };
         match checked {
             Err(CheckError::Mismatch(mismatch)) => return Err(refuse(mismatch)),
             Err(CheckError::Store(error)) if new.enforces_more_than(&self.own) => {
                 let error = with_sources(&error);
-                return Err(format!("cannot compare the settings for record IDs with the store's: {error}"));
+                return Err(format!(
+                    "cannot compare the settings for record IDs with the store's: {error}"
+                ));
             }
             // Protection can be reduced while the store is down.
             Ok(()) | Err(CheckError::Store(_)) => {}
@@ -277,16 +368,25 @@ impl IdCheck {
     }
 
     async fn check_pending(&mut self) -> Result<(), Mismatch> {
-        let Some(change) = self.pending else { return Ok(()) };
+        let Some(change) = self.pending else {
+            return Ok(());
+        };
         match self.check(&self.own.clone(), change).await {
             Ok(()) => {
                 self.pending = None;
-                self.store.suspensions().resume(SuspendReason::ConfigUnverified);
+                self.store
+                    .suspensions()
+                    .resume(SuspendReason::ConfigUnverified);
             }
             Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
             Err(CheckError::Store(error)) => {
-                let message = format!("cannot verify the configuration against the store: {}", with_sources(&error));
-                self.store.suspensions().suspend(SuspendReason::ConfigUnverified, &message);
+                let message = format!(
+                    "cannot verify the configuration against the store: {}",
+                    with_sources(&error)
+                );
+                self.store
+                    .suspensions()
+                    .suspend(SuspendReason::ConfigUnverified, &message);
             }
         }
         Ok(())
@@ -298,13 +398,21 @@ impl IdCheck {
             return Ok(());
         }
         // The swap returns the value that is stored afterwards. Without a new value, it only reads.
-        let mut stored = self.store.swap_settings(None, None).await.map_err(CheckError::Store)?;
+        let mut stored = self
+            .store
+            .swap_settings(None, None)
+            .await
+            .map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
             let (verdict, next) = compare(own, stored.as_deref());
             let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
             let next = serde_json::to_vec(&next).expect("invariant: all map keys are strings");
             if stored.as_deref() != Some(&next) {
-                stored = self.store.swap_settings(stored.as_deref(), Some(&next)).await.map_err(CheckError::Store)?;
+                stored = self
+                    .store
+                    .swap_settings(stored.as_deref(), Some(&next))
+                    .await
+                    .map_err(CheckError::Store)?;
             }
             if stored.as_deref() == Some(&next) {
                 warning.inspect(|warning| tracing::warn!("{warning}"));

@@ -1,7 +1,7 @@
 //! Pages and cursors for listing records.
 //!
-//! A listing is not a snapshot. A record that exists throughout appears exactly once (at least once on Redis). Records
-//! created or deleted during the listing may or may not appear.
+//! A listing is not a snapshot. A record that exists throughout appears exactly once (at least once
+//! on Redis). Records created or deleted during the listing may or may not appear.
 
 use std::{fmt, str::FromStr};
 
@@ -39,8 +39,8 @@ pub struct ScanPosition {
 }
 
 impl Cursor {
-    /// For a backend that lists in ID order: returns the ID to continue after, which is `Some(None)` at the start.
-    /// Returns `None` for the cursor of another kind of backend.
+    /// For a backend that lists in ID order: returns the ID to continue after, which is
+    /// `Some(None)` at the start. Returns `None` for the cursor of another kind of backend.
     pub fn in_id_order(&self) -> Option<Option<RecordId>> {
         match self {
             Self::Start => Some(None),
@@ -57,7 +57,8 @@ pub struct Page<T = ListedRecord> {
     pub records: Vec<T>,
     /// The cursor for the next page, or `None` at the end.
     pub next: Option<Cursor>,
-    /// False if the page comes from an index that may lack records. Only a full listing finds those.
+    /// False if the page comes from an index that may lack records. Only a full listing finds
+    /// those.
     pub is_complete: bool,
 }
 
@@ -111,11 +112,21 @@ impl FromStr for Cursor {
             Some((kind @ ("s" | "e"), scan)) => {
                 let mut parts = scan.split('-');
                 let node = parts.next().and_then(|node| node.parse().ok());
-                let mut position =
-                    || Some(ScanPosition { node: node?, cursor: u64::from_str_radix(parts.next()?, 16).ok()? });
-                let next = if kind == "s" { Some(position().ok_or(InvalidCursor)?) } else { None };
-                let pending: Vec<RecordId> =
-                    parts.map(str::parse).collect::<Result<_, _>>().map_err(|_| InvalidCursor)?;
+                let mut position = || {
+                    Some(ScanPosition {
+                        node: node?,
+                        cursor: u64::from_str_radix(parts.next()?, 16).ok()?,
+                    })
+                };
+                let next = if kind == "s" {
+                    Some(position().ok_or(InvalidCursor)?)
+                } else {
+                    None
+                };
+                let pending: Vec<RecordId> = parts
+                    .map(str::parse)
+                    .collect::<Result<_, _>>()
+                    .map_err(|_| InvalidCursor)?;
                 if pending.len() > MAX_PENDING_IDS {
                     return Err(InvalidCursor);
                 }
@@ -123,7 +134,11 @@ impl FromStr for Cursor {
             }
             Some(_) => return Err(InvalidCursor),
         };
-        if cursor.to_string() == text { Ok(cursor) } else { Err(InvalidCursor) }
+        if cursor.to_string() == text {
+            Ok(cursor)
+        } else {
+            Err(InvalidCursor)
+        }
     }
 }
 
@@ -136,16 +151,31 @@ mod tests {
         let cursors = [
             Cursor::Start,
             Cursor::After(RecordId([0xAB; 32])),
-            Cursor::Scan { next: Some(ScanPosition::default()), pending: Vec::new() },
-            Cursor::Scan { next: None, pending: vec![RecordId([1; 32])] },
             Cursor::Scan {
-                next: Some(ScanPosition { node: u16::MAX, cursor: u64::MAX }),
+                next: Some(ScanPosition::default()),
+                pending: Vec::new(),
+            },
+            Cursor::Scan {
+                next: None,
+                pending: vec![RecordId([1; 32])],
+            },
+            Cursor::Scan {
+                next: Some(ScanPosition {
+                    node: u16::MAX,
+                    cursor: u64::MAX,
+                }),
                 pending: vec![RecordId([1; 32]); MAX_PENDING_IDS],
             },
         ];
         for cursor in cursors {
             assert_eq!(cursor.to_string().parse(), Ok(cursor.clone()), "{cursor}");
-            assert!(cursor.to_string().bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'), "{cursor}");
+            assert!(
+                cursor
+                    .to_string()
+                    .bytes()
+                    .all(|byte| byte.is_ascii_alphanumeric() || byte == b'-'),
+                "{cursor}"
+            );
         }
     }
 
@@ -153,10 +183,13 @@ mod tests {
     fn malformed_cursors_are_rejected() {
         let upper = format!("b{}", "AB".repeat(32));
         let long = format!("b{}", "ab".repeat(33));
-        let many = format!("s0-0{}", format!("-{}", "ab".repeat(32)).repeat(MAX_PENDING_IDS + 1));
+        let many = format!(
+            "s0-0{}",
+            format!("-{}", "ab".repeat(32)).repeat(MAX_PENDING_IDS + 1)
+        );
         for text in [
-            "x", "b", "b00", "s", "s0", "s-1", "s0-", "s0-xyz", "s00-1", "s0-01", "s+1-1", "s70000-1", "é", "s0-1-",
-            "s0-1-ab", "e0", "e-", &upper, &long, &many,
+            "x", "b", "b00", "s", "s0", "s-1", "s0-", "s0-xyz", "s00-1", "s0-01", "s+1-1",
+            "s70000-1", "é", "s0-1-", "s0-1-ab", "e0", "e-", &upper, &long, &many,
         ] {
             assert_eq!(text.parse::<Cursor>(), Err(InvalidCursor), "{text}");
         }

@@ -1,4 +1,5 @@
-//! Selects the backend that `store.url` names, to open it or to inspect it. A new backend is added here.
+//! Selects the backend that `store.url` names, to open it or to inspect it. A new backend is added
+//! here.
 
 use std::{sync::Arc, time::Duration};
 
@@ -24,15 +25,23 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Returns an [`OpenError`] if the store is locked, damaged or misconfigured.
-pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Box<dyn Backend>, OpenError> {
+pub async fn open_backend(
+    settings: &Settings,
+    workers: &Arc<[Handle]>,
+) -> Result<Box<dyn Backend>, OpenError> {
     let backend: Box<dyn Backend> = match &settings.location {
         Location::Memory => Box::new(MemoryBackend::default()),
         Location::File(path) => {
             let (file, timeout, max_size) = (path.clone(), settings.timeout, settings.max_size);
             let opened = spawn_blocking(move || embedded::open(&file, timeout, max_size)).await;
-            Box::new(opened.map_err(|error| OpenError::File { path: path.clone(), source: error.into() })??)
+            Box::new(opened.map_err(|error| OpenError::File {
+                path: path.clone(),
+                source: error.into(),
+            })??)
         }
-        Location::Postgres(address) => Box::new(Box::pin(PostgresBackend::open(settings, address)).await?),
+        Location::Postgres(address) => {
+            Box::new(Box::pin(PostgresBackend::open(settings, address)).await?)
+        }
         Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
             Box::new(RedisBackend::open(settings, workers).await?)
         }
@@ -42,7 +51,8 @@ pub async fn open_backend(settings: &Settings, workers: &Arc<[Handle]>) -> Resul
     Ok(backend)
 }
 
-/// Opens a backend only to read it. A missing store is not created, and appears empty. May block on disk I/O.
+/// Opens a backend only to read it. A missing store is not created, and appears empty. May block on
+/// disk I/O.
 pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backend>, OpenError> {
     if let Location::File(path) = &settings.location {
         return embedded::open_read_only(path, settings.timeout);
@@ -53,7 +63,14 @@ pub(super) async fn open_read_only(settings: &Settings) -> Result<Box<dyn Backen
         return Ok(Box::new(MemoryBackend::default()));
     }
     // A wait for replicas would write a dummy key to Redis.
-    open_backend(&Settings { wait_replicas: 0, ..settings.clone() }, &Arc::default()).await
+    open_backend(
+        &Settings {
+            wait_replicas: 0,
+            ..settings.clone()
+        },
+        &Arc::default(),
+    )
+    .await
 }
 
 /// Opens the configured store with no memory limit on the responses read from it.
@@ -73,26 +90,46 @@ pub async fn open_with_budget(
     budget: &MemoryBudget,
     workers: &Arc<[Handle]>,
 ) -> Result<Arc<Store>, OpenError> {
-    Ok(Arc::new(Store::new(open_backend(settings, workers).await?, settings, budget)))
+    Ok(Arc::new(Store::new(
+        open_backend(settings, workers).await?,
+        settings,
+        budget,
+    )))
 }
 
-/// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in the background
-/// until the store is dropped. Operations fail until it is usable, so call this only if no route enforces idempotency.
-pub async fn open_or_retry(settings: &Settings, budget: &MemoryBudget, workers: &Arc<[Handle]>) -> Arc<Store> {
+/// Like [`open_with_budget`], but logs a locked, damaged or misconfigured store and keeps trying in
+/// the background until the store is dropped. Operations fail until it is usable, so call this only
+/// if no route enforces idempotency.
+pub async fn open_or_retry(
+    settings: &Settings,
+    budget: &MemoryBudget,
+    workers: &Arc<[Handle]>,
+) -> Arc<Store> {
     let mut last_error = match open_with_budget(settings, budget, workers).await {
         Ok(store) => return store,
         Err(error) => error.to_string(),
     };
-    tracing::error!("starting without the store, because no route enforces idempotency: {last_error}");
+    tracing::error!(
+        "starting without the store, because no route enforces idempotency: {last_error}"
+    );
     let store = Arc::new(Store::without_backend(settings, budget));
-    let (waiting, settings, workers) = (Arc::downgrade(&store), settings.clone(), Arc::clone(workers));
+    let (waiting, settings, workers) = (
+        Arc::downgrade(&store),
+        settings.clone(),
+        Arc::clone(workers),
+    );
     tokio::spawn(async move {
         let mut delay = INITIAL_BACKOFF;
         loop {
             sleep(delay).await;
             delay = (delay * 2).min(MAX_BACKOFF);
-            let Some(store) = waiting.upgrade() else { return };
-            match open_backend(&settings, &workers).await.map_err(|error| error.to_string()) {
+            let Some(store) = waiting.upgrade() else {
+                return;
+            };
+            match open_backend(&settings, &workers)
+                .await
+                .map_err(|error| error.to_string())
+            {
                 Ok(backend) => {
                     store.backend.get_or_init(|| backend);
                     return tracing::info!("the store is available again");
@@ -118,25 +155,35 @@ pub async fn inspect(settings: &Settings) -> Vec<Finding> {
         )],
         Location::File(path) => embedded::inspect(path, settings.max_size),
         Location::Postgres(address) => postgres::inspect(settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::inspect(settings).await,
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            redis::inspect(settings).await
+        }
     }
 }
 
-/// Logs in to each primary with the credentials in `settings`, without falling back to earlier ones.
+/// Logs in to each primary with the credentials in `settings`, without falling back to earlier
+/// ones.
 ///
 /// # Errors
 /// Returns a message without secrets if a server rejects the credentials or cannot be reached.
 pub async fn check_credentials(settings: Settings) -> Result<(), String> {
-    // Clear the sources of rotated credentials, so that only the credentials in `settings` are tried.
-    let settings = Settings { rotation: Rotation::default(), ..settings };
+    // Clear the sources of rotated credentials, so that only the credentials in `settings` are
+    // tried.
+    let settings = Settings {
+        rotation: Rotation::default(),
+        ..settings
+    };
     match &settings.location {
         Location::Memory | Location::File(_) => Ok(()),
         Location::Postgres(address) => postgres::check_credentials(&settings, address).await,
-        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => redis::check_credentials(&settings).await,
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {
+            redis::check_credentials(&settings).await
+        }
     }
 }
 
-/// Returns the encoded [ID settings](super::id_settings) that the store holds, without writing to it or locking it.
+/// Returns the encoded [ID settings](super::id_settings) that the store holds, without writing to
+/// it or locking it.
 ///
 /// # Errors
 /// Fails if the store cannot be read.
@@ -144,5 +191,8 @@ pub async fn read_settings(settings: &Settings) -> Result<Option<Bytes>, BoxErro
     if let Location::File(path) = &settings.location {
         return embedded::read_settings(path);
     }
-    Ok(open_read_only(settings).await?.swap_settings(None, None).await?)
+    Ok(open_read_only(settings)
+        .await?
+        .swap_settings(None, None)
+        .await?)
 }

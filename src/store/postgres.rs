@@ -1,10 +1,11 @@
 //! The PostgreSQL backend: one row per record, shared by any number of instances.
 //!
-//! Every statement is a transaction of its own, is not prepared by name and leaves no session state. No lock is held
-//! across a round trip, and a pooler in transaction mode works.
+//! Every statement is a transaction of its own, is not prepared by name and leaves no session
+//! state. No lock is held across a round trip, and a pooler in transaction mode works.
 //!
-//! The session's `search_path` may include a schema that other roles can write to, and a pooler does not let a client
-//! change it. A statement must therefore only call a function in `schema.sql`, with no operator or cast of its own.
+//! The session's `search_path` may include a schema that other roles can write to, and a pooler
+//! does not let a client change it. A statement must therefore only call a function in
+//! `schema.sql`, with no operator or cast of its own.
 
 mod batch;
 mod capacity;
@@ -55,9 +56,12 @@ pub(super) struct PostgresBackend {
 }
 
 impl PostgresBackend {
-    /// Connects, checks the server, and creates the schema if it is missing. If the server is unreachable, all of that
-    /// happens on a later connection.
-    pub(super) async fn open(settings: &Settings, address: &PostgresAddress) -> Result<Self, OpenError> {
+    /// Connects, checks the server, and creates the schema if it is missing. If the server is
+    /// unreachable, all of that happens on a later connection.
+    pub(super) async fn open(
+        settings: &Settings,
+        address: &PostgresAddress,
+    ) -> Result<Self, OpenError> {
         let unusable = |error: ConnectError| OpenError::Unusable(error.to_string());
         let pool = Pool::new(Connector::new(settings, address, Schema::Create).map_err(unusable)?);
         match pool.connect().await {
@@ -76,48 +80,73 @@ impl PostgresBackend {
 
     /// Starts to delete the expired rows in the background, unless that is still in progress.
     fn delete_expired(&self) {
-        let Ok(guard) = Arc::clone(&self.deleting).try_lock_owned() else { return };
+        let Ok(guard) = Arc::clone(&self.deleting).try_lock_owned() else {
+            return;
+        };
         let pool = self.pool.clone();
         tokio::spawn(async move {
             let _guard = guard;
-            let (sql, params): (_, &Params<'_>) =
-                ("SELECT oncegate.delete_expired($1) AS count", &[(&DELETE_BATCH, Type::INT4)]);
+            let (sql, params): (_, &Params<'_>) = (
+                "SELECT oncegate.delete_expired($1) AS count",
+                &[(&DELETE_BATCH, Type::INT4)],
+            );
             // The pool logs failures, and the next health check starts over.
             while let Ok(session) = pool.get().await
                 && let Ok(rows) = session.query_within(sql, params, DELETE_TIMEOUT).await
-                && rows.first().is_some_and(|row| matches!(column(row, "count"), Ok(DELETE_BATCH)))
-            {}
+                && rows
+                    .first()
+                    .is_some_and(|row| matches!(column(row, "count"), Ok(DELETE_BATCH)))
+            {
+            }
         });
     }
 
     /// Repeats the checks of a new connection.
     async fn check_server(&self) -> Result<(), StoreError> {
         let session = self.pool.get().await?;
-        let reply = session.run(session.client().simple_query(server::QUERY), self.pool.timeout()).await?;
+        let reply = session
+            .run(
+                session.client().simple_query(server::QUERY),
+                self.pool.timeout(),
+            )
+            .await?;
         let server = server::Server::decode(&reply)?;
         drop(session);
-        // A refusal says why the server must not be used at all. A write obstacle only prevents writes for now.
-        let problem = server.refusal(self.pool.connector().assume_durable).or_else(|| server.schema_refusal());
+        // A refusal says why the server must not be used at all. A write obstacle only prevents
+        // writes for now.
+        let problem = server
+            .refusal(self.pool.connector().assume_durable)
+            .or_else(|| server.schema_refusal());
         if problem.is_some() || server.is_read_only {
             // A new connection repeats these checks, and may find another primary.
             self.pool.close_connections();
         }
-        problem.or_else(|| server.write_obstacle()).map_or(Ok(()), |problem| Err(StoreError::Refused(problem)))
+        problem
+            .or_else(|| server.write_obstacle())
+            .map_or(Ok(()), |problem| Err(StoreError::Refused(problem)))
     }
 }
 
 #[async_trait]
 impl Backend for PostgresBackend {
-    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
         if change.kind.starts_execution() {
             self.capacity.check_disk()?;
         }
         let written = self.batcher.write(id, when, change).await;
         if let Err(StoreError::Suspended(SuspendReason::Full)) = written {
-            self.capacity.record_disk_full(change.row.as_ref().map_or(0, |row| row.bytes.len()));
+            self.capacity
+                .record_disk_full(change.row.as_ref().map_or(0, |row| row.bytes.len()));
             // A suspension applies only to claims.
             if !change.kind.starts_execution() {
-                return Err(StoreError::Refused("PostgreSQL has run out of disk space".to_owned()));
+                return Err(StoreError::Refused(
+                    "PostgreSQL has run out of disk space".to_owned(),
+                ));
             }
         }
         written
@@ -128,8 +157,11 @@ impl Backend for PostgresBackend {
             Part::Head => HEAD_LEN,
             Part::Full(head) => head.length,
         };
-        let params: &Params<'_> =
-            &[(&self.namespace, Type::TEXT), (&&id.0[..], Type::BYTEA), (&int4(size), Type::INT4)];
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&&id.0[..], Type::BYTEA),
+            (&int4(size), Type::INT4),
+        ];
         let rows = match part {
             Part::Head => self.pool.read(READ, params).await?,
             // `Store` limits these reads.
@@ -138,10 +170,18 @@ impl Backend for PostgresBackend {
         rows.first().map_or(Ok(None), decode_row)
     }
 
-    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
-        let Some(after) = from.in_id_order() else { return Ok(None) };
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError> {
+        let Some(after) = from.in_id_order() else {
+            return Ok(None);
+        };
         let after = after.as_ref().map_or(&[][..], |id| &id.0);
-        // Expired rows count towards the limit, which bounds the work. One more row shows that a page follows.
+        // Expired rows count towards the limit, which bounds the work. One more row shows that a
+        // page follows.
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),
             (&after, Type::BYTEA),
@@ -150,26 +190,56 @@ impl Backend for PostgresBackend {
             (&int4(limit + 1), Type::INT4),
             (&millis(self.pool.timeout() / 4), Type::INT8),
         ];
-        let rows =
-            self.pool.query("SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)", params, SMALL_TRANSFER).await?;
-        let mut page = Page { records: Vec::new(), next: None, is_complete: true };
+        let rows = self
+            .pool
+            .query(
+                "SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)",
+                params,
+                SMALL_TRANSFER,
+            )
+            .await?;
+        let mut page = Page {
+            records: Vec::new(),
+            next: None,
+            is_complete: true,
+        };
         for row in rows.iter().take(limit) {
-            let id = RecordId(column::<&[u8]>(row, "id")?.try_into().map_err(|_| unexpected_reply())?);
+            let id = RecordId(
+                column::<&[u8]>(row, "id")?
+                    .try_into()
+                    .map_err(|_| unexpected_reply())?,
+            );
             page.records.extend(decode_row(row)?.map(|row| (id, row)));
-            page.next = (rows.len() > limit || column(row, "is_pause")?).then_some(Cursor::After(id));
+            page.next =
+                (rows.len() > limit || column(row, "is_pause")?).then_some(Cursor::After(id));
         }
         Ok(Some(page))
     }
 
-    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
-        let params: &Params<'_> = &[(&self.namespace, Type::TEXT), (&expected, Type::BYTEA), (&new, Type::BYTEA)];
-        let rows =
-            self.pool.query("SELECT oncegate.swap_settings($1, $2, $3) AS value", params, SMALL_TRANSFER).await?;
+    async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&expected, Type::BYTEA),
+            (&new, Type::BYTEA),
+        ];
+        let rows = self
+            .pool
+            .query(
+                "SELECT oncegate.swap_settings($1, $2, $3) AS value",
+                params,
+                SMALL_TRANSFER,
+            )
+            .await?;
         let value: Option<&[u8]> = column(rows.first().ok_or_else(unexpected_reply)?, "value")?;
         Ok(value.map(Bytes::copy_from_slice))
     }
 
-    /// Also starts the deletion of expired rows, because a running proxy calls this about once per second.
+    /// Also starts the deletion of expired rows, because a running proxy calls this about once per
+    /// second.
     async fn health(&self) -> Result<Health, StoreError> {
         self.check_server().await?;
         self.delete_expired();
@@ -184,15 +254,22 @@ impl Backend for PostgresBackend {
 
 /// Decodes the columns of `oncegate.read`. Returns `None` for an expired or absent record.
 fn decode_row(row: &tokio_postgres::Row) -> Result<Option<Row>, StoreError> {
-    let Some(head) = column::<Option<&[u8]>>(row, "head")? else { return Ok(None) };
+    let Some(head) = column::<Option<&[u8]>>(row, "head")? else {
+        return Ok(None);
+    };
     let length = usize::try_from(column::<i32>(row, "length")?).map_err(|_| unexpected_reply())?;
     // The time is negative after the server's clock has stepped back.
     let idle = Duration::from_micros(u64::try_from(column::<i64>(row, "idle_us")?).unwrap_or(0));
-    Ok(Some(Row { bytes: Bytes::copy_from_slice(head), length, idle: Ok(idle) }))
+    Ok(Some(Row {
+        bytes: Bytes::copy_from_slice(head),
+        length,
+        idle: Ok(idle),
+    }))
 }
 
 fn column<'r, T: FromSql<'r>>(row: &'r tokio_postgres::Row, name: &str) -> Result<T, StoreError> {
-    row.try_get(name).map_err(|error| StoreError::Indeterminate(error.into()))
+    row.try_get(name)
+        .map_err(|error| StoreError::Indeterminate(error.into()))
 }
 
 fn unexpected_reply() -> StoreError {

@@ -1,16 +1,20 @@
-//! The Redis backend, which several instances can share. Supports standalone Redis, Sentinel and Cluster.
+//! The Redis backend, which several instances can share. Supports standalone Redis, Sentinel and
+//! Cluster.
 //!
-//! A record is one key, with its retention as the TTL. The time since the last write is therefore `retention - PTTL`,
-//! so leases depend only on the Redis clock. A new claim is a pipelined `SET NX PX`; other writes run a Lua script.
-//! Indeterminate writes are never retried here; the caller decides whether to retry.
+//! A record is one key, with its retention as the TTL. The time since the last write is therefore
+//! `retention - PTTL`, so leases depend only on the Redis clock. A new claim is a pipelined
+//! `SET NX PX`; other writes run a Lua script. Indeterminate writes are never retried here; the
+//! caller decides whether to retry.
 //!
-//! - `partition`: the names of all keys. Records are spread over 64 partitions, each with its own epoch and index.
+//! - `partition`: the names of all keys. Records are spread over 64 partitions, each with its own
+//!   epoch and index.
 //! - `record`, `scan`, `scripts`: the commands for one record and for listings.
 //! - `index`: the advisory index of unresolved records.
 //! - `monitor`: detection of data loss and low memory.
 //! - `router`: finds the node that serves a partition, and keeps it connected.
 //! - `conn`: connections to one node, and replica acknowledgement.
-//! - `preflight`, `inspect`: checks of server settings and permissions, when connecting and for `oncegate doctor`.
+//! - `preflight`, `inspect`: checks of server settings and permissions, when connecting and for
+//!   `oncegate doctor`.
 
 mod conn;
 mod index;
@@ -46,11 +50,14 @@ use super::{
     suspension::SuspendReason,
 };
 use crate::{
-    idempotency::{ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec},
+    idempotency::{
+        ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec,
+    },
     telemetry::timestamp,
 };
 
-/// How often one claim may find that its partition is on a connection that has not been checked for data loss.
+/// How often one claim may find that its partition is on a connection that has not been checked for
+/// data loss.
 const MAX_VERIFICATIONS: usize = 4;
 
 /// A backend on standalone Redis, Sentinel or Cluster.
@@ -64,16 +71,26 @@ impl RedisBackend {
     /// Connects to Redis, with an additional connection for each runtime in `workers`.
     ///
     /// # Errors
-    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server is not an error.
-    pub(super) async fn open(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
+    /// Returns [`OpenError::Unusable`] if Redis fails the preflight checks. An unreachable server
+    /// is not an error.
+    pub(super) async fn open(
+        settings: &Settings,
+        workers: &Arc<[Handle]>,
+    ) -> Result<Self, OpenError> {
         let opened_at = std::time::Instant::now();
         let router = Arc::new(Router::connect(settings, workers).await?);
-        let monitor = Monitor::new(Arc::clone(&router), opened_at)
-            .map_err(|error| OpenError::Unusable(format!("the OS random number generator failed: {error}")))?;
-        Ok(Self { index: Index::new(Arc::clone(&router)), router, monitor })
+        let monitor = Monitor::new(Arc::clone(&router), opened_at).map_err(|error| {
+            OpenError::Unusable(format!("the OS random number generator failed: {error}"))
+        })?;
+        Ok(Self {
+            index: Index::new(Arc::clone(&router)),
+            router,
+            monitor,
+        })
     }
 
-    /// Writes a claim or a takeover, but only on a connection on which the monitor has ruled out data loss.
+    /// Writes a claim or a takeover, but only on a connection on which the monitor has ruled out
+    /// data loss.
     async fn start_execution(
         &self,
         key: &RecordKey<'_>,
@@ -83,17 +100,34 @@ impl RedisBackend {
     ) -> Result<Written, StoreError> {
         for _ in 0..MAX_VERIFICATIONS {
             let attempt = async {
-                let preconditions = self.monitor.preconditions(key.partition).map_err(StoreError::Suspended)?;
+                let preconditions = self
+                    .monitor
+                    .preconditions(key.partition)
+                    .map_err(StoreError::Suspended)?;
                 let connection = preconditions.map(|preconditions| preconditions.connection);
-                let route = Route { purpose: Purpose::Claim, connection, ..route };
+                let route = Route {
+                    purpose: Purpose::Claim,
+                    connection,
+                    ..route
+                };
                 let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
                     return Box::pin(self.update(key, route, when, change)).await;
                 };
-                let written =
-                    replicate(key, self.claim(key, route, row, preconditions).await?, change, route.deadline).await?;
-                // Track the claim only after replication. From now on, a primary that lacks it has lost data.
-                if let Some(connection) = connection.filter(|_| is_held_by(&key.id, &written, row.record.token)) {
-                    self.monitor.recent_claims().add(&key.id, connection, row.record.retention);
+                let written = replicate(
+                    key,
+                    self.claim(key, route, row, preconditions).await?,
+                    change,
+                    route.deadline,
+                )
+                .await?;
+                // Track the claim only after replication. From now on, a primary that lacks it has
+                // lost data.
+                if let Some(connection) =
+                    connection.filter(|_| is_held_by(&key.id, &written, row.record.token))
+                {
+                    self.monitor
+                        .recent_claims()
+                        .add(&key.id, connection, row.record.retention);
                 }
                 Ok(written)
             };
@@ -101,10 +135,15 @@ impl RedisBackend {
                 Err(StoreError::Suspended(SuspendReason::DataUnverified)) => {
                     Box::pin(self.monitor.verify(key.partition, route.deadline)).await?;
                 }
-                // The partition may have lost an earlier record of this key while the claim was being written.
+                // The partition may have lost an earlier record of this key while the claim was
+                // being written.
                 Ok(written)
-                    if self.monitor.preconditions(key.partition) == Err(SuspendReason::DataLoss)
-                        && change.row.as_ref().is_some_and(|row| is_held_by(&key.id, &written, row.record.token)) =>
+                    if self.monitor.preconditions(key.partition)
+                        == Err(SuspendReason::DataLoss)
+                        && change
+                            .row
+                            .as_ref()
+                            .is_some_and(|row| is_held_by(&key.id, &written, row.record.token)) =>
                 {
                     return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
                 }
@@ -114,8 +153,9 @@ impl RedisBackend {
         Err(StoreError::Suspended(SuspendReason::DataUnverified))
     }
 
-    /// Writes the claim if no record exists, and returns the existing record otherwise, in one round trip. The pipeline
-    /// also updates the index, on which no decision depends, and ends with a read of the partition's epoch.
+    /// Writes the claim if no record exists, and returns the existing record otherwise, in one
+    /// round trip. The pipeline also updates the index, on which no decision depends, and ends with
+    /// a read of the partition's epoch.
     async fn claim(
         &self,
         key: &RecordKey<'_>,
@@ -133,21 +173,28 @@ impl RedisBackend {
         if preconditions.is_some() {
             commands.get(&partition.epoch_key);
         }
-        let Replies { mut values, conns, .. } = match route.send(&commands).await {
+        let Replies {
+            mut values, conns, ..
+        } = match route.send(&commands).await {
             Err(StoreError::Refused(text)) if errors::is_out_of_memory(&text) => {
                 return Err(self.monitor.report_full(partition));
             }
             replies => replies?,
         };
-        let [set, head, ttl, rest @ ..] = &mut values[..] else { return Err(errors::unexpected_reply()) };
+        let [set, head, ttl, rest @ ..] = &mut values[..] else {
+            return Err(errors::unexpected_reply());
+        };
         let written = key.claim_result([set, head, ttl]).await?;
-        // A conflict with our own token means that an earlier attempt succeeded and its reply was lost.
+        // A conflict with our own token means that an earlier attempt succeeded and its reply was
+        // lost.
         if is_held_by(&key.id, &written, row.record.token) {
             if let Some(indexed) = rest.first().filter(|_| is_indexed) {
                 self.index.confirm_addition(key, indexed).await;
             }
-            preconditions
-                .map_or(Ok(()), |preconditions| self.monitor.confirm_claim(partition, preconditions, rest.last()))?;
+            preconditions.map_or(Ok(()), |preconditions| {
+                self.monitor
+                    .confirm_claim(partition, preconditions, rest.last())
+            })?;
             if preconditions.is_some_and(|preconditions| preconditions.is_migrating) {
                 Box::pin(self.monitor.check_migrations()).await;
             }
@@ -168,9 +215,12 @@ impl RedisBackend {
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);
         let completed = record.filter(|record| matches!(record.state, State::Completed(_)));
-        // Tell the monitors first, or they could take this write for data loss: it may be applied without a reply.
+        // Tell the monitors first, or they could take this write for data loss: it may be applied
+        // without a reply.
         if let Some(record) = completed {
-            self.monitor.recent_claims().complete(&key.id, record.retention);
+            self.monitor
+                .recent_claims()
+                .complete(&key.id, record.retention);
         } else if record.is_none() {
             self.monitor.recent_claims().release(&key.id);
         }
@@ -180,8 +230,11 @@ impl RedisBackend {
         let (written, conns) = key.write(route, when, change).await?;
         let is_resolved = record.is_none() || completed.is_some();
         match (&written, record, when.token) {
-            (Written::Changed, _, Some(token)) if is_resolved && change.kind != WriteKind::Purge => {
-                self.index.queue_removal(key.partition, Member::new(&key.id, token));
+            (Written::Changed, _, Some(token))
+                if is_resolved && change.kind != WriteKind::Purge =>
+            {
+                self.index
+                    .queue_removal(key.partition, Member::new(&key.id, token));
             }
             (Written::Created, Some(record), _) => {
                 Box::pin(self.check_recreated(key, record)).await;
@@ -195,7 +248,8 @@ impl RedisBackend {
         replicate(key, (written, conns), change, route.deadline).await
     }
 
-    /// Reports data loss after a holder found its record missing, unless that was deleted deliberately or has expired.
+    /// Reports data loss after a holder found its record missing, unless that was deleted
+    /// deliberately or has expired.
     async fn check_recreated(&self, key: &RecordKey<'_>, record: &Record) {
         if self.monitor.recent_claims().may_have_expired(&key.id) {
             return;
@@ -218,24 +272,41 @@ async fn replicate(
 ) -> Result<Written, StoreError> {
     if conns.waits_for_replicas()
         && change.kind.needs_replication()
-        && change.row.as_ref().is_some_and(|row| is_held_by(&key.id, &written, row.record.token))
+        && change
+            .row
+            .as_ref()
+            .is_some_and(|row| is_held_by(&key.id, &written, row.record.token))
     {
-        let waited = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await }).await;
-        // The write is on the primary but could be lost in a failover, so a refused wait is indeterminate.
-        waited.ok_or_else(errors::timed_out)?.map_err(StoreError::for_existing_record)?;
+        let waited =
+            Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await })
+                .await;
+        // The write is on the primary but could be lost in a failover, so a refused wait is
+        // indeterminate.
+        waited
+            .ok_or_else(errors::timed_out)?
+            .map_err(StoreError::for_existing_record)?;
     }
     Ok(written)
 }
 
 /// Returns whether a write with `token` was applied, or found a record that has this token.
 fn is_held_by(id: &RecordId, written: &Written, token: ClaimToken) -> bool {
-    let Written::Conflict(current) = written else { return true };
-    current.as_ref().is_some_and(|row| codec::decode_header(id, &row.bytes).is_ok_and(|header| header.token == token))
+    let Written::Conflict(current) = written else {
+        return true;
+    };
+    current.as_ref().is_some_and(|row| {
+        codec::decode_header(id, &row.bytes).is_ok_and(|header| header.token == token)
+    })
 }
 
 #[async_trait]
 impl Backend for RedisBackend {
-    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
         let key = RecordKey::new(&self.router, id);
         match when {
             When::Matches(when) if change.kind.starts_execution() => {
@@ -254,7 +325,12 @@ impl Backend for RedisBackend {
         }
     }
 
-    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError> {
         // `in_id_order` yields the ID to continue after, if any. It is `None` for a `SCAN` cursor.
         match (which, from.in_id_order()) {
             (Selection::All, _) => scan::page(&self.router, from, limit).await,
@@ -263,13 +339,19 @@ impl Backend for RedisBackend {
         }
     }
 
-    async fn swap_settings(&self, expected: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+    async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
         // This key is in no partition.
         let key = format!("{}:settings", self.router.settings.namespace);
         let stored: Option<Vec<u8>> = match new {
             // Without a script, so that it also works while Redis refuses writes.
             None => self.router.route(&key).command(Cmd::get(&key)).await?,
-            Some(new) => scripts::swap(self.router.route(&key), &key, expected, new, None).await?.take_last()?,
+            Some(new) => scripts::swap(self.router.route(&key), &key, expected, new, None)
+                .await?
+                .take_last()?,
         };
         Ok(stored.map(Bytes::from))
     }
@@ -280,18 +362,30 @@ impl Backend for RedisBackend {
 
     async fn ping(&self) -> Result<(), StoreError> {
         self.router.ping().await?;
-        let most_severe_first = [SuspendReason::DataLoss, SuspendReason::DataUnverified, SuspendReason::Full];
-        let reason = most_severe_first.into_iter().find(|reason| self.is_suspended_for(*reason));
+        let most_severe_first = [
+            SuspendReason::DataLoss,
+            SuspendReason::DataUnverified,
+            SuspendReason::Full,
+        ];
+        let reason = most_severe_first
+            .into_iter()
+            .find(|reason| self.is_suspended_for(*reason));
         reason.map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
     }
 
     fn is_suspended_for(&self, reason: SuspendReason) -> bool {
-        self.router.partitions.iter().any(|partition| self.monitor.preconditions(partition) == Err(reason))
+        self.router
+            .partitions
+            .iter()
+            .any(|partition| self.monitor.preconditions(partition) == Err(reason))
     }
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
         if restart {
-            self.index.invalidate().await.map(|()| IndexProgress::Rebuilding)
+            self.index
+                .invalidate()
+                .await
+                .map(|()| IndexProgress::Rebuilding)
         } else {
             self.index.maintain().await
         }

@@ -19,11 +19,13 @@ pub(crate) struct RetriedSwap {
     pub delayed_write: bool,
 }
 
-/// Retries an indeterminate or busy swap for up to four times `timeout`. The claim token makes the swap idempotent.
+/// Retries an indeterminate or busy swap for up to four times `timeout`. The claim token makes the
+/// swap idempotent.
 ///
 /// # Errors
-/// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all errors except `Corrupt`
-/// and `UnsafeClaim`, because a later failure does not prove that the earlier write was not applied.
+/// Returns the last error. An earlier [`StoreError::Indeterminate`] takes precedence over all
+/// errors except `Corrupt` and `UnsafeClaim`, because a later failure does not prove that the
+/// earlier write was not applied.
 pub(crate) async fn swap_with_retry(
     store: &Store,
     id: &RecordId,
@@ -36,15 +38,23 @@ pub(crate) async fn swap_with_retry(
     let mut in_doubt = None;
     loop {
         let error = match store.swap(id, expect, write).await {
-            Ok(swapped) => return Ok(RetriedSwap { swapped, delayed_write: in_doubt.is_some() }),
+            Ok(swapped) => {
+                return Ok(RetriedSwap {
+                    swapped,
+                    delayed_write: in_doubt.is_some(),
+                });
+            }
             // Both say what became of any earlier attempt.
-            Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => return Err(error),
+            Err(error @ (StoreError::Corrupt(_) | StoreError::UnsafeClaim(_))) => {
+                return Err(error);
+            }
             // A repeated claim would succeed if the record that was found has been deleted.
             Err(error @ StoreError::NotLoaded(_)) => return Err(in_doubt.unwrap_or(error)),
             Err(error) => error,
         };
         // Other errors fail at once, instead of queueing requests for a store that is down.
-        let should_retry = in_doubt.is_some() || matches!(error, StoreError::Indeterminate(_) | StoreError::Busy);
+        let should_retry =
+            in_doubt.is_some() || matches!(error, StoreError::Indeterminate(_) | StoreError::Busy);
         if !should_retry || Instant::now() >= deadline {
             return Err(in_doubt.unwrap_or(error));
         }

@@ -28,7 +28,8 @@ pub struct Settings {
     pub keys: Keyring,
     /// The key that record IDs, fingerprints and caller tags are hashed with.
     pub hash_key: HashKey,
-    /// The size limit of the embedded or PostgreSQL store, in bytes. New claims are suspended above it.
+    /// The size limit of the embedded or PostgreSQL store, in bytes. New claims are suspended above
+    /// it.
     pub max_size: u64,
     /// How long claims are suspended after data loss.
     pub quarantine: Duration,
@@ -43,7 +44,8 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Returns these settings with the credentials of `new`, if those differ and are for the same address.
+    /// Returns these settings with the credentials of `new`, if those differ and are for the same
+    /// address.
     pub fn with_credentials_of(&self, new: &Self) -> Option<Self> {
         let is_changed = self.location != new.location || self.sentinel_auth != new.sentinel_auth;
         (is_changed && self.location.has_same_address(&new.location)).then(|| Self {
@@ -53,15 +55,20 @@ impl Settings {
         })
     }
 
-    /// Makes stores opened with these settings use the credentials of `new` for new connections. Does nothing if `new`
-    /// has another address, because its credentials are for that server.
+    /// Makes stores opened with these settings use the credentials of `new` for new connections.
+    /// Does nothing if `new` has another address, because its credentials are for that server.
     pub fn reload_credentials(&mut self, new: &Self) {
         if !self.location.has_same_address(&new.location) {
             return;
         }
         (self.location, self.sentinel_auth) = (new.location.clone(), new.sentinel_auth.clone());
-        self.rotation.url.reload(new.location.credentials(), &new.rotation.url);
-        self.rotation.sentinel.reload(new.sentinel_auth.clone().unwrap_or_default(), &new.rotation.sentinel);
+        self.rotation
+            .url
+            .reload(new.location.credentials(), &new.rotation.url);
+        self.rotation.sentinel.reload(
+            new.sentinel_auth.clone().unwrap_or_default(),
+            &new.rotation.sentinel,
+        );
     }
 }
 
@@ -100,14 +107,27 @@ impl Location {
             Self::Memory => String::new(),
             Self::File(path) => path.display().to_string(),
             Self::Postgres(postgres) => {
-                format!("{}/{}", format_addresses(&postgres.hosts), postgres.database.as_deref().unwrap_or_default())
+                format!(
+                    "{}/{}",
+                    format_addresses(&postgres.hosts),
+                    postgres.database.as_deref().unwrap_or_default()
+                )
             }
-            Self::Redis(RedisAddress { endpoint: RedisEndpoint::Unix(path), database, .. }) => {
+            Self::Redis(RedisAddress {
+                endpoint: RedisEndpoint::Unix(path),
+                database,
+                ..
+            }) => {
                 format!("unix:{}/{database}", path.display())
             }
             Self::Redis(redis) => format!("{}/{}", redis.endpoint, redis.database),
             Self::Sentinel(redis) => {
-                format!("{}/{}/{}", format_addresses(&redis.sentinels), redis.master, redis.database)
+                format!(
+                    "{}/{}/{}",
+                    format_addresses(&redis.sentinels),
+                    redis.master,
+                    redis.database
+                )
             }
             Self::Cluster(redis) => format_addresses(&redis.seeds),
         }
@@ -135,29 +155,39 @@ impl Location {
     }
 
     fn split_credentials(mut self) -> (Self, Credentials) {
-        let credentials = self.credentials_mut().map(std::mem::take).unwrap_or_default();
+        let credentials = self
+            .credentials_mut()
+            .map(std::mem::take)
+            .unwrap_or_default();
         (self, credentials)
     }
 }
 
 fn format_addresses(addresses: &[(String, u16)]) -> String {
-    addresses.iter().map(|(host, port)| format_host_port(host, *port)).collect::<Vec<_>>().join(",")
+    addresses
+        .iter()
+        .map(|(host, port)| format_host_port(host, *port))
+        .collect::<Vec<_>>()
+        .join(",")
 }
 
 /// The address of a PostgreSQL database, and the options in its URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PostgresAddress {
-    /// The hosts and ports among which to find the primary. A host that starts with `/` is a socket's directory.
+    /// The hosts and ports among which to find the primary. A host that starts with `/` is a
+    /// socket's directory.
     pub hosts: Vec<(String, u16)>,
     /// The database. `None` is the one named after the user.
     pub database: Option<String>,
     /// The role and its password. Without a role, the operating system's user name is sent.
     pub credentials: Credentials,
-    /// `sslmode`, which does not apply to Unix sockets. In [`Settings`], it reflects `PGSSLMODE` and `[store.tls]`.
+    /// `sslmode`, which does not apply to Unix sockets. In [`Settings`], it reflects `PGSSLMODE`
+    /// and `[store.tls]`.
     pub ssl_mode: Option<SslMode>,
     /// `sslrootcert`: a file, or `system`.
     pub root_cert: Option<String>,
-    /// `channel_binding`: `Some(true)` for `require`, `Some(false)` for `disable`, and `None` for `prefer`.
+    /// `channel_binding`: `Some(true)` for `require`, `Some(false)` for `disable`, and `None` for
+    /// `prefer`.
     pub uses_channel_binding: Option<bool>,
     /// `target_session_attrs=read-write`
     pub requires_writes: bool,
@@ -169,7 +199,8 @@ pub struct PostgresAddress {
     pub max_connections: usize,
 }
 
-/// libpq's `sslmode`, from the least to the most strict. Any connection with TLS verifies the issuer if a CA is given.
+/// libpq's `sslmode`, from the least to the most strict. Any connection with TLS verifies the
+/// issuer if a CA is given.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, strum::EnumString)]
 #[strum(serialize_all = "kebab-case")]
 pub enum SslMode {

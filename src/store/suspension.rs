@@ -1,10 +1,11 @@
 //! The reasons for which new claims are suspended.
 //!
-//! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome is unknown). Running
-//! executions still renew and complete, and existing records are still returned unless record IDs may be wrong.
+//! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome
+//! is unknown). Running executions still renew and complete, and existing records are still
+//! returned unless record IDs may be wrong.
 //!
-//! The `health` and `id_settings` modules decide when to call [`Suspensions::suspend`] and [`Suspensions::resume`].
-//! The Redis backend suspends its partitions itself.
+//! The `health` and `id_settings` modules decide when to call [`Suspensions::suspend`] and
+//! [`Suspensions::resume`]. The Redis backend suspends its partitions itself.
 
 use std::{
     collections::BTreeMap,
@@ -16,7 +17,9 @@ use parking_lot::Mutex;
 use crate::telemetry::LogLimiter;
 
 /// Why new claims are suspended, ordered from most to least restrictive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error,
+)]
 #[strum(serialize_all = "snake_case")]
 pub enum SuspendReason {
     /// The settings that determine record IDs have not been compared with the store's yet.
@@ -25,8 +28,8 @@ pub enum SuspendReason {
     /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
     #[error("data loss detected")]
     DataLoss,
-    /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and the instances that
-    /// used it earlier need time to notice.
+    /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and
+    /// the instances that used it earlier need time to notice.
     #[error("data not verified yet")]
     DataUnverified,
     /// The store is nearly full. The remaining space is reserved for running executions.
@@ -39,8 +42,13 @@ pub enum SuspendReason {
 
 impl SuspendReason {
     /// All variants.
-    pub const ALL: [Self; 5] =
-        [Self::ConfigUnverified, Self::DataLoss, Self::DataUnverified, Self::Full, Self::LowDisk];
+    pub const ALL: [Self; 5] = [
+        Self::ConfigUnverified,
+        Self::DataLoss,
+        Self::DataUnverified,
+        Self::Full,
+        Self::LowDisk,
+    ];
 
     /// Returns the metric label value.
     pub fn label(self) -> &'static str {
@@ -58,7 +66,8 @@ impl SuspendReason {
         }
     }
 
-    /// Returns whether existing records may be used. Returns `false` if this instance may derive the wrong record IDs.
+    /// Returns whether existing records may be used. Returns `false` if this instance may derive
+    /// the wrong record IDs.
     pub(super) fn allows_replay(self) -> bool {
         match self {
             Self::ConfigUnverified => false,
@@ -66,7 +75,8 @@ impl SuspendReason {
         }
     }
 
-    /// Returns whether a record may be lost or stored under another ID, so that its absence proves nothing.
+    /// Returns whether a record may be lost or stored under another ID, so that its absence proves
+    /// nothing.
     pub(super) fn may_hide_records(self) -> bool {
         match self {
             Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
@@ -88,12 +98,14 @@ impl SuspendReason {
 pub struct Suspensions {
     /// Whether `reasons` is non-empty. Lets claims skip the lock.
     suspended: AtomicBool,
-    /// The log interval is longer than the default `store.quarantine`, so that each data loss is logged only once.
+    /// The log interval is longer than the default `store.quarantine`, so that each data loss is
+    /// logged only once.
     reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
 }
 
 impl Suspensions {
-    /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated calls.
+    /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated
+    /// calls.
     pub fn suspend(&self, reason: SuspendReason, message: &str) {
         let mut reasons = self.reasons.lock();
         let should_log = reasons.entry(reason).or_default().allow();
@@ -103,9 +115,15 @@ impl Suspensions {
             return;
         }
         if reason.is_error() {
-            tracing::error!(reason = reason.description(), "new claims suspended: {message}");
+            tracing::error!(
+                reason = reason.description(),
+                "new claims suspended: {message}"
+            );
         } else {
-            tracing::warn!(reason = reason.description(), "new claims suspended: {message}");
+            tracing::warn!(
+                reason = reason.description(),
+                "new claims suspended: {message}"
+            );
         }
     }
 
@@ -119,12 +137,18 @@ impl Suspensions {
     /// Clears the suspension for `reason`. Claims resume if no other reason is active.
     pub fn resume(&self, reason: SuspendReason) {
         let mut reasons = self.reasons.lock();
-        let was_logged = reasons.remove(&reason).is_some_and(|log| log.reset().is_some());
+        let was_logged = reasons
+            .remove(&reason)
+            .is_some_and(|log| log.reset().is_some());
         let accepting_claims = reasons.is_empty();
         self.suspended.store(!accepting_claims, Ordering::SeqCst);
         drop(reasons);
         if was_logged {
-            tracing::info!(reason = reason.description(), accepting_claims, "claim suspension cleared");
+            tracing::info!(
+                reason = reason.description(),
+                accepting_claims,
+                "claim suspension cleared"
+            );
         }
     }
 

@@ -1,7 +1,9 @@
-//! Counts the records whose outcome is unknown, using the store's index of *unresolved* (claimed or unknown) records.
+//! Counts the records whose outcome is unknown, using the store's index of *unresolved* (claimed or
+//! unknown) records.
 //!
-//! Nothing is written when a lease expires, so the claims of a dead instance can only be found by polling. A background
-//! task does that, reports unknown records as metrics and log events, and rebuilds the index if it is incomplete.
+//! Nothing is written when a lease expires, so the claims of a dead instance can only be found by
+//! polling. A background task does that, reports unknown records as metrics and log events, and
+//! rebuilds the index if it is incomplete.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -20,12 +22,14 @@ use crate::{
     },
 };
 
-/// Records per read of the index. It is small because Redis cannot process claims while it reads a page.
+/// Records per read of the index. It is small because Redis cannot process claims while it reads a
+/// page.
 const PAGE_SIZE: usize = 100;
 /// Bounds the work and memory of one count to 20,000 records.
 const MAX_PAGES: usize = 200;
 
-/// A record whose outcome is unknown. Times are by this instance's wall clock, except for `started_at`.
+/// A record whose outcome is unknown. Times are by this instance's wall clock, except for
+/// `started_at`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct UnknownRecord {
     route: RouteName,
@@ -38,17 +42,23 @@ struct UnknownRecord {
 }
 
 impl UnknownRecord {
-    /// Returns `None` for a record that was written in shadow mode, or one whose outcome is not unknown.
+    /// Returns `None` for a record that was written in shadow mode, or one whose outcome is not
+    /// unknown.
     fn new(summary: &RecordSummary, now: WallMillis) -> Option<Self> {
-        let is_unknown = matches!(summary.effective_state(), StateKind::Unknown(_)) && !summary.route.is_shadow();
+        let is_unknown = matches!(summary.effective_state(), StateKind::Unknown(_))
+            && !summary.route.is_shadow();
         let since_last_write = summary.idle;
         let remaining = summary.retention.saturating_sub(since_last_write);
         is_unknown.then(|| Self {
             route: summary.route.clone(),
             started_at: summary.started_at,
-            expires_at: WallMillis(now.0.saturating_add(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX))),
+            expires_at: WallMillis(
+                now.0
+                    .saturating_add(u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX)),
+            ),
             is_expiring: remaining < summary.retention / 4,
-            has_expired_lease: summary.effective_state() == StateKind::Unknown(UnknownReason::LeaseExpired),
+            has_expired_lease: summary.effective_state()
+                == StateKind::Unknown(UnknownReason::LeaseExpired),
         })
     }
 }
@@ -69,7 +79,11 @@ pub struct UnknownTotals {
 impl UnknownTotals {
     fn add(&mut self, record: &UnknownRecord, now: WallMillis) {
         let remaining = record.expires_at.since(now);
-        self.earliest_expiry = if self.count == 0 { remaining } else { self.earliest_expiry.min(remaining) };
+        self.earliest_expiry = if self.count == 0 {
+            remaining
+        } else {
+            self.earliest_expiry.min(remaining)
+        };
         self.oldest_age = self.oldest_age.max(now.since(record.started_at));
         self.count += 1;
         self.expiring += u32::from(record.is_expiring);
@@ -88,8 +102,14 @@ impl Snapshot {
     async fn read(store: &Store) -> Self {
         let (mut records, mut is_complete, mut cursor) = (BTreeMap::new(), true, Cursor::Start);
         for _ in 0..MAX_PAGES {
-            // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs its own outages.
-            let Ok(Some(page)) = store.list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE).await else { break };
+            // An error or a rejected cursor (`None`) leaves the snapshot incomplete. The store logs
+            // its own outages.
+            let Ok(Some(page)) = store
+                .list_unmetered(Selection::Unresolved, &cursor, PAGE_SIZE)
+                .await
+            else {
+                break;
+            };
             let now = timestamp::now();
             for listed in &page.records {
                 if let Ok(summary) = &listed.summary
@@ -99,16 +119,24 @@ impl Snapshot {
                 }
             }
             is_complete &= page.is_complete;
-            let Some(next) = page.next else { return Self { records, is_complete } };
+            let Some(next) = page.next else {
+                return Self {
+                    records,
+                    is_complete,
+                };
+            };
             cursor = next;
             // The memory store never yields, and this thread may also serve requests.
             tokio::task::yield_now().await;
         }
-        Self { records, is_complete: false }
+        Self {
+            records,
+            is_complete: false,
+        }
     }
 
-    /// Adds the unexpired records of `previous` if this snapshot is incomplete, so that a store outage or a lost index
-    /// does not clear an alert.
+    /// Adds the unexpired records of `previous` if this snapshot is incomplete, so that a store
+    /// outage or a lost index does not clear an alert.
     fn fill_from(&mut self, previous: Self, now: WallMillis) {
         if self.is_complete {
             return;
@@ -123,17 +151,26 @@ impl Snapshot {
 
 /// Returns the totals over all routes, and whether they include every unknown record.
 pub async fn count(store: &Store) -> (UnknownTotals, bool) {
-    let (mut totals, snapshot, now) = (UnknownTotals::default(), Snapshot::read(store).await, timestamp::now());
-    snapshot.records.values().for_each(|record| totals.add(record, now));
+    let (mut totals, snapshot, now) = (
+        UnknownTotals::default(),
+        Snapshot::read(store).await,
+        timestamp::now(),
+    );
+    snapshot
+        .records
+        .values()
+        .for_each(|record| totals.add(record, now));
     (totals, snapshot.is_complete)
 }
 
 /// The pause between two counts.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// After a slow count, the pause is this many times as long as the count took, up to [`MAX_INTERVAL`].
+/// After a slow count, the pause is this many times as long as the count took, up to
+/// [`MAX_INTERVAL`].
 const PAUSE_FACTOR: u32 = 20;
 const MAX_INTERVAL: Duration = Duration::from_secs(15);
-/// How long instances need to write what they could not during an outage. They retry at least every 5 seconds.
+/// How long instances need to write what they could not during an outage. They retry at least every
+/// 5 seconds.
 const RECOVERY_TIME: Duration = Duration::from_secs(7);
 /// Keeps the events of one count from overflowing the log queue.
 const MAX_EVENTS_PER_COUNT: usize = 1024;
@@ -153,16 +190,29 @@ struct Watcher {
     error_log: LogLimiter<600>,
 }
 
-/// Registers the gauges and starts the task. It stops, and releases `store`, when the listener closes.
+/// Registers the gauges and starts the task. It stops, and releases `store`, when the listener
+/// closes.
 pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown: Shutdown) {
     let gauges = Arc::new(ArcSwap::from_pointee(Gauges::default()));
     let (sampled, weak_metrics) = (Arc::clone(&gauges), Arc::downgrade(metrics));
     metrics.register_sampler(move || {
-        weak_metrics.upgrade().map(|metrics| sampled.load().samples(&metrics)).unwrap_or_default()
+        weak_metrics
+            .upgrade()
+            .map(|metrics| sampled.load().samples(&metrics))
+            .unwrap_or_default()
     });
     let metrics = Arc::clone(metrics);
-    let previous = Snapshot { records: BTreeMap::new(), is_complete: true };
-    let watcher = Watcher { store, metrics, gauges, previous, error_log: LogLimiter::new() };
+    let previous = Snapshot {
+        records: BTreeMap::new(),
+        is_complete: true,
+    };
+    let watcher = Watcher {
+        store,
+        metrics,
+        gauges,
+        previous,
+        error_log: LogLimiter::new(),
+    };
     tokio::spawn(async move {
         tokio::select! {
             () = watcher.run() => {}
@@ -172,7 +222,8 @@ pub(crate) fn spawn_watcher(store: Arc<Store>, metrics: &Arc<Metrics>, shutdown:
 }
 
 impl Watcher {
-    /// Repeatedly rebuilds the index, if needed, for up to `rebuild_time`, then counts the unknown records and pauses.
+    /// Repeatedly rebuilds the index, if needed, for up to `rebuild_time`, then counts the unknown
+    /// records and pauses.
     async fn run(mut self) {
         let mut rebuild_time = POLL_INTERVAL;
         loop {
@@ -190,22 +241,27 @@ impl Watcher {
         }
     }
 
-    /// Runs rebuild steps until none remains or `deadline` passes. To limit the load on the store, each step is
-    /// followed by a sleep three times as long as the step.
+    /// Runs rebuild steps until none remains or `deadline` passes. To limit the load on the store,
+    /// each step is followed by a sleep three times as long as the step.
     async fn maintain_until(&mut self, deadline: Instant) -> IndexProgress {
         while Instant::now() < deadline {
             let started = Instant::now();
             let restart = false;
             match self.store.rebuild_index(restart).await {
-                Ok(IndexProgress::Rebuilding) => sleep_until(deadline.min(started + started.elapsed() * 4)).await,
+                Ok(IndexProgress::Rebuilding) => {
+                    sleep_until(deadline.min(started + started.elapsed() * 4)).await
+                }
                 // The store logs its own outages.
-                Ok(IndexProgress::Idle) | Err(StoreError::Unreachable(_)) => return IndexProgress::Idle,
+                Ok(IndexProgress::Idle) | Err(StoreError::Unreachable(_)) => {
+                    return IndexProgress::Idle;
+                }
                 Err(error) => {
                     if self.error_log.allow() {
                         tracing::warn!(
                             error = with_sources(&error),
-                            "cannot maintain the index of unresolved records, so oncegate_unknown_records may be too \
-                             low; if this continues, run `oncegate doctor`"
+                            "cannot maintain the index of unresolved records, so \
+                             oncegate_unknown_records may be too low; if this continues, run \
+                             `oncegate doctor`"
                         );
                     }
                     return IndexProgress::Idle;
@@ -219,20 +275,34 @@ impl Watcher {
     async fn count(&mut self) {
         let (previous, mut events) = (std::mem::take(&mut self.previous), 0);
         let mut snapshot = Snapshot::read(&self.store).await;
-        // The first count after an outage can overtake the outcomes that instances could not write during it.
+        // The first count after an outage can overtake the outcomes that instances could not write
+        // during it.
         let is_new = |id: &RecordId| !previous.records.contains_key(id);
-        if !previous.is_complete && snapshot.records.iter().any(|(id, record)| record.has_expired_lease && is_new(id)) {
+        if !previous.is_complete
+            && snapshot
+                .records
+                .iter()
+                .any(|(id, record)| record.has_expired_lease && is_new(id))
+        {
             tracing::info!("waiting for delayed outcomes before counting expired claims");
             sleep(RECOVERY_TIME).await;
             snapshot = Snapshot::read(&self.store).await;
         }
         for (id, record) in &snapshot.records {
             // A different start time means that a newer request has replaced the record.
-            let known = previous.records.get(id).filter(|known| known.started_at == record.started_at);
-            // Only an expired lease needs logging here. Other unknown outcomes are logged when they are stored.
+            let known = previous
+                .records
+                .get(id)
+                .filter(|known| known.started_at == record.started_at);
+            // Only an expired lease needs logging here. Other unknown outcomes are logged when they
+            // are stored.
             let is_new_expired_claim = known.is_none() && record.has_expired_lease;
-            let starts_expiring = record.is_expiring && !known.is_some_and(|known| known.is_expiring);
-            let messages = [is_new_expired_claim.then_some(EXPIRED_CLAIM), starts_expiring.then_some(EXPIRING)];
+            let starts_expiring =
+                record.is_expiring && !known.is_some_and(|known| known.is_expiring);
+            let messages = [
+                is_new_expired_claim.then_some(EXPIRED_CLAIM),
+                starts_expiring.then_some(EXPIRING),
+            ];
             for message in messages.into_iter().flatten() {
                 events += 1;
                 if events <= MAX_EVENTS_PER_COUNT {
@@ -242,35 +312,53 @@ impl Watcher {
         }
         if events > MAX_EVENTS_PER_COUNT {
             let omitted = events - MAX_EVENTS_PER_COUNT;
-            tracing::warn!(omitted, "too many unknown records to log; run `oncegate keys list --state unknown`");
+            tracing::warn!(
+                omitted,
+                "too many unknown records to log; run `oncegate keys list --state unknown`"
+            );
         }
 
         let now = timestamp::now();
         snapshot.fill_from(previous, now);
-        let mut gauges = Gauges { routes: BTreeMap::new(), is_complete: snapshot.is_complete };
+        let mut gauges = Gauges {
+            routes: BTreeMap::new(),
+            is_complete: snapshot.is_complete,
+        };
         let (labels, no_route) = (self.metrics.route_labels(), Arc::<str>::from(NO_ROUTE));
         for record in snapshot.records.values() {
-            // Use only the labels of known routes, so that stored data cannot create new metric series.
+            // Use only the labels of known routes, so that stored data cannot create new metric
+            // series.
             let label = labels.get(&record.route.0).unwrap_or(&no_route);
-            gauges.routes.entry(Arc::clone(label)).or_default().add(record, now);
+            gauges
+                .routes
+                .entry(Arc::clone(label))
+                .or_default()
+                .add(record, now);
         }
         self.gauges.store(Arc::new(gauges));
         self.previous = snapshot;
     }
 }
 
-const EXPIRED_CLAIM: &str = "found an expired claim; check whether the upstream executed it, then resolve the record";
-const EXPIRING: &str = "an unresolved record expires soon; resolve it, or a later retry will execute again";
+const EXPIRED_CLAIM: &str =
+    "found an expired claim; check whether the upstream executed it, then resolve the record";
+const EXPIRING: &str =
+    "an unresolved record expires soon; resolve it, or a later retry will execute again";
 
 fn log_record(id: &RecordId, record: &UnknownRecord, message: &str) {
-    let (since, expires_at) = (timestamp::rfc3339(record.started_at), timestamp::rfc3339(record.expires_at));
+    let (since, expires_at) = (
+        timestamp::rfc3339(record.started_at),
+        timestamp::rfc3339(record.expires_at),
+    );
     tracing::warn!(record_id = %id, route = %record.route, since, expires_at, "{message}");
 }
 
 impl Gauges {
     fn samples(&self, metrics: &Metrics) -> Vec<Sample> {
         let (labels, mut samples) = (metrics.route_labels(), Vec::new());
-        let mut per_route = |name: &'static str, help: &'static str, value: fn(UnknownTotals) -> f64| {
+        let mut per_route = |name: &'static str,
+                             help: &'static str,
+                             value: fn(UnknownTotals) -> f64| {
             for label in &labels {
                 let totals = self.routes.get(label).copied().unwrap_or_default();
                 samples.push(Sample::gauge(name, help, value(totals)).with_label("route", label));
@@ -293,7 +381,8 @@ impl Gauges {
         );
         per_route(
             "oncegate_unknown_earliest_expiry_seconds",
-            "Time until the first unknown record reaches the end of its retention, or 0 if there is none",
+            "Time until the first unknown record reaches the end of its retention, or 0 if there \
+             is none",
             |totals| totals.earliest_expiry.as_secs_f64(),
         );
         samples.push(Sample::gauge(

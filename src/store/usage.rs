@@ -1,8 +1,8 @@
 //! Estimates how full the store is between two capacity checks.
 //!
-//! A flood of large responses can fill a store within one check interval. The estimate therefore adds this instance's
-//! writes to the last measurement, and asks for an early check when they reach 1% of the limit. That check also reveals
-//! what other instances wrote.
+//! A flood of large responses can fill a store within one check interval. The estimate therefore
+//! adds this instance's writes to the last measurement, and asks for an early check when they reach
+//! 1% of the limit. That check also reveals what other instances wrote.
 
 use parking_lot::Mutex;
 
@@ -60,8 +60,19 @@ pub(super) struct PendingWrite<'a> {
 
 impl UsageEstimate {
     pub(super) fn ratio(&self) -> f64 {
-        let Counts { measured, writing, written, .. } = *self.0.lock();
-        measured.map_or(0.0, |space| Space { used: space.used.saturating_add(writing + written), ..space }.ratio())
+        let Counts {
+            measured,
+            writing,
+            written,
+            ..
+        } = *self.0.lock();
+        measured.map_or(0.0, |space| {
+            Space {
+                used: space.used.saturating_add(writing + written),
+                ..space
+            }
+            .ratio()
+        })
     }
 
     /// Returns the ratio at the last check, or `None` if the store has no known limit.
@@ -71,11 +82,19 @@ impl UsageEstimate {
 
     pub(super) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
         self.0.lock().writing += bytes;
-        PendingWrite { estimate: self, bytes }
+        PendingWrite {
+            estimate: self,
+            bytes,
+        }
     }
 
     pub(super) fn is_check_due(&self) -> bool {
-        let Counts { measured, written, written_before_check, .. } = *self.0.lock();
+        let Counts {
+            measured,
+            written,
+            written_before_check,
+            ..
+        } = *self.0.lock();
         measured.is_some_and(|space| written - written_before_check > space.limit / 100)
     }
 
@@ -84,7 +103,8 @@ impl UsageEstimate {
         counts.written_before_check = counts.written;
     }
 
-    /// Stores a measurement. Writes that finished during the check may be missing from it, so they still count.
+    /// Stores a measurement. Writes that finished during the check may be missing from it, so they
+    /// still count.
     pub(super) fn finish_check(&self, measured: Option<Space>) {
         let counts = &mut *self.0.lock();
         counts.written -= std::mem::take(&mut counts.written_before_check);
@@ -114,7 +134,14 @@ mod tests {
         estimate.begin_check();
         drop(write);
         estimate.finish_check(space(100));
-        assert_eq!((estimate.ratio(), estimate.measured_ratio(), estimate.is_check_due()), (0.5, Some(0.1), true));
+        assert_eq!(
+            (
+                estimate.ratio(),
+                estimate.measured_ratio(),
+                estimate.is_check_due()
+            ),
+            (0.5, Some(0.1), true)
+        );
         estimate.begin_check();
         estimate.finish_check(space(250));
         assert_eq!((estimate.ratio(), estimate.is_check_due()), (0.25, false));
@@ -124,6 +151,13 @@ mod tests {
     fn store_without_a_limit_is_never_full() {
         let estimate = UsageEstimate::default();
         drop(estimate.begin_write(1 << 40));
-        assert_eq!((estimate.ratio(), estimate.measured_ratio(), estimate.is_check_due()), (0.0, None, false));
+        assert_eq!(
+            (
+                estimate.ratio(),
+                estimate.measured_ratio(),
+                estimate.is_check_due()
+            ),
+            (0.0, None, false)
+        );
     }
 }

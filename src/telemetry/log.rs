@@ -1,9 +1,10 @@
 //! Logging to standard error as text or JSON, with a reloadable level and format.
 //!
-//! A dedicated thread does the writing, so that a stalled log collector cannot block lease renewals. When the queue is
-//! full, lines are dropped and the number dropped is logged.
+//! A dedicated thread does the writing, so that a stalled log collector cannot block lease
+//! renewals. When the queue is full, lines are dropped and the number dropped is logged.
 //!
-//! Third-party crates log only at `warn` and above, because their verbose logs can include credentials from headers.
+//! Third-party crates log only at `warn` and above, because their verbose logs can include
+//! credentials from headers.
 
 use std::{
     error::Error,
@@ -86,8 +87,15 @@ where
         .with_ansi(color)
         .with_writer(writer)
         .fmt_fields(format::debug_fn(write_text_field).delimited(" "))
-        .event_format(TextOrJson { json: Arc::clone(&json) });
-    (tracing_subscriber::registry().with(filter_layer).with(format_layer), Log { filter, json })
+        .event_format(TextOrJson {
+            json: Arc::clone(&json),
+        });
+    (
+        tracing_subscriber::registry()
+            .with(filter_layer)
+            .with(format_layer),
+        Log { filter, json },
+    )
 }
 
 impl Log {
@@ -101,7 +109,8 @@ impl Log {
 
 /// Formats an error with its source chain, skipping sources that the message already includes.
 ///
-/// Log errors as `error = with_sources(&error)`. The formats omit the sources of a `&dyn Error` field.
+/// Log errors as `error = with_sources(&error)`. The formats omit the sources of a `&dyn Error`
+/// field.
 pub(crate) fn with_sources(error: &dyn Error) -> String {
     let mut text = error.to_string();
     for source in std::iter::successors(error.source(), |&error| error.source()) {
@@ -137,11 +146,15 @@ pub(crate) fn has_color(stream: &impl IsTerminal) -> bool {
     stream.is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())
 }
 
-/// Installs a panic hook. It logs only literal panic messages, because formatted ones may contain client data.
+/// Installs a panic hook. It logs only literal panic messages, because formatted ones may contain
+/// client data.
 fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let message = panic.payload().downcast_ref::<&'static str>().copied();
-        let location = panic.location().map(ToString::to_string).unwrap_or_default();
+        let location = panic
+            .location()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         let backtrace = std::backtrace::Backtrace::capture();
         let captured = backtrace.status() == std::backtrace::BacktraceStatus::Captured;
         let backtrace = captured.then(|| tracing::field::display(&backtrace));
@@ -151,9 +164,10 @@ fn log_panics() {
 
 /// Selects tracing-subscriber's text or JSON format for each event.
 ///
-/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value is safe to log. The
-/// stock text format writes line feeds unchanged, which would let a client forge log lines. Neither format limits the
-/// size of a value or escapes all terminal control characters.
+/// [`write_text_field`] and [`write_json_line`] escape and truncate the values, so that any value
+/// is safe to log. The stock text format writes line feeds unchanged, which would let a client
+/// forge log lines. Neither format limits the size of a value or escapes all terminal control
+/// characters.
 struct TextOrJson {
     json: Arc<AtomicBool>,
 }
@@ -163,20 +177,31 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, cx: &FmtContext<'_, S, N>, mut out: Writer<'_>, event: &Event<'_>) -> fmt::Result {
-        let timer: fn(&mut Writer<'_>) -> fmt::Result = |out| out.write_str(&timestamp::rfc3339(timestamp::now()));
+    fn format_event(
+        &self,
+        cx: &FmtContext<'_, S, N>,
+        mut out: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let timer: fn(&mut Writer<'_>) -> fmt::Result =
+            |out| out.write_str(&timestamp::rfc3339(timestamp::now()));
         let format = format::format().with_timer(timer);
         if !self.json.load(Ordering::Relaxed) {
             return format.with_target(false).format_event(cx, out, event);
         }
-        let format = format.json().flatten_event(true).with_current_span(false).with_span_list(false);
+        let format = format
+            .json()
+            .flatten_event(true)
+            .with_current_span(false)
+            .with_span_list(false);
         let mut line = String::with_capacity(512);
         format.format_event(cx, Writer::new(&mut line), event)?;
         write_json_line(&mut out, line)
     }
 }
 
-/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of lines can be queued.
+/// Longer values are truncated to bound memory: a request line can be 64 KiB, and thousands of
+/// lines can be queued.
 const MAX_FIELD_BYTES: usize = 2048;
 
 /// Writes one field of a text line.
@@ -192,7 +217,8 @@ fn write_text_field(out: &mut Writer<'_>, field: &Field, value: &dyn fmt::Debug)
     write_escaped(out, &value)
 }
 
-/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is parsed again.
+/// Writes a formatted JSON line. The stock format has no hook for values, so the rare long line is
+/// parsed again.
 fn write_json_line(out: &mut Writer<'_>, mut line: String) -> fmt::Result {
     if line.len() > MAX_FIELD_BYTES {
         let mut fields: Map<String, Value> = serde_json::from_str(&line).map_err(|_| fmt::Error)?;
@@ -218,10 +244,12 @@ fn truncate(name: &str, value: &mut String) -> bool {
     is_too_long
 }
 
-/// Writes `text`, JSON-escaping control characters (C0, DEL, C1), line separators and bidirectional overrides.
+/// Writes `text`, JSON-escaping control characters (C0, DEL, C1), line separators and bidirectional
+/// overrides.
 fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
     let needs_escape = |c: char| {
-        c.is_control() || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+        c.is_control()
+            || matches!(c, '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
     };
     if !text.contains(needs_escape) {
         return out.write_str(text);
@@ -236,7 +264,8 @@ fn write_escaped(out: &mut Writer<'_>, text: &str) -> fmt::Result {
 /// The maximum number of queued lines: a few megabytes, or several seconds of heavy traffic.
 const QUEUE_CAPACITY: usize = 8192;
 
-/// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another process.
+/// Linux's `PIPE_BUF`. A larger write to a pipe can be interleaved with the output of another
+/// process.
 const BATCH_BYTES: usize = 4096;
 
 /// Returns a queue whose lines a new thread writes to `out`.
@@ -244,16 +273,26 @@ fn start_writer(out: impl Write + Send + 'static) -> (NonBlocking, FlushGuard) {
     let (acknowledge, flushed) = mpsc::channel();
     let dropped = Arc::new(OnceLock::new());
     let out = BufWriter::with_capacity(BATCH_BYTES, out);
-    let output = Output { out, acknowledge, dropped: Arc::clone(&dropped), reported: 0, lines_written: 0 };
-    let (queue, guard) =
-        NonBlockingBuilder::default().buffered_lines_limit(QUEUE_CAPACITY).thread_name("log").finish(output);
+    let output = Output {
+        out,
+        acknowledge,
+        dropped: Arc::clone(&dropped),
+        reported: 0,
+        lines_written: 0,
+    };
+    let (queue, guard) = NonBlockingBuilder::default()
+        .buffered_lines_limit(QUEUE_CAPACITY)
+        .thread_name("log")
+        .finish(output);
     dropped.get_or_init(|| queue.error_counter());
-    // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the exit indefinitely.
+    // If the queue is full, dropping this guard prints to stdout. With `2>&1`, that would block the
+    // exit indefinitely.
     std::mem::forget(guard);
     (queue.clone(), FlushGuard { queue, flushed })
 }
 
-/// When dropped, waits up to 250 ms for queued lines to be written. Keep it until the process exits.
+/// When dropped, waits up to 250 ms for queued lines to be written. Keep it until the process
+/// exits.
 #[derive(Debug)]
 #[must_use]
 pub struct FlushGuard {
@@ -273,13 +312,14 @@ impl Drop for FlushGuard {
     }
 }
 
-/// The writer thread's destination, which also reports dropped lines. The thread calls `write_all` for each line and
-/// `flush` whenever the queue is empty, and ignores errors.
+/// The writer thread's destination, which also reports dropped lines. The thread calls `write_all`
+/// for each line and `flush` whenever the queue is empty, and ignores errors.
 struct Output<W: Write> {
     out: BufWriter<W>,
     /// Tells [`FlushGuard`] that the flush it requested with an empty line is done.
     acknowledge: mpsc::Sender<()>,
-    /// The queue's count of dropped lines. It is set later, because the queue is built from this `Output`.
+    /// The queue's count of dropped lines. It is set later, because the queue is built from this
+    /// `Output`.
     dropped: Arc<OnceLock<ErrorCounter>>,
     /// The number of dropped lines at the last warning.
     reported: usize,
@@ -292,8 +332,13 @@ impl<W: Write> Output<W> {
         let lost = total - self.reported;
         self.reported = total;
         if lost > 0 {
-            // This warning uses the same queue. If it is dropped too, the next one still has the correct total.
-            tracing::warn!(lost, total, "log lines were dropped: standard error is read too slowly");
+            // This warning uses the same queue. If it is dropped too, the next one still has the
+            // correct total.
+            tracing::warn!(
+                lost,
+                total,
+                "log lines were dropped: standard error is read too slowly"
+            );
         }
     }
 }
@@ -309,7 +354,8 @@ impl<W: Write> Write for Output<W> {
             let _ = self.acknowledge.send(());
             return flushed;
         }
-        // Also report periodically, because under sustained overload the queue is never empty and `flush` never runs.
+        // Also report periodically, because under sustained overload the queue is never empty and
+        // `flush` never runs.
         self.lines_written = self.lines_written.wrapping_add(1);
         if self.lines_written.is_multiple_of(QUEUE_CAPACITY) {
             self.report_dropped_lines();
@@ -334,17 +380,32 @@ mod tests {
     /// Returns the lines that `emit` logs, with each timestamp replaced by `TIME`.
     fn logged(format: Format, emit: impl FnOnce(&Log)) -> Vec<String> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let (subscriber, log) = subscriber(Settings { level: Level::INFO, format }, false, file.reopen().unwrap());
+        let (subscriber, log) = subscriber(
+            Settings {
+                level: Level::INFO,
+                format,
+            },
+            false,
+            file.reopen().unwrap(),
+        );
         with_default(subscriber, || emit(&log));
         let text = std::fs::read_to_string(file.path()).unwrap();
         let timestamp = regex::Regex::new(r"[0-9-]{10}T[0-9:]{8}\.[0-9]{3}Z").unwrap();
-        text.split_inclusive('\n').map(|line| timestamp.replace(line, "TIME").into_owned()).collect()
+        text.split_inclusive('\n')
+            .map(|line| timestamp.replace(line, "TIME").into_owned())
+            .collect()
     }
 
     #[test]
     fn json_line_has_flat_typed_fields() {
         let lines = logged(Format::Json, |_| {
-            tracing::info!(address = "127.0.0.1:8080", count = 3_u64, negative = -3_i64, ok = true, "listening");
+            tracing::info!(
+                address = "127.0.0.1:8080",
+                count = 3_u64,
+                negative = -3_i64,
+                ok = true,
+                "listening"
+            );
         });
         assert_eq!(
             lines,
@@ -359,22 +420,34 @@ mod tests {
 
     #[test]
     fn text_line_has_message_and_fields() {
-        let lines =
-            logged(Format::Text, |_| tracing::warn!(route = "pay", reason = "two words", empty = "", "refused"));
-        assert_eq!(lines, ["TIME  WARN refused route=\"pay\" reason=\"two words\" empty=\"\"\n"]);
+        let lines = logged(Format::Text, |_| {
+            tracing::warn!(route = "pay", reason = "two words", empty = "", "refused")
+        });
+        assert_eq!(
+            lines,
+            ["TIME  WARN refused route=\"pay\" reason=\"two words\" empty=\"\"\n"]
+        );
     }
 
     #[test]
     fn control_characters_are_escaped() {
         let malicious = "a\n{\"level\":\"info\"}\r\x1b[2J\u{9b}31m\u{7f}\0\u{202e}\u{2028}\"\\";
         for format in [Format::Text, Format::Json] {
-            let lines = logged(format, |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious));
-            let [line] = lines.as_slice() else { panic!("one line") };
+            let lines = logged(
+                format,
+                |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious),
+            );
+            let [line] = lines.as_slice() else {
+                panic!("one line")
+            };
             let inner = line.strip_suffix('\n').expect("a line feed at the end");
             assert!(!inner.chars().any(char::is_control), "{inner:?}");
             assert!(!inner.contains(['\u{202e}', '\u{2028}']), "{inner:?}");
         }
-        let lines = logged(Format::Json, |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious));
+        let lines = logged(
+            Format::Json,
+            |_| tracing::info!(malicious, displayed = %malicious, "{}", malicious),
+        );
         let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
         assert_eq!(value["malicious"], malicious);
         assert_eq!(value["message"], malicious);
@@ -395,10 +468,15 @@ mod tests {
         let errors: [(Box<dyn Error>, &str); 3] = [
             (Box::new(Outer(inner())), "outer: inner"),
             (Box::new(IncludesSource(inner())), "outer: inner"),
-            (Box::new(IncludesSourceAndHint(inner())), "outer: inner. Do this"),
+            (
+                Box::new(IncludesSourceAndHint(inner())),
+                "outer: inner. Do this",
+            ),
         ];
         for (error, expected) in errors {
-            let lines = logged(Format::Text, |_| tracing::error!(error = with_sources(&*error), "failed"));
+            let lines = logged(Format::Text, |_| {
+                tracing::error!(error = with_sources(&*error), "failed")
+            });
             assert_eq!(lines, [format!("TIME ERROR failed error=\"{expected}\"\n")]);
         }
     }
@@ -406,13 +484,21 @@ mod tests {
     #[test]
     fn reload_changes_level_and_format() {
         let lines = logged(Format::Json, |log| {
-            log.reload(Settings { level: Level::DEBUG, format: Format::Text });
+            log.reload(Settings {
+                level: Level::DEBUG,
+                format: Format::Text,
+            });
             tracing::debug!("first");
-            log.reload(Settings { level: Level::WARN, format: Format::Json });
+            log.reload(Settings {
+                level: Level::WARN,
+                format: Format::Json,
+            });
             tracing::info!("below the level");
             tracing::warn!("second");
         });
-        let [first, second] = lines.as_slice() else { panic!("{lines:?}") };
+        let [first, second] = lines.as_slice() else {
+            panic!("{lines:?}")
+        };
         assert_eq!(first, "TIME DEBUG first\n");
         assert!(second.contains(r#""message":"second""#), "{second}");
     }
@@ -423,8 +509,16 @@ mod tests {
         let lines = logged(Format::Json, |_| tracing::info!(path = long, "m"));
         let value: Value = serde_json::from_str(&lines[0]).expect("valid JSON");
         assert_eq!(value["path"], format!("{}…", "é".repeat(1024)));
-        let lines = logged(Format::Text, |_| tracing::info!(path = long, status = 200, "m"));
-        assert_eq!(lines, [format!("TIME  INFO m path=\"{}…\" status=200\n", "é".repeat(1023))]);
+        let lines = logged(Format::Text, |_| {
+            tracing::info!(path = long, status = 200, "m")
+        });
+        assert_eq!(
+            lines,
+            [format!(
+                "TIME  INFO m path=\"{}…\" status=200\n",
+                "é".repeat(1023)
+            )]
+        );
     }
 
     #[test]
@@ -446,13 +540,18 @@ mod tests {
         let (reader, pipe) = io::pipe().unwrap();
         let (mut queue, flush_guard) = start_writer(pipe);
         for number in 0..LINES {
-            queue.write_all(format!("{number:0200}\n").as_bytes()).unwrap();
+            queue
+                .write_all(format!("{number:0200}\n").as_bytes())
+                .unwrap();
         }
         let queued = LINES - queue.error_counter().dropped_lines();
         assert!((QUEUE_CAPACITY..LINES).contains(&queued), "{queued}");
         drop(flush_guard);
-        let written: Vec<usize> =
-            BufReader::new(reader).lines().take(queued).map(|line| line.unwrap().parse().unwrap()).collect();
+        let written: Vec<usize> = BufReader::new(reader)
+            .lines()
+            .take(queued)
+            .map(|line| line.unwrap().parse().unwrap())
+            .collect();
         assert_eq!((written[0], written.len()), (0, queued));
         assert!(written.is_sorted());
     }

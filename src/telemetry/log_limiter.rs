@@ -5,9 +5,12 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Allows `LINES` log lines per `SECONDS`. A line about another `Subject`, such as a different error, starts over.
+/// Allows `LINES` log lines per `SECONDS`. A line about another `Subject`, such as a different
+/// error, starts over.
 #[derive(Debug)]
-pub(crate) struct LogLimiter<const SECONDS: u64, Subject = (), const LINES: u32 = 1>(Mutex<Option<Window<Subject>>>);
+pub(crate) struct LogLimiter<const SECONDS: u64, Subject = (), const LINES: u32 = 1>(
+    Mutex<Option<Window<Subject>>>,
+);
 
 #[derive(Debug)]
 struct Window<Subject> {
@@ -16,7 +19,9 @@ struct Window<Subject> {
     lines: u32,
 }
 
-impl<const SECONDS: u64, Subject, const LINES: u32> Default for LogLimiter<SECONDS, Subject, LINES> {
+impl<const SECONDS: u64, Subject, const LINES: u32> Default
+    for LogLimiter<SECONDS, Subject, LINES>
+{
     fn default() -> Self {
         Self::new()
     }
@@ -33,13 +38,20 @@ impl<const SECONDS: u64, Subject, const LINES: u32> LogLimiter<SECONDS, Subject,
         Subject: PartialEq,
     {
         let mut current = self.0.lock();
-        current.take_if(|window| window.subject != subject || window.start.elapsed() >= Duration::from_secs(SECONDS));
-        let window = current.get_or_insert_with(|| Window { subject, start: Instant::now(), lines: 0 });
+        current.take_if(|window| {
+            window.subject != subject || window.start.elapsed() >= Duration::from_secs(SECONDS)
+        });
+        let window = current.get_or_insert_with(|| Window {
+            subject,
+            start: Instant::now(),
+            lines: 0,
+        });
         window.lines = window.lines.saturating_add(1);
         window.lines <= LINES
     }
 
-    /// Allows the next line at once. Returns the subject of the latest line, if any, so that a recovery can be logged.
+    /// Allows the next line at once. Returns the subject of the latest line, if any, so that a
+    /// recovery can be logged.
     pub(crate) fn reset(&self) -> Option<Subject> {
         self.0.lock().take().map(|window| window.subject)
     }

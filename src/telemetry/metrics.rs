@@ -1,7 +1,8 @@
 //! The Prometheus metrics registry.
 //!
-//! Label values are route names or fixed strings, never client input, so cardinality is bounded. The request path uses
-//! [`RouteMetrics`] and [`StoreMetrics`], which hold their series directly and need no label lookups.
+//! Label values are route names or fixed strings, never client input, so cardinality is bounded.
+//! The request path uses [`RouteMetrics`] and [`StoreMetrics`], which hold their series directly
+//! and need no label lookups.
 
 mod label_values;
 mod process;
@@ -23,7 +24,9 @@ use prometheus_client::{
 };
 
 pub(crate) use self::{
-    label_values::{Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase},
+    label_values::{
+        Limit, ProbeVerdict, RequestOutcome, ResolvedBy, StoreErrorKind, StoreOp, UpstreamPhase,
+    },
     route::{RouteEvent, RouteMetrics, RouteTotals},
     series::{GaugeGuard, Sample},
 };
@@ -44,8 +47,8 @@ pub struct Metrics {
     /// The time at which all counters were zero.
     pub(crate) started_at: WallMillis,
     route_families: RouteFamilies,
-    /// Entries outlive a reload that removes the route, because its requests may still be running and the route may be
-    /// added again.
+    /// Entries outlive a reload that removes the route, because its requests may still be running
+    /// and the route may be added again.
     routes: Mutex<HashMap<RouteKey, Arc<RouteMetrics>>>,
     /// Failed upstream requests.
     pub(crate) upstream_failures: PerLabel<UpstreamPhase, Counter>,
@@ -61,7 +64,8 @@ pub struct Metrics {
     reloaded_at: Gauge<f64, AtomicU64>,
 }
 
-/// The values of the `method` label. The last one stands for all others, because clients can invent methods.
+/// The values of the `method` label. The last one stands for all others, because clients can invent
+/// methods.
 const METHODS: [&str; 6] = ["GET", "POST", "PUT", "PATCH", "DELETE", "other"];
 
 /// The `route` label for requests that were rejected before routing.
@@ -72,24 +76,40 @@ impl Metrics {
     pub fn new() -> Arc<Self> {
         let mut registry = Registry::default();
         registry.register_collector(Box::new(Sampler(process::samples)));
-        let build = register(&mut registry, "oncegate_build_info", "Version and commit of this build; always 1");
+        let build = register(
+            &mut registry,
+            "oncegate_build_info",
+            "Version and commit of this build; always 1",
+        );
         let commit = option_env!("ONCEGATE_COMMIT").unwrap_or("unknown");
-        series::<Gauge>(&build, &[("version", env!("CARGO_PKG_VERSION")), ("commit", commit)]).set(1);
+        series::<Gauge>(
+            &build,
+            &[("version", env!("CARGO_PKG_VERSION")), ("commit", commit)],
+        )
+        .set(1);
         let failures = register(
             &mut registry,
             "oncegate_upstream_failures",
             "Failed upstream requests, by the phase in which they failed",
         );
-        let limits =
-            register(&mut registry, "oncegate_limits_reached", "Requests rejected because a limit was reached");
-        let ignored_keys =
-            register(&mut registry, "oncegate_ignored_keys", "Requests with a key that were forwarded unprotected");
+        let limits = register(
+            &mut registry,
+            "oncegate_limits_reached",
+            "Requests rejected because a limit was reached",
+        );
+        let ignored_keys = register(
+            &mut registry,
+            "oncegate_ignored_keys",
+            "Requests with a key that were forwarded unprotected",
+        );
         let metrics = Self {
             route_families: RouteFamilies::register(&mut registry),
             started_at: timestamp::now(),
             routes: Mutex::default(),
             // All routes share one upstream, so the `upstream` label is constant.
-            upstream_failures: PerLabel::new(|phase| series(&failures, &[("upstream", "default"), ("phase", phase)])),
+            upstream_failures: PerLabel::new(|phase| {
+                series(&failures, &[("upstream", "default"), ("phase", phase)])
+            }),
             limits_reached: PerLabel::new(|limit| series(&limits, &[("limit", limit)])),
             ignored_keys: METHODS.map(|method| series(&ignored_keys, &[("method", method)])),
             unparsable_requests: register(
@@ -100,7 +120,8 @@ impl Metrics {
             certificate_expiry: register(
                 &mut registry,
                 "oncegate_tls_certificate_expiry_timestamp_seconds",
-                "Unix time at which a certificate presented to clients, the upstream or the store expires",
+                "Unix time at which a certificate presented to clients, the upstream or the store \
+                 expires",
             ),
             pending_writes: register(
                 &mut registry,
@@ -135,36 +156,61 @@ impl Metrics {
 
     fn route_series(&self, name: &RouteName, mode: Option<Mode>) -> Arc<RouteMetrics> {
         let mut routes = self.routes.lock();
-        let make = || Arc::new(RouteMetrics::new(&self.route_families, &name.0, mode.map_or("none", Mode::as_str)));
+        let make = || {
+            Arc::new(RouteMetrics::new(
+                &self.route_families,
+                &name.0,
+                mode.map_or("none", Mode::as_str),
+            ))
+        };
         Arc::clone(routes.entry((name.clone(), mode)).or_insert_with(make))
     }
 
     /// Returns the totals of each route that has enforced idempotency since startup, by route name.
     pub fn route_totals(&self) -> BTreeMap<String, RouteTotals> {
         let routes = self.routes.lock();
-        let enforcing = routes.iter().filter(|((_, mode), _)| *mode == Some(Mode::Enforce));
-        enforcing.map(|((name, _), metrics)| (name.to_string(), metrics.totals())).collect()
+        let enforcing = routes
+            .iter()
+            .filter(|((_, mode), _)| *mode == Some(Mode::Enforce));
+        enforcing
+            .map(|((name, _), metrics)| (name.to_string(), metrics.totals()))
+            .collect()
     }
 
     /// Returns the names of all routes that have been configured since startup, and `_none`.
     pub fn route_labels(&self) -> BTreeSet<Arc<str>> {
-        self.routes.lock().keys().map(|(name, _)| Arc::clone(&name.0)).chain([NO_ROUTE.into()]).collect()
+        self.routes
+            .lock()
+            .keys()
+            .map(|(name, _)| Arc::clone(&name.0))
+            .chain([NO_ROUTE.into()])
+            .collect()
     }
 
     /// Returns the names of all routes that have been in shadow mode since startup.
     pub fn shadow_routes(&self) -> BTreeSet<Arc<str>> {
         let routes = self.routes.lock();
-        routes.keys().filter(|(_, mode)| *mode == Some(Mode::Shadow)).map(|(name, _)| Arc::clone(&name.0)).collect()
+        routes
+            .keys()
+            .filter(|(_, mode)| *mode == Some(Mode::Shadow))
+            .map(|(name, _)| Arc::clone(&name.0))
+            .collect()
     }
 
-    /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as `_none`, so that stored
-    /// data cannot create new series.
+    /// Counts an unknown outcome resolved by an operator. An unrecognized `route` is counted as
+    /// `_none`, so that stored data cannot create new series.
     pub fn record_operator_resolution(&self, route: Option<&str>) {
         let known = route.and_then(|route| {
             let routes = self.routes.lock();
-            routes.iter().find(|((name, _), _)| &*name.0 == route).map(|(_, series)| Arc::clone(series))
+            routes
+                .iter()
+                .find(|((name, _), _)| &*name.0 == route)
+                .map(|(_, series)| Arc::clone(series))
         });
-        known.unwrap_or_else(|| self.no_route()).resolved.inc(ResolvedBy::Operator);
+        known
+            .unwrap_or_else(|| self.no_route())
+            .resolved
+            .inc(ResolvedBy::Operator);
     }
 
     /// Registers the store metrics with the given `backend` label. Call this only once.
@@ -172,10 +218,13 @@ impl Metrics {
         StoreMetrics::register(&mut self.registry.lock(), backend)
     }
 
-    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with that label, so that
-    /// the caller can warn once per method.
+    /// Counts a request whose key was ignored. Returns its `method` label if it is the first with
+    /// that label, so that the caller can warn once per method.
     pub fn record_ignored_key(&self, method: &http::Method) -> Option<&'static str> {
-        let index = METHODS.iter().position(|name| method == name).unwrap_or(METHODS.len() - 1);
+        let index = METHODS
+            .iter()
+            .position(|name| method == name)
+            .unwrap_or(METHODS.len() - 1);
         let previous_count = self.ignored_keys[index].inc();
         (previous_count == 0).then_some(METHODS[index])
     }
@@ -189,7 +238,8 @@ impl Metrics {
         }
     }
 
-    /// Replaces all certificate expiry gauges. An item is a section, such as `server.tls`, and a Unix time.
+    /// Replaces all certificate expiry gauges. An item is a section, such as `server.tls`, and a
+    /// Unix time.
     pub fn set_certificate_expiry<'a>(&self, expiry_times: impl Iterator<Item = (&'a str, i64)>) {
         self.certificate_expiry.clear();
         for (section, expires_at) in expiry_times {
@@ -199,10 +249,13 @@ impl Metrics {
 
     /// Registers a callback that provides samples on each scrape.
     pub fn register_sampler(&self, sample: impl Fn() -> Vec<Sample> + Send + Sync + 'static) {
-        self.registry.lock().register_collector(Box::new(Sampler(sample)));
+        self.registry
+            .lock()
+            .register_collector(Box::new(Sampler(sample)));
     }
 
-    /// Returns the content type and body for `/metrics`: OpenMetrics if `accept` lists it, else Prometheus text.
+    /// Returns the content type and body for `/metrics`: OpenMetrics if `accept` lists it, else
+    /// Prometheus text.
     pub fn encode(&self, accept: Option<&str>) -> (&'static str, String) {
         let registry = self.registry.lock();
         let mut text = String::with_capacity(16 << 10);
@@ -234,17 +287,24 @@ impl StoreMetrics {
             "Store operation latency",
             overhead_histogram,
         );
-        let errors =
-            register(registry, "oncegate_store_errors", "Failed store operations, by operation and error kind");
+        let errors = register(
+            registry,
+            "oncegate_store_errors",
+            "Failed store operations, by operation and error kind",
+        );
         let up = register(
             registry,
             "oncegate_store_up",
             "1 if the store responded to the latest once-per-second check, otherwise 0",
         );
         Self {
-            operations: PerLabel::new(|op| series(&operations, &[("op", op), ("backend", backend)])),
+            operations: PerLabel::new(|op| {
+                series(&operations, &[("op", op), ("backend", backend)])
+            }),
             errors: PerLabel::new(|op| {
-                PerLabel::new(|kind| series(&errors, &[("op", op), ("kind", kind), ("backend", backend)]))
+                PerLabel::new(|kind| {
+                    series(&errors, &[("op", op), ("kind", kind), ("backend", backend)])
+                })
             }),
             up: series(&up, &[("backend", backend)]),
         }
@@ -278,7 +338,10 @@ mod tests {
 
     #[track_caller]
     fn assert_has(text: &str, line: &str) {
-        assert!(text.lines().any(|actual| actual == line), "no line {line} in:\n{text}");
+        assert!(
+            text.lines().any(|actual| actual == line),
+            "no line {line} in:\n{text}"
+        );
     }
 
     #[test]
@@ -290,55 +353,96 @@ mod tests {
             let label: &str = outcome.into();
             assert_has(
                 &text,
-                &format!("oncegate_requests_total{{route=\"pay\",mode=\"enforce\",outcome=\"{label}\"}} 0"),
+                &format!(
+                    "oncegate_requests_total{{route=\"pay\",mode=\"enforce\",outcome=\"{label}\"}} \
+                     0"
+                ),
             );
         }
-        assert_has(&text, "oncegate_duplicates_prevented_total{route=\"pay\"} 0");
-        assert_has(&text, "oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"} 0");
+        assert_has(
+            &text,
+            "oncegate_duplicates_prevented_total{route=\"pay\"} 0",
+        );
+        assert_has(
+            &text,
+            "oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"} 0",
+        );
         assert_has(&text, "oncegate_executions_in_flight{route=\"pay\"} 0");
     }
 
     #[test]
     fn same_route_shares_counters() {
         let metrics = Metrics::new();
-        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
-        metrics.route(&"pay".into(), Mode::Enforce).record_outcome(RequestOutcome::Waited, Duration::from_micros(70));
-        assert_has(&scrape(&metrics), "oncegate_duplicates_prevented_total{route=\"pay\"} 2");
+        metrics
+            .route(&"pay".into(), Mode::Enforce)
+            .record_outcome(RequestOutcome::Replayed, Duration::from_micros(70));
+        metrics
+            .route(&"pay".into(), Mode::Enforce)
+            .record_outcome(RequestOutcome::Waited, Duration::from_micros(70));
+        assert_has(
+            &scrape(&metrics),
+            "oncegate_duplicates_prevented_total{route=\"pay\"} 2",
+        );
     }
 
     #[test]
     fn histogram_buckets_are_inclusive_and_cumulative() {
         let metrics = Metrics::new();
         let series = metrics.route(&"pay".into(), Mode::Enforce);
-        for elapsed in [Duration::from_micros(50), Duration::from_micros(51), Duration::from_secs(2)] {
+        for elapsed in [
+            Duration::from_micros(50),
+            Duration::from_micros(51),
+            Duration::from_secs(2),
+        ] {
             series.record_outcome(RequestOutcome::Executed, elapsed);
         }
         let text = scrape(&metrics);
-        let bucket =
-            |le: &str| format!("oncegate_overhead_seconds_bucket{{route=\"pay\",outcome=\"executed\",le=\"{le}\"}}");
+        let bucket = |le: &str| {
+            format!(
+                "oncegate_overhead_seconds_bucket{{route=\"pay\",outcome=\"executed\",le=\"{le}\"}}"
+            )
+        };
         assert_has(&text, &format!("{} 1", bucket("5e-05")));
         assert_has(&text, &format!("{} 2", bucket("0.0001")));
         assert_has(&text, &format!("{} 2", bucket("1")));
         assert_has(&text, &format!("{} 3", bucket("+Inf")));
-        assert_has(&text, "oncegate_overhead_seconds_count{route=\"pay\",outcome=\"executed\"} 3");
-        assert_has(&text, "oncegate_overhead_seconds_sum{route=\"pay\",outcome=\"executed\"} 2.000101");
+        assert_has(
+            &text,
+            "oncegate_overhead_seconds_count{route=\"pay\",outcome=\"executed\"} 3",
+        );
+        assert_has(
+            &text,
+            "oncegate_overhead_seconds_sum{route=\"pay\",outcome=\"executed\"} 2.000101",
+        );
     }
 
     #[test]
     fn in_flight_gauge_decrements_on_drop() {
         let metrics = Metrics::new();
         let series = metrics.route(&"pay".into(), Mode::Enforce);
-        let running = [GaugeGuard::increment(&series.executing), GaugeGuard::increment(&series.executing)];
-        assert_has(&scrape(&metrics), "oncegate_executions_in_flight{route=\"pay\"} 2");
+        let running = [
+            GaugeGuard::increment(&series.executing),
+            GaugeGuard::increment(&series.executing),
+        ];
+        assert_has(
+            &scrape(&metrics),
+            "oncegate_executions_in_flight{route=\"pay\"} 2",
+        );
         drop(running);
-        assert_has(&scrape(&metrics), "oncegate_executions_in_flight{route=\"pay\"} 0");
+        assert_has(
+            &scrape(&metrics),
+            "oncegate_executions_in_flight{route=\"pay\"} 0",
+        );
     }
 
     #[test]
     fn route_label_is_escaped() {
         let metrics = Metrics::new();
         let _series = metrics.route(&"a\"} 1\nb\\".into(), Mode::Enforce);
-        assert_has(&scrape(&metrics), "oncegate_waiters{route=\"a\\\"} 1\\nb\\\\\"} 0");
+        assert_has(
+            &scrape(&metrics),
+            "oncegate_waiters{route=\"a\\\"} 1\\nb\\\\\"} 0",
+        );
     }
 
     #[test]
@@ -347,13 +451,18 @@ mod tests {
         metrics.record_operator_resolution(Some("removed-route"));
         let text = scrape(&metrics);
         assert!(!text.contains("removed-route"), "{text}");
-        assert_has(&text, "oncegate_unknown_resolved_total{route=\"_none\",by=\"operator\"} 1");
+        assert_has(
+            &text,
+            "oncegate_unknown_resolved_total{route=\"_none\",by=\"operator\"} 1",
+        );
     }
 
     #[test]
     fn accept_header_selects_openmetrics() {
         let metrics = Metrics::new();
-        let (kind, text) = metrics.encode(Some("application/openmetrics-text;version=1.0.0,text/plain;q=0.5"));
+        let (kind, text) = metrics.encode(Some(
+            "application/openmetrics-text;version=1.0.0,text/plain;q=0.5",
+        ));
         assert!(kind.starts_with("application/openmetrics-text"), "{kind}");
         assert!(text.ends_with("# EOF\n"), "{text}");
         let (kind, text) = metrics.encode(Some("*/*"));
@@ -364,9 +473,24 @@ mod tests {
     #[test]
     fn build_and_process_metrics_are_exported() {
         let text = scrape(&Metrics::new());
-        assert!(text.contains(concat!("oncegate_build_info{version=\"", env!("CARGO_PKG_VERSION"), "\"")), "{text}");
-        for name in ["process_resident_memory_bytes", "process_open_fds", "process_start_time_seconds"] {
-            assert!(text.lines().any(|line| line.starts_with(&format!("{name} "))), "no {name} in:\n{text}");
+        assert!(
+            text.contains(concat!(
+                "oncegate_build_info{version=\"",
+                env!("CARGO_PKG_VERSION"),
+                "\""
+            )),
+            "{text}"
+        );
+        for name in [
+            "process_resident_memory_bytes",
+            "process_open_fds",
+            "process_start_time_seconds",
+        ] {
+            assert!(
+                text.lines()
+                    .any(|line| line.starts_with(&format!("{name} "))),
+                "no {name} in:\n{text}"
+            );
         }
         assert_has(&text, "oncegate_config_last_reload_successful 1");
     }

@@ -1,9 +1,10 @@
 //! Exports OpenTelemetry traces of protected requests over OTLP/HTTP.
 //!
-//! Requires the `otlp` cargo feature. Without it, the same types exist as no-ops. Unprotected requests are not traced,
-//! and their `traceparent` is forwarded unchanged.
+//! Requires the `otlp` cargo feature. Without it, the same types exist as no-ops. Unprotected
+//! requests are not traced, and their `traceparent` is forwarded unchanged.
 //!
-//! The OpenTelemetry crates provide spans, sampling, batching and encoding. [`crate::http_client`] sends the batches.
+//! The OpenTelemetry crates provide spans, sampling, batching and encoding. [`crate::http_client`]
+//! sends the batches.
 
 use http::{Method, StatusCode, Version};
 use tokio::time::Instant;
@@ -39,24 +40,39 @@ pub struct Settings {
     pub endpoint: Option<String>,
 }
 
-/// The environment variables that set the collector's URL, in order of precedence. The first holds a full URL and the
-/// second a base URL.
-pub(crate) const ENDPOINT_VARS: [&str; 2] = ["OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"];
+/// The environment variables that set the collector's URL, in order of precedence. The first holds
+/// a full URL and the second a base URL.
+pub(crate) const ENDPOINT_VARS: [&str; 2] = [
+    "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT",
+    "OTEL_EXPORTER_OTLP_ENDPOINT",
+];
 
 /// Returns the first of [`ENDPOINT_VARS`] that is set, unless export is disabled.
 fn endpoint_variable() -> Option<&'static str> {
-    if is_disabled() { None } else { ENDPOINT_VARS.into_iter().find(|name| env_var(name).is_some()) }
+    if is_disabled() {
+        None
+    } else {
+        ENDPOINT_VARS
+            .into_iter()
+            .find(|name| env_var(name).is_some())
+    }
 }
 
 /// Whether the environment turns export off.
 fn is_disabled() -> bool {
-    let disabled = env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    disabled || env_var("OTEL_TRACES_EXPORTER").is_some_and(|value| value.eq_ignore_ascii_case("none"))
+    let disabled =
+        env_var("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    disabled
+        || env_var("OTEL_TRACES_EXPORTER").is_some_and(|value| value.eq_ignore_ascii_case("none"))
 }
 
-/// Reads an environment variable, treating an empty value as unset as the OpenTelemetry specification requires.
+/// Reads an environment variable, treating an empty value as unset as the OpenTelemetry
+/// specification requires.
 fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().map(|value| value.trim().to_owned()).filter(|value| !value.is_empty())
+    std::env::var(name)
+        .ok()
+        .map(|value| value.trim().to_owned())
+        .filter(|value| !value.is_empty())
 }
 
 /// The data needed to start a request's span.

@@ -1,7 +1,7 @@
 //! Per-route counts of shadow mode results, for the report and the metrics.
 //!
-//! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the results of several
-//! instances and across restarts.
+//! Results are also logged with target [`LOG_TARGET`], so that `oncegate report` can add up the
+//! results of several instances and across restarts.
 
 use std::collections::BTreeMap;
 
@@ -22,8 +22,8 @@ pub(crate) struct ShadowRegistry {
 }
 
 impl ShadowRegistry {
-    /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the upstream did not
-    /// respond.
+    /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the
+    /// upstream did not respond.
     pub(crate) fn record_verdict(
         &self,
         route: &RouteName,
@@ -32,7 +32,8 @@ impl ShadowRegistry {
         status: Option<StatusCode>,
     ) {
         let status = status.map(|status| status.as_u16());
-        // For a duplicate, `first` is the outcome of the first request with its key. Otherwise it is empty.
+        // For a duplicate, `first` is the outcome of the first request with its key. Otherwise it
+        // is empty.
         let (label, reason, first) = (verdict.label(), verdict.reason(), verdict.first_outcome());
         self.update(route, |stats| {
             stats.add(label, reason, &first, status);
@@ -68,7 +69,9 @@ impl ShadowRegistry {
             (NOT_OBSERVED, stats.not_observed),
         ];
         let help = "Requests on shadow routes, by the action that enforce mode would have taken";
-        let sample = |sum| Sample::counter("oncegate_shadow_verdicts", help, sum as f64).with_label("route", route);
+        let sample = |sum| {
+            Sample::counter("oncegate_shadow_verdicts", help, sum as f64).with_label("route", route)
+        };
         sums.map(|(verdict, sum)| sample(sum).with_label("verdict", verdict))
     }
 

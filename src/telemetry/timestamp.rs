@@ -1,4 +1,5 @@
-//! Wall-clock timestamps in RFC 3339 format, for display only. Leases and expiry use the store's clock.
+//! Wall-clock timestamps in RFC 3339 format, for display only. Leases and expiry use the store's
+//! clock.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,7 +7,9 @@ use crate::idempotency::WallMillis;
 
 /// Returns the current wall-clock time, clamped to 1970 or later.
 pub(crate) fn now() -> WallMillis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
     WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
@@ -27,7 +30,11 @@ pub(crate) fn rfc3339_seconds(at: WallMillis) -> String {
 
 /// Like [`rfc3339_seconds`], for a time in Unix seconds. A time before 1970 is clamped.
 pub(crate) fn format_unix(seconds: i64) -> String {
-    rfc3339_seconds(WallMillis(u64::try_from(seconds).unwrap_or_default().saturating_mul(1000)))
+    rfc3339_seconds(WallMillis(
+        u64::try_from(seconds)
+            .unwrap_or_default()
+            .saturating_mul(1000),
+    ))
 }
 
 /// Formatting a time after the year 9999 would panic, and a stored record can contain any value.
@@ -53,7 +60,10 @@ mod tests {
             (u64::MAX, "9999-12-31T23:59:59.999Z"),
         ] {
             assert_eq!(rfc3339(WallMillis(millis)), text);
-            assert_eq!(rfc3339_seconds(WallMillis(millis)), format!("{}Z", &text[..19]));
+            assert_eq!(
+                rfc3339_seconds(WallMillis(millis)),
+                format!("{}Z", &text[..19])
+            );
         }
     }
 }

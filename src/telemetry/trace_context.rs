@@ -32,10 +32,11 @@ impl TraceContext {
         Self::parse(value.as_bytes().trim_ascii())
     }
 
-    /// Parses a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. Versions above 00 may append
-    /// more dash-separated fields, which are ignored.
+    /// Parses a value such as `00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01`. Versions
+    /// above 00 may append more dash-separated fields, which are ignored.
     pub fn parse(text: &[u8]) -> Option<Self> {
-        // Byte ranges: version 0..2, trace ID 3..35, parent ID 36..52, flags 53..55, with a dash between each.
+        // Byte ranges: version 0..2, trace ID 3..35, parent ID 36..52, flags 53..55, with a dash
+        // between each.
         let (fixed, rest) = text.split_at_checked(55)?;
         let [version] = decode_hex(&fixed[..2])?;
         let valid_suffix = rest.is_empty() || (version > 0 && rest.starts_with(b"-"));
@@ -46,7 +47,11 @@ impl TraceContext {
         let parent: [u8; 8] = decode_hex(&fixed[36..52])?;
         let [flags] = decode_hex(&fixed[53..])?;
         let ids_nonzero = trace != [0; 16] && parent != [0; 8];
-        ids_nonzero.then_some(Self { trace: TraceId(trace), parent, sampled: flags & 1 == 1 })
+        ids_nonzero.then_some(Self {
+            trace: TraceId(trace),
+            parent,
+            sampled: flags & 1 == 1,
+        })
     }
 }
 
@@ -70,12 +75,16 @@ mod tests {
         for line in lines {
             headers.append("traceparent", HeaderValue::from_str(line).unwrap());
         }
-        TraceContext::from_headers(&headers).map(|context| format!("{} {}", context.trace, context.sampled))
+        TraceContext::from_headers(&headers)
+            .map(|context| format!("{} {}", context.trace, context.sampled))
     }
 
     #[test]
     fn valid_header_yields_trace_id_and_sampled_flag() {
-        assert_eq!(parse_headers(&[VALID]).as_deref(), Some("4bf92f3577b34da6a3ce929d0e0e4736 true"));
+        assert_eq!(
+            parse_headers(&[VALID]).as_deref(),
+            Some("4bf92f3577b34da6a3ce929d0e0e4736 true")
+        );
         assert_eq!(
             parse_headers(&[&VALID.replace("-01", "-00")]).as_deref(),
             Some("4bf92f3577b34da6a3ce929d0e0e4736 false")
@@ -116,8 +125,15 @@ mod tests {
 
     #[test]
     fn context_round_trips() {
-        for line in [VALID, &VALID.replace("-01", "-00"), "00-00000000000000000000000000000001-000000000000000a-01"] {
-            assert_eq!(TraceContext::parse(line.as_bytes()).unwrap().to_string(), line);
+        for line in [
+            VALID,
+            &VALID.replace("-01", "-00"),
+            "00-00000000000000000000000000000001-000000000000000a-01",
+        ] {
+            assert_eq!(
+                TraceContext::parse(line.as_bytes()).unwrap().to_string(),
+                line
+            );
         }
     }
 }

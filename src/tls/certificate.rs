@@ -35,7 +35,9 @@ impl Validity {
             ExpiryStatus::NotYetValid
         } else if remaining < 0 {
             ExpiryStatus::Expired
-        } else if remaining < EXPIRY_WARNING_SECONDS && remaining < self.not_after.saturating_sub(self.not_before) / 3 {
+        } else if remaining < EXPIRY_WARNING_SECONDS
+            && remaining < self.not_after.saturating_sub(self.not_before) / 3
+        {
             ExpiryStatus::ExpiringSoon
         } else {
             ExpiryStatus::Valid
@@ -43,7 +45,8 @@ impl Validity {
     }
 }
 
-/// The identity in a certificate: its first URI `subjectAltName` if that is non-empty, and otherwise its subject.
+/// The identity in a certificate: its first URI `subjectAltName` if that is non-empty, and
+/// otherwise its subject.
 ///
 /// A renewed certificate with the same name has the same identity.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -55,8 +58,8 @@ pub enum Identity {
 }
 
 impl Identity {
-    /// Returns an unambiguous encoding of the identity, in which every part is length-prefixed. Record IDs are
-    /// derived from it, so it must never change.
+    /// Returns an unambiguous encoding of the identity, in which every part is length-prefixed.
+    /// Record IDs are derived from it, so it must never change.
     pub fn encoded(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let mut append = |text: &[u8]| {
@@ -84,7 +87,10 @@ impl Identity {
 pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let validity = certificate.validity();
-    Some(Validity { not_before: validity.not_before.timestamp(), not_after: validity.not_after.timestamp() })
+    Some(Validity {
+        not_before: validity.not_before.timestamp(),
+        not_after: validity.not_after.timestamp(),
+    })
 }
 
 /// Returns the identity, or `None` if the certificate has none or cannot be parsed.
@@ -92,17 +98,20 @@ pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     // A duplicate or malformed `subjectAltName` extension yields no identity.
     if let Some(names) = certificate.subject_alternative_name().ok()? {
-        let uri = names
-            .value
-            .general_names
-            .iter()
-            .find_map(|name| if let GeneralName::URI(uri) = name { Some((*uri).to_owned()) } else { None });
+        let uri = names.value.general_names.iter().find_map(|name| {
+            if let GeneralName::URI(uri) = name {
+                Some((*uri).to_owned())
+            } else {
+                None
+            }
+        });
         if let Some(uri) = uri.filter(|uri| !uri.is_empty()) {
             return Some(Identity::Uri(uri));
         }
     }
     // Use the decoded text, because a CA may choose another ASN.1 string type on renewal.
-    let value = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| match attribute.as_str() {
+    let value = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| match attribute.as_str()
+    {
         Ok(text) => text.as_bytes().to_vec(),
         Err(_) => attribute.attr_value().data.to_vec(),
     };
@@ -121,8 +130,14 @@ mod tests {
     /// Record IDs are derived from these bytes.
     #[test]
     fn encoded_identity_is_stable_across_versions() {
-        assert_eq!(Identity::Uri("u".into()).encoded(), b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u");
+        assert_eq!(
+            Identity::Uri("u".into()).encoded(),
+            b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u"
+        );
         let subject = Identity::Subject(vec![("2.5".into(), b"v".to_vec())]).encoded();
-        assert_eq!(subject, b"\0\0\0\0\0\0\0\x07subject\0\0\0\0\0\0\0\x032.5\0\0\0\0\0\0\0\x01v");
+        assert_eq!(
+            subject,
+            b"\0\0\0\0\0\0\0\x07subject\0\0\0\0\0\0\0\x032.5\0\0\0\0\0\0\0\x01v"
+        );
     }
 }

@@ -1,13 +1,15 @@
 //! TLS termination for the listener, with optional client certificates and certificate reloading.
 //!
-//! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are enabled, so that every
-//! connection's certificate is verified.
+//! HTTP/2 is negotiated with ALPN. Session resumption is disabled when client certificates are
+//! enabled, so that every connection's certificate is verified.
 
 use std::{io, path::PathBuf, sync::Arc};
 
 use rustls::{
     ServerConfig,
-    server::{NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    server::{
+        NoClientAuth, NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier,
+    },
 };
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
@@ -41,9 +43,17 @@ pub struct Pem {
 
 impl Pem {
     fn reload(&self) -> Result<Self, ReloadError> {
-        let Some(file) = &self.file else { return Ok(self.clone()) };
-        let unreadable = |error| ReloadError { file: file.clone(), reason: format!("cannot read the file: {error}") };
-        Ok(Self { bytes: std::fs::read(file).map_err(unreadable)?, file: Some(file.clone()) })
+        let Some(file) = &self.file else {
+            return Ok(self.clone());
+        };
+        let unreadable = |error| ReloadError {
+            file: file.clone(),
+            reason: format!("cannot read the file: {error}"),
+        };
+        Ok(Self {
+            bytes: std::fs::read(file).map_err(unreadable)?,
+            file: Some(file.clone()),
+        })
     }
 }
 
@@ -60,8 +70,8 @@ pub struct ServerSettings {
     pub client_auth: ClientAuth,
 }
 
-/// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings are. `Debug` omits the
-/// settings, which include the private key.
+/// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings
+/// are. `Debug` omits the settings, which include the private key.
 #[derive(Clone, derive_more::Debug)]
 #[debug("Server {{ validity: {validity:?}, .. }}")]
 pub struct Server {
@@ -94,7 +104,8 @@ pub struct Accepted<S> {
     pub stream: Box<TlsStream<S>>,
     /// Whether ALPN selected HTTP/2.
     pub h2: bool,
-    /// The identity in the verified client certificate. `None` if there is no certificate or it has no name.
+    /// The identity in the verified client certificate. `None` if there is no certificate or it has
+    /// no name.
     pub identity: Option<Identity>,
 }
 
@@ -102,12 +113,15 @@ impl Server {
     /// Creates a server.
     ///
     /// # Errors
-    /// Fails if a setting is missing or cannot be parsed, or the key does not match the certificate.
+    /// Fails if a setting is missing or cannot be parsed, or the key does not match the
+    /// certificate.
     pub fn new(settings: ServerSettings) -> Result<Self, SettingsError> {
         let invalid = |setting, reason: String| SettingsError { setting, reason };
-        let chain = certificates(&settings.cert.bytes).map_err(|reason| invalid(Setting::Cert, reason))?;
+        let chain =
+            certificates(&settings.cert.bytes).map_err(|reason| invalid(Setting::Cert, reason))?;
         let validity = chain.first().and_then(|leaf| certificate::validity(leaf));
-        let key = private_key(&settings.key.bytes).map_err(|reason| invalid(Setting::Key, reason))?;
+        let key =
+            private_key(&settings.key.bytes).map_err(|reason| invalid(Setting::Key, reason))?;
         let verifier = verifier(&settings)?;
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
@@ -116,7 +130,10 @@ impl Server {
             .with_single_cert(chain, key)
             .map_err(|error| {
                 if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                    invalid(Setting::Key, "the private key does not match the certificate".to_owned())
+                    invalid(
+                        Setting::Key,
+                        "the private key does not match the certificate".to_owned(),
+                    )
                 } else {
                     invalid(Setting::Cert, error.to_string())
                 }
@@ -126,7 +143,11 @@ impl Server {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
-        Ok(Self { settings: Arc::new(settings), validity, config: Arc::new(config) })
+        Ok(Self {
+            settings: Arc::new(settings),
+            validity,
+            config: Arc::new(config),
+        })
     }
 
     /// Returns the certificate's validity period, or `None` if it cannot be parsed.
@@ -134,12 +155,18 @@ impl Server {
         self.validity
     }
 
-    /// Rereads the PEM files with blocking I/O. Returns a new server, or `None` if they are unchanged.
+    /// Rereads the PEM files with blocking I/O. Returns a new server, or `None` if they are
+    /// unchanged.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid, or the key does not match the certificate.
     pub fn reload(&self) -> Result<Option<Self>, ReloadError> {
-        let ServerSettings { cert, key, client_ca, client_auth } = &*self.settings;
+        let ServerSettings {
+            cert,
+            key,
+            client_ca,
+            client_auth,
+        } = &*self.settings;
         let settings = ServerSettings {
             cert: cert.reload()?,
             key: key.reload()?,
@@ -150,16 +177,24 @@ impl Server {
             return Ok(None);
         }
         let files = self.settings.clone();
-        Self::new(settings).map(Some).map_err(|SettingsError { setting, reason }| {
-            let pem = match setting {
-                Setting::Ca => files.client_ca.as_ref(),
-                Setting::Key => Some(&files.key),
-                Setting::Cert | Setting::ServerName => Some(&files.cert),
-            };
-            // Inline PEM has not changed, so an error in it, such as a key mismatch, is reported for the certificate.
-            let file = pem.and_then(|pem| pem.file.clone()).or_else(|| files.cert.file.clone());
-            ReloadError { file: file.unwrap_or_default(), reason }
-        })
+        Self::new(settings)
+            .map(Some)
+            .map_err(|SettingsError { setting, reason }| {
+                let pem = match setting {
+                    Setting::Ca => files.client_ca.as_ref(),
+                    Setting::Key => Some(&files.key),
+                    Setting::Cert | Setting::ServerName => Some(&files.cert),
+                };
+                // Inline PEM has not changed, so an error in it, such as a key mismatch, is
+                // reported for the certificate.
+                let file = pem
+                    .and_then(|pem| pem.file.clone())
+                    .or_else(|| files.cert.file.clone());
+                ReloadError {
+                    file: file.unwrap_or_default(),
+                    reason,
+                }
+            })
     }
 
     /// Performs the TLS handshake on `stream`. The caller must apply a timeout.
@@ -170,17 +205,28 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = Box::new(TlsAcceptor::from(Arc::clone(&self.config)).accept(stream).await?);
+        let stream = Box::new(
+            TlsAcceptor::from(Arc::clone(&self.config))
+                .accept(stream)
+                .await?,
+        );
         let session = stream.get_ref().1;
         let h2 = session.alpn_protocol() == Some(ALPN_H2);
         let leaf = session.peer_certificates().and_then(|chain| chain.first());
         let identity = leaf.and_then(|leaf| certificate::identity(leaf));
-        Ok(Accepted { stream, h2, identity })
+        Ok(Accepted {
+            stream,
+            h2,
+            identity,
+        })
     }
 }
 
 fn verifier(settings: &ServerSettings) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
-    let invalid = |reason: String| SettingsError { setting: Setting::Ca, reason };
+    let invalid = |reason: String| SettingsError {
+        setting: Setting::Ca,
+        reason,
+    };
     if settings.client_auth == ClientAuth::None {
         return Ok(Arc::new(NoClientAuth));
     }
@@ -188,7 +234,11 @@ fn verifier(settings: &ServerSettings) -> Result<Arc<dyn ClientCertVerifier>, Se
     let ca = settings.client_ca.as_ref().ok_or_else(missing)?;
     let roots = super::roots(Some(&ca.bytes))?;
     let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    let builder = if settings.client_auth == ClientAuth::Optional { builder.allow_unauthenticated() } else { builder };
+    let builder = if settings.client_auth == ClientAuth::Optional {
+        builder.allow_unauthenticated()
+    } else {
+        builder
+    };
     builder.build().map_err(|error| invalid(error.to_string()))
 }
 
@@ -201,15 +251,26 @@ mod tests {
         let mut params = rcgen::CertificateParams::new(vec!["api.test".to_owned()]).unwrap();
         change(&mut params);
         let key = rcgen::KeyPair::generate().unwrap();
-        (params.self_signed(&key).unwrap().pem().into_bytes(), key.serialize_pem().into_bytes())
+        (
+            params.self_signed(&key).unwrap().pem().into_bytes(),
+            key.serialize_pem().into_bytes(),
+        )
     }
 
     fn inline(bytes: &[u8]) -> Pem {
-        Pem { bytes: bytes.to_vec(), file: None }
+        Pem {
+            bytes: bytes.to_vec(),
+            file: None,
+        }
     }
 
     fn settings(cert: &[u8], key: &[u8]) -> ServerSettings {
-        ServerSettings { cert: inline(cert), key: inline(key), client_ca: None, client_auth: ClientAuth::None }
+        ServerSettings {
+            cert: inline(cert),
+            key: inline(key),
+            client_ca: None,
+            client_auth: ClientAuth::None,
+        }
     }
 
     #[test]
@@ -223,8 +284,11 @@ mod tests {
         assert_eq!(invalid_setting(settings(&cert, &cert)), Setting::Key);
         assert_eq!(invalid_setting(settings(&cert, &other)), Setting::Key);
         for client_auth in [ClientAuth::Optional, ClientAuth::Required] {
-            let with =
-                |ca: Option<&[u8]>| ServerSettings { client_ca: ca.map(inline), client_auth, ..settings(&cert, &key) };
+            let with = |ca: Option<&[u8]>| ServerSettings {
+                client_ca: ca.map(inline),
+                client_auth,
+                ..settings(&cert, &key)
+            };
             Server::new(with(Some(&cert))).unwrap();
             assert_eq!(invalid_setting(with(None)), Setting::Ca);
             assert_eq!(invalid_setting(with(Some(b"hello"))), Setting::Ca);
@@ -238,7 +302,10 @@ mod tests {
         let write = |name: &str, bytes: &[u8]| {
             let file = dir.path().join(name);
             std::fs::write(&file, bytes).unwrap();
-            Pem { bytes: bytes.to_vec(), file: Some(file) }
+            Pem {
+                bytes: bytes.to_vec(),
+                file: Some(file),
+            }
         };
         let (cert, key) = self_signed(|_| {});
         let server = Server::new(ServerSettings {
@@ -254,7 +321,10 @@ mod tests {
         let error = server.reload().unwrap_err();
         assert_eq!(
             (error.file, &*error.reason),
-            (dir.path().join("k"), "the private key does not match the certificate")
+            (
+                dir.path().join("k"),
+                "the private key does not match the certificate"
+            )
         );
         write("k", &key);
         let new = server.reload().unwrap().unwrap();
@@ -279,24 +349,43 @@ mod tests {
         use rcgen::{DistinguishedName, DnType, DnValue, SanType};
         let uri = |text: &str| SanType::URI(text.try_into().unwrap());
         let with_uris = |params: &mut rcgen::CertificateParams| {
-            params.subject_alt_names.extend([uri("spiffe://a/one"), uri("spiffe://a/two")]);
+            params
+                .subject_alt_names
+                .extend([uri("spiffe://a/one"), uri("spiffe://a/two")]);
         };
-        assert_eq!(identity_of(with_uris), Some(Identity::Uri("spiffe://a/one".to_owned())));
+        assert_eq!(
+            identity_of(with_uris),
+            Some(Identity::Uri("spiffe://a/one".to_owned()))
+        );
         let cn = |value: DnValue| {
             move |params: &mut rcgen::CertificateParams| {
                 params.distinguished_name = DistinguishedName::new();
-                params.distinguished_name.push(DnType::OrganizationName, "Org");
+                params
+                    .distinguished_name
+                    .push(DnType::OrganizationName, "Org");
                 params.distinguished_name.push(DnType::CommonName, value);
             }
         };
         let expected = subject(&[("2.5.4.10", "Org"), ("2.5.4.3", "me")]);
-        assert_eq!(identity_of(cn(DnValue::Utf8String("me".to_owned()))), expected);
+        assert_eq!(
+            identity_of(cn(DnValue::Utf8String("me".to_owned()))),
+            expected
+        );
         // The ASN.1 string type does not affect the identity.
-        assert_eq!(identity_of(cn(DnValue::PrintableString("me".try_into().unwrap()))), expected);
+        assert_eq!(
+            identity_of(cn(DnValue::PrintableString("me".try_into().unwrap()))),
+            expected
+        );
         // A value containing `, CN=` must not be split into two attributes.
         let crafted = identity_of(cn(DnValue::Utf8String("me, CN=you".to_owned())));
-        assert_eq!(crafted, subject(&[("2.5.4.10", "Org"), ("2.5.4.3", "me, CN=you")]));
-        assert_eq!(identity_of(|params| params.distinguished_name = DistinguishedName::new()), None);
+        assert_eq!(
+            crafted,
+            subject(&[("2.5.4.10", "Org"), ("2.5.4.3", "me, CN=you")])
+        );
+        assert_eq!(
+            identity_of(|params| params.distinguished_name = DistinguishedName::new()),
+            None
+        );
     }
 
     #[test]
@@ -306,6 +395,12 @@ mod tests {
             params.not_after = rcgen::date_time_ymd(2021, 1, 1);
         });
         let server = Server::new(settings(&cert, &key)).unwrap();
-        assert_eq!(server.validity(), Some(Validity { not_before: 1_577_836_800, not_after: 1_609_459_200 }));
+        assert_eq!(
+            server.validity(),
+            Some(Validity {
+                not_before: 1_577_836_800,
+                not_after: 1_609_459_200
+            })
+        );
     }
 }

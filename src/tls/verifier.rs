@@ -1,8 +1,8 @@
-//! Verifies server certificates by other rules than those of the web, for `upstream.tls.verify = false` and for
-//! PostgreSQL's `sslmode`.
+//! Verifies server certificates by other rules than those of the web, for
+//! `upstream.tls.verify = false` and for PostgreSQL's `sslmode`.
 //!
-//! The commands in PostgreSQL's manual create certificates that OpenSSL accepts and rustls does not: X.509 v1,
-//! self-signed and marked as a CA, or with the host only in the common name.
+//! The commands in PostgreSQL's manual create certificates that OpenSSL accepts and rustls does
+//! not: X.509 v1, self-signed and marked as a CA, or with the host only in the common name.
 
 use std::net::IpAddr;
 
@@ -17,10 +17,12 @@ use rustls::{
     server::ParsedCertificate,
 };
 use x509_parser::{
-    certificate::X509Certificate, extensions::GeneralName, prelude::FromDer, time::ASN1Time, x509::X509Version,
+    certificate::X509Certificate, extensions::GeneralName, prelude::FromDer, time::ASN1Time,
+    x509::X509Version,
 };
 
-/// How a client verifies the server's certificate. In every case, the server must prove that it holds the key.
+/// How a client verifies the server's certificate. In every case, the server must prove that it
+/// holds the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verification {
     /// The issuer and the host name, by the rules of the web.
@@ -52,21 +54,37 @@ impl Verifier {
         now: UnixTime,
     ) -> Result<(), Error> {
         let leaf = ParsedCertificate::try_from(leaf)?;
-        verify_server_cert_signed_by_trust_anchor(&leaf, &self.roots, chain, now, self.algorithms.all)
+        verify_server_cert_signed_by_trust_anchor(
+            &leaf,
+            &self.roots,
+            chain,
+            now,
+            self.algorithms.all,
+        )
     }
 
-    /// Returns whether `leaf` is itself trusted, or was signed by a trusted CA that has no name constraints. Only such
-    /// a certificate gets the laxer rules, because they would evade the constraints in a chain.
-    fn is_trusted_directly(&self, der: &CertificateDer<'_>, leaf: &X509Certificate<'_>, now: UnixTime) -> bool {
+    /// Returns whether `leaf` is itself trusted, or was signed by a trusted CA that has no name
+    /// constraints. Only such a certificate gets the laxer rules, because they would evade the
+    /// constraints in a chain.
+    fn is_trusted_directly(
+        &self,
+        der: &CertificateDer<'_>,
+        leaf: &X509Certificate<'_>,
+        now: UnixTime,
+    ) -> bool {
         let is_issuer = |ca: X509Certificate<'_>| {
             matches!(ca.name_constraints(), Ok(None))
-                // A v1 certificate has no extensions, so there is nothing to check but its signature.
+                // A v1 certificate has no extensions, so there is nothing to check but its
+                // signature.
                 && (leaf.version() == X509Version::V1 || self.verify_chain(der, &[], now).is_ok())
                 && is_signed_by(&ca, self.algorithms.all, leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
         };
         let time = ASN1Time::from_timestamp(now.as_secs().cast_signed());
         time.is_ok_and(|time| leaf.validity().is_valid_at(time))
-            && self.trusted.iter().any(|ca| ca == der || parse(ca).is_ok_and(is_issuer))
+            && self
+                .trusted
+                .iter()
+                .any(|ca| ca == der || parse(ca).is_ok_and(is_issuer))
     }
 }
 
@@ -87,7 +105,8 @@ impl ServerCertVerifier for Verifier {
         if !is_direct {
             self.verify_chain(der, chain, now)?;
         }
-        let has_name = ParsedCertificate::try_from(der).is_ok_and(|leaf| verify_server_name(&leaf, host).is_ok())
+        let has_name = ParsedCertificate::try_from(der)
+            .is_ok_and(|leaf| verify_server_name(&leaf, host).is_ok())
             || (is_direct && has_common_name(&leaf, &host.to_str()));
         if has_name || self.verification == Verification::Issuer {
             Ok(ServerCertVerified::assertion())
@@ -104,9 +123,14 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<HandshakeSignatureValid, Error> {
         let signer = parse(certificate)?;
         let is_valid = self.algorithms.mapping.iter().any(|(scheme, algorithms)| {
-            *scheme == signed.scheme && is_signed_by(&signer, algorithms, message, signed.signature())
+            *scheme == signed.scheme
+                && is_signed_by(&signer, algorithms, message, signed.signature())
         });
-        if is_valid { Ok(HandshakeSignatureValid::assertion()) } else { Err(CertificateError::BadSignature.into()) }
+        if is_valid {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
+        }
     }
 
     fn verify_tls13_signature(
@@ -129,7 +153,9 @@ impl ServerCertVerifier for Verifier {
 }
 
 fn parse<'c>(der: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, Error> {
-    X509Certificate::from_der(der).map(|(_, certificate)| certificate).map_err(|_| CertificateError::BadEncoding.into())
+    X509Certificate::from_der(der)
+        .map(|(_, certificate)| certificate)
+        .map_err(|_| CertificateError::BadEncoding.into())
 }
 
 fn is_signed_by(
@@ -139,18 +165,33 @@ fn is_signed_by(
     signature: &[u8],
 ) -> bool {
     let key = &signer.public_key().subject_public_key.data;
-    algorithms.iter().any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
+    algorithms
+        .iter()
+        .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
-/// Returns whether the common name matches `host`, and no alternative name of the host's type overrides it (RFC 6125,
-/// section 6.4.4). A leading `*` stands for one label.
+/// Returns whether the common name matches `host`, and no alternative name of the host's type
+/// overrides it (RFC 6125, section 6.4.4). A leading `*` stands for one label.
 fn has_common_name(leaf: &X509Certificate<'_>, host: &str) -> bool {
     let is_address = host.parse::<IpAddr>().is_ok();
     let overrides = |name: &GeneralName<'_>| {
-        if is_address { matches!(name, GeneralName::IPAddress(_)) } else { matches!(name, GeneralName::DNSName(_)) }
+        if is_address {
+            matches!(name, GeneralName::IPAddress(_))
+        } else {
+            matches!(name, GeneralName::DNSName(_))
+        }
     };
-    let Ok(alternatives) = leaf.subject_alternative_name() else { return false };
-    let Some(Ok(name)) = leaf.subject().iter_common_name().next().map(|name| name.as_str()) else { return false };
+    let Ok(alternatives) = leaf.subject_alternative_name() else {
+        return false;
+    };
+    let Some(Ok(name)) = leaf
+        .subject()
+        .iter_common_name()
+        .next()
+        .map(|name| name.as_str())
+    else {
+        return false;
+    };
     let is_match = match (name.strip_prefix("*."), host.split_once('.')) {
         (Some(domain), Some((_, parent))) if !is_address => domain.eq_ignore_ascii_case(parent),
         _ => name.eq_ignore_ascii_case(host),
@@ -166,17 +207,27 @@ mod tests {
 
     /// Returns whether a trusted, self-signed certificate with these names is accepted for `host`.
     fn accepts(common_name: &str, alternatives: &[&str], expiry_year: i32, host: &str) -> bool {
-        let mut params = CertificateParams::new(Vec::from_iter(alternatives.iter().map(|&name| name.into()))).unwrap();
-        params.distinguished_name.push(DnType::CommonName, common_name);
+        let mut params =
+            CertificateParams::new(Vec::from_iter(alternatives.iter().map(|&name| name.into())))
+                .unwrap();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, common_name);
         params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
-        let der = params.self_signed(&KeyPair::generate().unwrap()).unwrap().der().clone();
+        let der = params
+            .self_signed(&KeyPair::generate().unwrap())
+            .unwrap()
+            .der()
+            .clone();
         let verifier = Verifier {
             verification: Verification::IssuerAndName,
             trusted: vec![der.clone()],
             roots: RootCertStore::empty(),
             algorithms: crate::tls::provider().signature_verification_algorithms,
         };
-        verifier.verify_server_cert(&der, &[], &host.try_into().unwrap(), &[], UnixTime::now()).is_ok()
+        verifier
+            .verify_server_cert(&der, &[], &host.try_into().unwrap(), &[], UnixTime::now())
+            .is_ok()
     }
 
     #[test]

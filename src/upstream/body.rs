@@ -17,18 +17,20 @@ use super::{
 };
 use crate::BoxError;
 
-/// A request body that filters its trailers and reports its end to the connection's [`WriteTracker`].
+/// A request body that filters its trailers and reports its end to the connection's
+/// [`WriteTracker`].
 #[derive(Debug)]
 pub(super) struct TrackedBody {
     inner: RequestBody,
     /// `None` on HTTP/2, where writes are not tracked per request.
     end_guard: Option<EndGuard>,
-    /// The hop-by-hop names that the request's `Connection` header *nominated* (listed), to remove from the trailers.
+    /// The hop-by-hop names that the request's `Connection` header *nominated* (listed), to remove
+    /// from the trailers.
     nominated: NominatedHeaders,
 }
 
-/// Reports the end of the body on drop. Once hyper has read `Content-Length` bytes, it drops the body without polling
-/// it to the end.
+/// Reports the end of the body on drop. Once hyper has read `Content-Length` bytes, it drops the
+/// body without polling it to the end.
 #[derive(Debug)]
 struct EndGuard(Arc<WriteTracker>);
 
@@ -39,8 +41,16 @@ impl Drop for EndGuard {
 }
 
 impl TrackedBody {
-    pub(super) fn new(inner: RequestBody, tracker: Option<Arc<WriteTracker>>, nominated: NominatedHeaders) -> Self {
-        Self { inner, end_guard: tracker.map(EndGuard), nominated }
+    pub(super) fn new(
+        inner: RequestBody,
+        tracker: Option<Arc<WriteTracker>>,
+        nominated: NominatedHeaders,
+    ) -> Self {
+        Self {
+            inner,
+            end_guard: tracker.map(EndGuard),
+            nominated,
+        }
     }
 
     fn mark_ended(&self) {
@@ -58,12 +68,17 @@ impl Body for TrackedBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let frame = ready!(Pin::new(&mut self.inner).poll_frame(cx));
         if frame.is_none() || self.inner.is_end_stream() {
             self.mark_ended();
         }
-        let Some(Ok(frame)) = frame else { return Poll::Ready(frame) };
+        let Some(Ok(frame)) = frame else {
+            return Poll::Ready(frame);
+        };
         Poll::Ready(Some(Ok(match frame.into_trailers() {
             Ok(trailers) => {
                 self.mark_ended();
@@ -84,43 +99,58 @@ impl Body for TrackedBody {
 
 /// Checks that an HTTP/2 body which has yielded its last frame is complete.
 ///
-/// hyper reports an HTTP/2 stream that is reset with `NO_ERROR` mid-body as a clean end. Only `is_end_stream`
-/// distinguishes it from a complete message.
+/// hyper reports an HTTP/2 stream that is reset with `NO_ERROR` mid-body as a clean end. Only
+/// `is_end_stream` distinguishes it from a complete message.
 ///
 /// # Errors
 /// Returns an error if the body was truncated.
 pub(crate) fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
-    if !body.is_end_stream() { Err("the HTTP/2 stream was reset before the end of the body".into()) } else { Ok(()) }
+    if !body.is_end_stream() {
+        Err("the HTTP/2 stream was reset before the end of the body".into())
+    } else {
+        Ok(())
+    }
 }
 
 /// The body of an upstream response, with hop-by-hop headers removed from its trailers.
 ///
-/// It owns the connection. Reading the body to the end makes the connection available for reuse. Dropping it early
-/// closes an HTTP/1.1 connection or resets an HTTP/2 stream.
+/// It owns the connection. Reading the body to the end makes the connection available for reuse.
+/// Dropping it early closes an HTTP/1.1 connection or resets an HTTP/2 stream.
 #[derive(Debug)]
 pub struct UpstreamBody {
     inner: Incoming,
-    /// The connection or stream that carries the response. `None` once the body has ended or failed.
+    /// The connection or stream that carries the response. `None` once the body has ended or
+    /// failed.
     held: Option<ConnectionKind>,
     nominated: NominatedHeaders,
 }
 
 impl UpstreamBody {
     pub(super) fn new(inner: Incoming, held: ConnectionKind, nominated: NominatedHeaders) -> Self {
-        let mut body = Self { inner, held: Some(held), nominated };
+        let mut body = Self {
+            inner,
+            held: Some(held),
+            nominated,
+        };
         if body.inner.is_end_stream() {
             body.finish();
         }
         body
     }
 
-    /// Wraps the empty body of a 101 response, whose connection now belongs to the upgraded protocol.
+    /// Wraps the empty body of a 101 response, whose connection now belongs to the upgraded
+    /// protocol.
     pub(super) fn detached(inner: Incoming) -> Self {
-        Self { inner, held: None, nominated: NominatedHeaders::default() }
+        Self {
+            inner,
+            held: None,
+            nominated: NominatedHeaders::default(),
+        }
     }
 
-    /// Stops counting this request against `upstream.max_connections` (see [`super::Connection::with_permit`]). Use
-    /// this for a response streamed at the client's pace, so that slow clients cannot exhaust the permits.
+    /// Stops counting this request against `upstream.max_connections` (see
+    /// [`super::Connection::with_permit`]). Use this for a response streamed at the client's pace,
+    /// so that slow clients cannot exhaust the permits.
     #[must_use]
     pub fn release_permit(mut self) -> Self {
         match &mut self.held {
@@ -143,7 +173,10 @@ impl Body for UpstreamBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
             Some(Ok(frame)) => {
                 // The reader of a fixed-length body may not poll again after the last byte.
@@ -151,7 +184,9 @@ impl Body for UpstreamBody {
                     self.finish();
                 }
                 Poll::Ready(Some(Ok(match frame.into_trailers() {
-                    Ok(trailers) => Frame::trailers(trailers::filter_response(trailers, &self.nominated)),
+                    Ok(trailers) => {
+                        Frame::trailers(trailers::filter_response(trailers, &self.nominated))
+                    }
                     Err(data) => data,
                 })))
             }
@@ -160,7 +195,8 @@ impl Body for UpstreamBody {
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
-                // If `held` is `None`, the body has already ended and is not checked for truncation again.
+                // If `held` is `None`, the body has already ended and is not checked for truncation
+                // again.
                 let is_http2 = matches!(self.held, Some(ConnectionKind::Http2(_)));
                 if is_http2 && let Err(error) = check_http2_end(&self.inner) {
                     self.held = None;

@@ -1,4 +1,5 @@
-//! One address of the upstream, with its pooled connections, its choice of HTTP version and its health.
+//! One address of the upstream, with its pooled connections, its choice of HTTP version and its
+//! health.
 
 use std::{
     net::SocketAddr,
@@ -23,11 +24,13 @@ use crate::tls;
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is skipped.
+/// Whether an address takes requests, from best to worst. One that is not `Up` is *down*, and is
+/// skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Health {
     Up,
-    /// It accepts connections, but loses responses or returns gateway errors. Only another response shows recovery.
+    /// It accepts connections, but loses responses or returns gateway errors. Only another response
+    /// shows recovery.
     Failing,
     /// The last attempt to connect failed.
     Unreachable,
@@ -47,14 +50,15 @@ pub struct Endpoint {
     pub(super) target: Target,
     /// `None` for a Unix socket.
     pub(super) address: Option<SocketAddr>,
-    /// The `Host` header for this address, if each URL has its own. It replaces the one in the request, which is built
-    /// for the first URL before an address is chosen.
+    /// The `Host` header for this address, if each URL has its own. It replaces the one in the
+    /// request, which is built for the first URL before an address is chosen.
     pub(super) host: Option<HeaderValue>,
     http: HttpVersion,
     /// Idle HTTP/1.1 connections.
     pub(super) pool: Arc<Pool>,
-    /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after too many stream
-    /// resets, so on a shared connection a client could break protected requests by cancelling unprotected ones.
+    /// Protected requests get separate HTTP/2 connections. An upstream may close a connection after
+    /// too many stream resets, so on a shared connection a client could break protected requests by
+    /// cancelling unprotected ones.
     http2_protected: Http2Pool,
     /// HTTP/2 connections for all other requests.
     http2_streamed: Http2Pool,
@@ -68,12 +72,18 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    pub(super) fn new(target: &Target, address: Option<SocketAddr>, settings: &Settings) -> Arc<Self> {
+    pub(super) fn new(
+        target: &Target,
+        address: Option<SocketAddr>,
+        settings: &Settings,
+    ) -> Arc<Self> {
         let has_own_host = settings.host == HostPolicy::Upstream && settings.targets.len() > 1;
         Arc::new(Self {
             target: target.clone(),
             address,
-            host: HeaderValue::try_from(target.authority()).ok().filter(|_| has_own_host),
+            host: HeaderValue::try_from(target.authority())
+                .ok()
+                .filter(|_| has_own_host),
             http: settings.http,
             pool: Arc::new(Pool::new(target, address, settings.idle_reuse)),
             http2_protected: Http2Pool::default(),
@@ -90,20 +100,31 @@ impl Endpoint {
     }
 
     pub(super) fn health(&self) -> Health {
-        self.outage.lock().as_ref().map_or(Health::Up, |outage| outage.health)
+        self.outage
+            .lock()
+            .as_ref()
+            .map_or(Health::Up, |outage| outage.health)
     }
 
-    /// Returns whether the caller should try this address although it is down. Only one caller gets `true` per delay.
+    /// Returns whether the caller should try this address although it is down. Only one caller gets
+    /// `true` per delay.
     pub(super) fn claim_retry(&self, now: Instant) -> bool {
         let mut outage = self.outage.lock();
-        let Some(outage) = outage.as_mut().filter(|outage| outage.retry_at <= now) else { return false };
-        outage.retry_at = now + now.duration_since(outage.started).clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        let Some(outage) = outage.as_mut().filter(|outage| outage.retry_at <= now) else {
+            return false;
+        };
+        outage.retry_at = now
+            + now
+                .duration_since(outage.started)
+                .clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         true
     }
 
     /// Records the result of an attempt to connect, and logs a change.
     pub(super) fn record_attempt(&self, error: Option<&ConnectError>, now: Instant) {
-        let Some(error) = error else { return self.end_outage(Health::Unreachable) };
+        let Some(error) = error else {
+            return self.end_outage(Health::Unreachable);
+        };
         if self.begin_outage(Health::Unreachable, now) {
             tracing::warn!(address = %self, %error, "skipping an unreachable upstream address");
         }
@@ -127,7 +148,11 @@ impl Endpoint {
     pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
         let mut outage = self.outage.lock();
         let was_up = outage.is_none();
-        outage.get_or_insert(Outage { health, started: now, retry_at: now + MIN_RETRY_DELAY });
+        outage.get_or_insert(Outage {
+            health,
+            started: now,
+            retry_at: now + MIN_RETRY_DELAY,
+        });
         self.is_down.store(true, Relaxed);
         was_up
     }
@@ -141,8 +166,14 @@ impl Endpoint {
         }
     }
 
-    /// Returns a pooled connection. `max_idle` applies to HTTP/2, because the HTTP/1.1 pool has a stricter rule.
-    pub(super) fn take_idle(&self, purpose: Purpose, now: Instant, max_idle: Duration) -> Option<ConnectionKind> {
+    /// Returns a pooled connection. `max_idle` applies to HTTP/2, because the HTTP/1.1 pool has a
+    /// stricter rule.
+    pub(super) fn take_idle(
+        &self,
+        purpose: Purpose,
+        now: Instant,
+        max_idle: Duration,
+    ) -> Option<ConnectionKind> {
         if self.allows_http2(purpose)
             && let Some(stream) = self.http2_pool(purpose).take(now, max_idle, None)
         {
@@ -152,16 +183,24 @@ impl Endpoint {
             return None;
         }
         let connection = self.pool.take(now)?;
-        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool, true))))
+        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(
+            connection, &self.pool, true,
+        ))))
     }
 
     fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
-        if purpose == Purpose::Protected { &self.http2_protected } else { &self.http2_streamed }
+        if purpose == Purpose::Protected {
+            &self.http2_protected
+        } else {
+            &self.http2_streamed
+        }
     }
 
-    /// Opens a connection, or shares an HTTP/2 connection that another task is opening. The caller applies the timeout.
+    /// Opens a connection, or shares an HTTP/2 connection that another task is opening. The caller
+    /// applies the timeout.
     ///
-    /// A shared connection must have been active within `reuse_within` or, if that is `None`, opened after `started`.
+    /// A shared connection must have been active within `reuse_within` or, if that is `None`,
+    /// opened after `started`.
     pub(super) async fn connect(
         &self,
         settings: &Settings,
@@ -171,7 +210,8 @@ impl Endpoint {
         reuse_within: Option<Duration>,
     ) -> Result<ConnectionKind, ConnectError> {
         let http2_pool = self.http2_pool(purpose);
-        // When HTTP/2 is expected, connect one at a time so that concurrent requests share a connection.
+        // When HTTP/2 is expected, connect one at a time so that concurrent requests share a
+        // connection.
         let _connect_guard = if self.expects_http2(purpose) {
             let guard = http2_pool.connect_lock.lock().await;
             let (max_idle, created_after) = match reuse_within {
@@ -181,7 +221,8 @@ impl Endpoint {
             if let Some(stream) = http2_pool.take(Instant::now(), max_idle, created_after) {
                 return Ok(ConnectionKind::Http2(stream));
             }
-            // If the previous lock holder negotiated HTTP/1.1, unlock so that the other tasks connect in parallel.
+            // If the previous lock holder negotiated HTTP/1.1, unlock so that the other tasks
+            // connect in parallel.
             self.expects_http2(purpose).then_some(guard)
         } else {
             None
@@ -193,17 +234,22 @@ impl Endpoint {
             (_, false) => &[tls::ALPN_H1],
         };
         let (socket, negotiated_http2) = connect::dial(self, settings, alpn).await?;
-        // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration requires it.
+        // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration
+        // requires it.
         if negotiated_http2 || (allows_http2 && !self.is_encrypted()) {
             self.prefers_http1.store(false, Relaxed);
             let scheme = if self.is_encrypted() { "https" } else { "http" };
-            Ok(ConnectionKind::Http2(http2_pool.put(Http2Connection::handshake(socket, scheme).await?)))
+            Ok(ConnectionKind::Http2(
+                http2_pool.put(Http2Connection::handshake(socket, scheme).await?),
+            ))
         } else if allows_http1 {
             if allows_http2 {
                 self.prefers_http1.store(true, Relaxed);
             }
             let connection = Http1Connection::handshake(socket, uploads).await?;
-            Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(connection, &self.pool, false))))
+            Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(
+                connection, &self.pool, false,
+            ))))
         } else {
             Err(ConnectError::NotHttp2)
         }
@@ -227,6 +273,7 @@ impl Endpoint {
 
     /// Returns whether a new connection will probably use HTTP/2.
     fn expects_http2(&self, purpose: Purpose) -> bool {
-        self.http == HttpVersion::Http2 || (self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed))
+        self.http == HttpVersion::Http2
+            || (self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed))
     }
 }

@@ -1,8 +1,9 @@
 //! Rewrites request and response headers for forwarding.
 //!
-//! Hop-by-hop headers are removed (RFC 9110 §7.6.1): the standard ones, and those that `Connection` *nominates* by
-//! listing their names. Other headers keep their order and case, except that repeated headers are grouped at the first
-//! occurrence. Values are handled as bytes and need not be UTF-8.
+//! Hop-by-hop headers are removed (RFC 9110 §7.6.1): the standard ones, and those that `Connection`
+//! *nominates* by listing their names. Other headers keep their order and case, except that
+//! repeated headers are grouped at the first occurrence. Values are handled as bytes and need not
+//! be UTF-8.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
@@ -10,7 +11,9 @@ pub(super) mod trailers;
 
 use std::{net::IpAddr, num::IntErrorKind, sync::Arc};
 
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header, request, response};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header, request, response,
+};
 
 pub(crate) use self::forwarded::is_forwarding;
 use super::{HostPolicy, Settings};
@@ -24,11 +27,13 @@ use crate::idempotency::{
 pub(crate) struct ClientHop<'a> {
     /// The peer address, or `None` on a Unix socket.
     pub peer: Option<IpAddr>,
-    /// Whether the peer is in `server.trusted_proxies`, so that its forwarding headers are preserved.
+    /// Whether the peer is in `server.trusted_proxies`, so that its forwarding headers are
+    /// preserved.
     pub trusted: bool,
     /// `http` or `https`.
     pub scheme: &'static str,
-    /// The authority from the request target, `:authority` or `Host`. Empty if the request has none (HTTP/1.0).
+    /// The authority from the request target, `:authority` or `Host`. Empty if the request has none
+    /// (HTTP/1.0).
     pub authority: &'a str,
     /// The name of this proxy in `Via`.
     pub pseudonym: &'a str,
@@ -39,8 +44,8 @@ pub(crate) struct ClientHop<'a> {
 /// How a request is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestKind {
-    /// The request has claimed its idempotency key, and its body is buffered. `Upgrade`, `Expect` and trailers are
-    /// removed.
+    /// The request has claimed its idempotency key, and its body is buffered. `Upgrade`, `Expect`
+    /// and trailers are removed.
     Protected,
     /// Passed through with a streaming body.
     Streamed {
@@ -66,9 +71,11 @@ impl From<header::MaxSizeReached> for RewriteError {
     }
 }
 
-/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must not be forwarded.
+/// The header names listed in `Connection`, in lower case. These headers are hop-by-hop and must
+/// not be forwarded.
 ///
-/// [`rewrite_request`] stores them in the request extensions so that they are also removed from the trailers.
+/// [`rewrite_request`] stores them in the request extensions so that they are also removed from the
+/// trailers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NominatedHeaders {
     names: Vec<Vec<u8>>,
@@ -88,19 +95,21 @@ const HOP_BY_HOP: [&str; 8] = [
     "proxy-authorization",
 ];
 
-/// Headers that control message parsing and routing. Listing them in `Connection` does not remove them, and trailers
-/// cannot contain them.
+/// Headers that control message parsing and routing. Listing them in `Connection` does not remove
+/// them, and trailers cannot contain them.
 const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 
 /// Rewrites a client's request head into an HTTP/1.1 head for the upstream.
 ///
-/// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide `OPTIONS`.
+/// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
+///   `OPTIONS`.
 /// - `Host` follows [`Settings::host`].
-/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `Via` and the forwarding headers are added.
+/// - Hop-by-hop headers and `Idempotency-Record-Id` are removed, and `Via` and the forwarding
+///   headers are added.
 /// - `Max-Forwards` is decremented for `OPTIONS`.
 ///
-/// Framing headers are left for [`super::Connection::send`] to set. Extensions are preserved because they record the
-/// original header case.
+/// Framing headers are left for [`super::Connection::send`] to set. Extensions are preserved
+/// because they record the original header case.
 ///
 /// # Errors
 /// Returns an error if there are too many headers or the authority is invalid.
@@ -112,7 +121,8 @@ pub(crate) fn rewrite_request(
 ) -> Result<request::Parts, RewriteError> {
     let headers = &mut parts.headers;
     let nominated = nominated(headers);
-    // The proxy sends its own values for these two hop-by-hop headers, and `Connection` must list them.
+    // The proxy sends its own values for these two hop-by-hop headers, and `Connection` must list
+    // them.
     let upgrade = upgrade_header(headers, hop, kind);
     let te = accepts_trailers(headers).then(|| HeaderValue::from_static("trailers"));
     let connection = match (&te, &upgrade) {
@@ -127,7 +137,12 @@ pub(crate) fn rewrite_request(
         header::TE => te.is_none(),
         header::UPGRADE => upgrade.is_none(),
         header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
-        _ => is_hop_by_hop(name) || nominated.contains(name) || is_record_id(name) || forwarded::is_spoofed(name, hop),
+        _ => {
+            is_hop_by_hop(name)
+                || nominated.contains(name)
+                || is_record_id(name)
+                || forwarded::is_spoofed(name, hop)
+        }
     });
     if hop.version == Version::HTTP_2 {
         convert_http2_values(headers)?;
@@ -135,13 +150,19 @@ pub(crate) fn rewrite_request(
 
     // Inserting a header that is already present replaces its values in place.
     set_host(headers, host_header(hop, settings)?)?;
-    for (name, value) in [(header::TE, te), (header::UPGRADE, upgrade), (header::CONNECTION, connection)] {
+    for (name, value) in [
+        (header::TE, te),
+        (header::UPGRADE, upgrade),
+        (header::CONNECTION, connection),
+    ] {
         if let Some(value) = value {
             headers.try_insert(name, value)?;
         }
     }
     if parts.method == Method::OPTIONS
-        && let Some(hops) = headers.get(header::MAX_FORWARDS).map(decrement_max_forwards)
+        && let Some(hops) = headers
+            .get(header::MAX_FORWARDS)
+            .map(decrement_max_forwards)
     {
         headers.try_insert(header::MAX_FORWARDS, hops)?;
     }
@@ -157,13 +178,22 @@ pub(crate) fn rewrite_request(
 
 /// Rewrites an upstream response head for the client.
 ///
-/// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by `Transfer-Encoding` (RFC
-/// 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and does not add `Via`. The version becomes
-/// HTTP/1.1, because a truncated HTTP/1.0 response can appear complete.
-pub(super) fn rewrite_response(mut parts: response::Parts, nominated: &NominatedHeaders) -> response::Parts {
-    let (headers, is_switching) = (&mut parts.headers, parts.status == StatusCode::SWITCHING_PROTOCOLS);
+/// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by
+/// `Transfer-Encoding` (RFC 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and
+/// does not add `Via`. The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can
+/// appear complete.
+pub(super) fn rewrite_response(
+    mut parts: response::Parts,
+    nominated: &NominatedHeaders,
+) -> response::Parts {
+    let (headers, is_switching) = (
+        &mut parts.headers,
+        parts.status == StatusCode::SWITCHING_PROTOCOLS,
+    );
     // hyper has already rejected conflicting lengths, so keep only the first.
-    let length = list(headers, header::CONTENT_LENGTH).next().and_then(|length| HeaderValue::from_bytes(length).ok());
+    let length = list(headers, header::CONTENT_LENGTH)
+        .next()
+        .and_then(|length| HeaderValue::from_bytes(length).ok());
     let length = length.filter(|_| !headers.contains_key(header::TRANSFER_ENCODING));
     remove_headers(headers, |name| match *name {
         header::CONNECTION | header::UPGRADE => !is_switching,
@@ -180,34 +210,55 @@ pub(super) fn rewrite_response(mut parts: response::Parts, nominated: &Nominated
     parts
 }
 
-/// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and framing headers.
+/// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
+/// framing headers.
 pub(crate) fn nominated(headers: &HeaderMap) -> NominatedHeaders {
     let is_known = |member: &[u8]| {
-        HOP_BY_HOP.iter().chain(&FRAMING).chain(&["close"]).any(|known| member.eq_ignore_ascii_case(known.as_bytes()))
+        HOP_BY_HOP
+            .iter()
+            .chain(&FRAMING)
+            .chain(&["close"])
+            .any(|known| member.eq_ignore_ascii_case(known.as_bytes()))
     };
-    let names = list(headers, header::CONNECTION).filter(|name| !is_known(name)).map(<[u8]>::to_ascii_lowercase);
-    NominatedHeaders { names: names.collect(), excluded_trailers: Arc::default() }
+    let names = list(headers, header::CONNECTION)
+        .filter(|name| !is_known(name))
+        .map(<[u8]>::to_ascii_lowercase);
+    NominatedHeaders {
+        names: names.collect(),
+        excluded_trailers: Arc::default(),
+    }
 }
 
-/// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An upstream that
-/// merges trailers into headers would otherwise trust values that the proxy never checked.
+/// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An
+/// upstream that merges trailers into headers would otherwise trust values that the proxy never
+/// checked.
 pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
-    head.extensions.get_or_insert_default::<NominatedHeaders>().excluded_trailers = Arc::clone(names);
+    head.extensions
+        .get_or_insert_default::<NominatedHeaders>()
+        .excluded_trailers = Arc::clone(names);
 }
 
 impl NominatedHeaders {
     pub(super) fn contains(&self, name: &HeaderName) -> bool {
-        self.names.iter().any(|nominated| nominated == name.as_str().as_bytes())
+        self.names
+            .iter()
+            .any(|nominated| nominated == name.as_str().as_bytes())
     }
 
     fn is_excluded_trailer(&self, name: &HeaderName) -> bool {
-        self.excluded_trailers.iter().any(|excluded| is_same_name(excluded.as_str(), name.as_str()))
+        self.excluded_trailers
+            .iter()
+            .any(|excluded| is_same_name(excluded.as_str(), name.as_str()))
     }
 }
 
 /// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
 pub(crate) fn list_members(value: &HeaderValue) -> impl Iterator<Item = &[u8]> {
-    value.as_bytes().split(|byte| *byte == b',').map(trim_ows).filter(|member| !member.is_empty())
+    value
+        .as_bytes()
+        .split(|byte| *byte == b',')
+        .map(trim_ows)
+        .filter(|member| !member.is_empty())
 }
 
 /// Returns the [`list_members`] of all lines of the header `name`.
@@ -216,17 +267,30 @@ pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item 
 }
 
 /// Joins the lines of the header `name`, followed by `last` unless that is empty, into one line.
-fn join_lines(headers: &mut HeaderMap, name: HeaderName, separator: &str, last: &str) -> Result<(), RewriteError> {
-    let lines = headers.get_all(&name).into_iter().map(|line| trim_ows(line.as_bytes())).chain([last.as_bytes()]);
-    let joined = lines.filter(|line| !line.is_empty()).collect::<Vec<_>>().join(separator.as_bytes());
+fn join_lines(
+    headers: &mut HeaderMap,
+    name: HeaderName,
+    separator: &str,
+    last: &str,
+) -> Result<(), RewriteError> {
+    let lines = headers
+        .get_all(&name)
+        .into_iter()
+        .map(|line| trim_ows(line.as_bytes()))
+        .chain([last.as_bytes()]);
+    let joined = lines
+        .filter(|line| !line.is_empty())
+        .collect::<Vec<_>>()
+        .join(separator.as_bytes());
     headers.try_insert(name, header_value(joined)?)?;
     Ok(())
 }
 
-/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all other inputs have
-/// already been validated.
+/// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all
+/// other inputs have already been validated.
 fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
-    HeaderValue::from_maybe_shared(bytes::Bytes::from(bytes)).map_err(|_invalid| RewriteError::InvalidAuthority)
+    HeaderValue::from_maybe_shared(bytes::Bytes::from(bytes))
+        .map_err(|_invalid| RewriteError::InvalidAuthority)
 }
 
 fn is_one_of(name: &HeaderName, names: &[&str]) -> bool {
@@ -237,12 +301,20 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
     is_one_of(name, &HOP_BY_HOP)
 }
 
-/// Trims surrounding whitespace and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 can represent neither.
+/// Trims surrounding whitespace and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 can represent
+/// neither.
 fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
-    for value in headers.values_mut().filter(|value| trim_ows(value.as_bytes()).len() != value.len()) {
+    for value in headers
+        .values_mut()
+        .filter(|value| trim_ows(value.as_bytes()).len() != value.len())
+    {
         *value = header_value(trim_ows(value.as_bytes()).to_vec())?;
     }
-    if headers.contains_key(header::COOKIE) { join_lines(headers, header::COOKIE, "; ", "") } else { Ok(()) }
+    if headers.contains_key(header::COOKIE) {
+        join_lines(headers, header::COOKIE, "; ", "")
+    } else {
+        Ok(())
+    }
 }
 
 /// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
@@ -260,12 +332,22 @@ fn accepts_trailers(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the `Upgrade` value to forward, without `h2c`, or `None` if the request may not upgrade.
-fn upgrade_header(headers: &HeaderMap, hop: &ClientHop<'_>, kind: RequestKind) -> Option<HeaderValue> {
+fn upgrade_header(
+    headers: &HeaderMap,
+    hop: &ClientHop<'_>,
+    kind: RequestKind,
+) -> Option<HeaderValue> {
     if kind != (RequestKind::Streamed { upgrade: true }) || hop.version != Version::HTTP_11 {
         return None;
     }
-    let offered: Vec<_> = list(headers, header::UPGRADE).filter(|name| !name.eq_ignore_ascii_case(b"h2c")).collect();
-    if offered.is_empty() { None } else { HeaderValue::from_bytes(&offered.join(&b", "[..])).ok() }
+    let offered: Vec<_> = list(headers, header::UPGRADE)
+        .filter(|name| !name.eq_ignore_ascii_case(b"h2c"))
+        .collect();
+    if offered.is_empty() {
+        None
+    } else {
+        HeaderValue::from_bytes(&offered.join(&b", "[..])).ok()
+    }
 }
 
 fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, RewriteError> {
@@ -276,7 +358,8 @@ fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, 
     header_value(authority.into_bytes())
 }
 
-/// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query unchanged.
+/// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query
+/// unchanged.
 fn request_target(parts: &request::Parts) -> Uri {
     match parts.uri.path_and_query() {
         Some(_) if is_server_wide_options(parts) => Uri::from_static("*"),
@@ -286,19 +369,26 @@ fn request_target(parts: &request::Parts) -> Uri {
     }
 }
 
-/// Returns whether this is `OPTIONS http://host` with no path, which addresses the whole server (RFC 9112 §3.2.4).
+/// Returns whether this is `OPTIONS http://host` with no path, which addresses the whole server
+/// (RFC 9112 §3.2.4).
 ///
-/// The `http` crate parses a missing path as `/`, so `OPTIONS http://host/` also matches. CORS preflights are excluded
-/// because they always address a resource.
+/// The `http` crate parses a missing path as `/`, so `OPTIONS http://host/` also matches. CORS
+/// preflights are excluded because they always address a resource.
 fn is_server_wide_options(parts: &request::Parts) -> bool {
     parts.method == Method::OPTIONS
         && parts.version != Version::HTTP_2
         && parts.uri.scheme().is_some()
-        && parts.uri.path_and_query().is_some_and(|path| path.as_str() == "/")
-        && !parts.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+        && parts
+            .uri
+            .path_and_query()
+            .is_some_and(|path| path.as_str() == "/")
+        && !parts
+            .headers
+            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Returns `Max-Forwards` for the next hop, capped at `u32::MAX` (RFC 9110 §7.6.2). A non-numeric value is unchanged.
+/// Returns `Max-Forwards` for the next hop, capped at `u32::MAX` (RFC 9110 §7.6.2). A non-numeric
+/// value is unchanged.
 fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
     match value.to_str().unwrap_or_default().trim().parse::<u32>() {
         Ok(hops) => hops.saturating_sub(1).into(),
@@ -307,7 +397,8 @@ fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
     }
 }
 
-/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy sets it.
+/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy
+/// sets it.
 const RECORD_ID: &str = "idempotency-record-id";
 
 /// Returns whether `name` is [`RECORD_ID`], including spellings with underscores.
@@ -318,7 +409,10 @@ fn is_record_id(name: &HeaderName) -> bool {
 /// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
     let value = HeaderValue::try_from(id.to_string()).ok()?;
-    headers.try_insert(const { HeaderName::from_static(RECORD_ID) }, value).ok().map(drop)
+    headers
+        .try_insert(const { HeaderName::from_static(RECORD_ID) }, value)
+        .ok()
+        .map(drop)
 }
 
 #[cfg(test)]
@@ -357,27 +451,40 @@ mod tests {
                 authority: "api.test",
                 version: Version::HTTP_11,
                 kind: STREAMED,
-                settings: settings(Target::Tcp { host: "app".to_owned(), port: 9000 }),
+                settings: settings(Target::Tcp {
+                    host: "app".to_owned(),
+                    port: 9000,
+                }),
             }
         }
 
         fn style(style: ForwardedStyle, trusted: bool) -> Self {
-            let mut case = Self { trusted, ..Self::new() };
+            let mut case = Self {
+                trusted,
+                ..Self::new()
+            };
             case.settings.forwarded = style;
             case
         }
 
         fn parts(&self, lines: &[&str]) -> request::Parts {
-            let mut request =
-                Request::builder().method(&self.method).uri(self.uri).version(self.version).body(()).unwrap();
+            let mut request = Request::builder()
+                .method(&self.method)
+                .uri(self.uri)
+                .version(self.version)
+                .body(())
+                .unwrap();
             for line in lines {
                 let (name, value) = line.split_once(": ").unwrap();
                 // Encode as Latin-1.
-                let value: Vec<u8> =
-                    value.chars().map(|character| u8::try_from(u32::from(character)).unwrap()).collect();
-                request
-                    .headers_mut()
-                    .append(HeaderName::from_bytes(name.as_bytes()).unwrap(), HeaderValue::from_bytes(&value).unwrap());
+                let value: Vec<u8> = value
+                    .chars()
+                    .map(|character| u8::try_from(u32::from(character)).unwrap())
+                    .collect();
+                request.headers_mut().append(
+                    HeaderName::from_bytes(name.as_bytes()).unwrap(),
+                    HeaderValue::from_bytes(&value).unwrap(),
+                );
             }
             request.into_parts().0
         }
@@ -404,8 +511,17 @@ mod tests {
     }
 
     fn header_lines(headers: &HeaderMap) -> Vec<String> {
-        let text = |value: &HeaderValue| value.as_bytes().iter().map(|byte| char::from(*byte)).collect::<String>();
-        headers.iter().map(|(name, value)| format!("{name}: {}", text(value))).collect()
+        let text = |value: &HeaderValue| {
+            value
+                .as_bytes()
+                .iter()
+                .map(|byte| char::from(*byte))
+                .collect::<String>()
+        };
+        headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {}", text(value)))
+            .collect()
     }
 
     fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
@@ -428,7 +544,10 @@ mod tests {
             ("http://other.test?q", "/?q"),
             ("*", "*"),
         ] {
-            assert_eq!(Case { uri, ..Case::new() }.rewrite(&[]).uri.to_string(), expected);
+            assert_eq!(
+                Case { uri, ..Case::new() }.rewrite(&[]).uri.to_string(),
+                expected
+            );
         }
     }
 
@@ -441,22 +560,51 @@ mod tests {
             ("http://other.test?q", "/?q"),
             ("/", "/"),
         ] {
-            let case = Case { method: Method::OPTIONS, uri, ..Case::new() };
+            let case = Case {
+                method: Method::OPTIONS,
+                uri,
+                ..Case::new()
+            };
             assert_eq!(case.rewrite(&[]).uri.to_string(), expected, "{uri}");
         }
-        let root = Case { method: Method::OPTIONS, uri: "http://other.test/", ..Case::new() };
-        assert_eq!(root.rewrite(&["access-control-request-method: POST"]).uri, "/");
-        assert_eq!(Case { version: Version::HTTP_2, ..root }.rewrite(&[]).uri, "/");
+        let root = Case {
+            method: Method::OPTIONS,
+            uri: "http://other.test/",
+            ..Case::new()
+        };
+        assert_eq!(
+            root.rewrite(&["access-control-request-method: POST"]).uri,
+            "/"
+        );
+        assert_eq!(
+            Case {
+                version: Version::HTTP_2,
+                ..root
+            }
+            .rewrite(&[])
+            .uri,
+            "/"
+        );
     }
 
     #[test]
     fn version_is_http11_and_via_records_client_version() {
-        for (version, via) in [(Version::HTTP_10, "1.0"), (Version::HTTP_11, "1.1"), (Version::HTTP_2, "2.0")] {
-            let sent =
-                Case { version, ..Case::new() }.rewrite(&["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"]);
+        for (version, via) in [
+            (Version::HTTP_10, "1.0"),
+            (Version::HTTP_11, "1.1"),
+            (Version::HTTP_2, "2.0"),
+        ] {
+            let sent = Case {
+                version,
+                ..Case::new()
+            }
+            .rewrite(&["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"]);
             assert_eq!(sent.version, Version::HTTP_11);
             let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {via} proxy");
-            assert_eq!(header_lines(&sent.headers), ["host: api.test", &via, "a: b"]);
+            assert_eq!(
+                header_lines(&sent.headers),
+                ["host: api.test", &via, "a: b"]
+            );
         }
     }
 
@@ -467,12 +615,18 @@ mod tests {
             header_lines(&Case::new().rewrite(&lines).headers),
             ["a: 1", "host: api.test", "b: 2", "via: 1.1 proxy"]
         );
-        assert_eq!(header_lines(&Case::new().rewrite(&["a: 1"]).headers), ["host: api.test", "a: 1", "via: 1.1 proxy"]);
+        assert_eq!(
+            header_lines(&Case::new().rewrite(&["a: 1"]).headers),
+            ["host: api.test", "a: 1", "via: 1.1 proxy"]
+        );
     }
 
     #[test]
     fn upstream_host_is_used_by_policy_or_as_fallback() {
-        let tcp = |host: &str, port| Target::Tcp { host: host.to_owned(), port };
+        let tcp = |host: &str, port| Target::Tcp {
+            host: host.to_owned(),
+            port,
+        };
         for (target, expected) in [
             (tcp("app", 9000), "app:9000"),
             (tcp("app", 80), "app"),
@@ -508,64 +662,137 @@ mod tests {
             "http2-settings: AAMAAABkAAQAAP__",
             "proxy-authorization: Basic eA==",
         ];
-        assert_eq!(Case::new().lines(&lines), ["a: 1", "x-fourth: 1", "trailer: X-Sum"]);
-        let protected = Case { kind: RequestKind::Protected, ..Case::new() };
+        assert_eq!(
+            Case::new().lines(&lines),
+            ["a: 1", "x-fourth: 1", "trailer: X-Sum"]
+        );
+        let protected = Case {
+            kind: RequestKind::Protected,
+            ..Case::new()
+        };
         assert_eq!(protected.lines(&lines), ["a: 1", "x-fourth: 1"]);
     }
 
     #[test]
     fn connection_cannot_nominate_framing_headers() {
-        let lines = ["connection: host, content-length, transfer-encoding", "host: x", "content-length: 3"];
+        let lines = [
+            "connection: host, content-length, transfer-encoding",
+            "host: x",
+            "content-length: 3",
+        ];
         assert_eq!(Case::new().lines(&lines), ["content-length: 3"]);
     }
 
     #[test]
     fn expect_is_for_streamed_requests_only() {
-        assert_eq!(Case::new().lines(&["expect: 100-continue"]), ["expect: 100-continue"]);
-        assert!(Case { kind: RequestKind::Protected, ..Case::new() }.lines(&["expect: 100-continue"]).is_empty());
+        assert_eq!(
+            Case::new().lines(&["expect: 100-continue"]),
+            ["expect: 100-continue"]
+        );
+        assert!(
+            Case {
+                kind: RequestKind::Protected,
+                ..Case::new()
+            }
+            .lines(&["expect: 100-continue"])
+            .is_empty()
+        );
     }
 
     #[test]
     fn te_trailers_is_forwarded() {
-        for (te, is_forwarded) in
-            [("trailers", true), ("gzip, Trailers", true), ("gzip", false), ("trailers;q=0", false)]
-        {
+        for (te, is_forwarded) in [
+            ("trailers", true),
+            ("gzip, Trailers", true),
+            ("gzip", false),
+            ("trailers;q=0", false),
+        ] {
             let te = format!("te: {te}");
             let lines = Case::new().lines(&["a: 1", &te, "b: 2"]);
-            let expected: &[&str] =
-                if is_forwarded { &["a: 1", "te: trailers", "b: 2", "connection: TE"] } else { &["a: 1", "b: 2"] };
+            let expected: &[&str] = if is_forwarded {
+                &["a: 1", "te: trailers", "b: 2", "connection: TE"]
+            } else {
+                &["a: 1", "b: 2"]
+            };
             assert_eq!(lines, expected, "{te}");
         }
     }
 
     #[test]
     fn upgrade_is_forwarded_only_when_allowed() {
-        let lines =
-            ["connection: keep-alive, Upgrade", "upgrade: h2c, websocket", "upgrade: H2C", "sec-websocket-key: k"];
-        let upgraded = ["connection: Upgrade", "upgrade: websocket", "sec-websocket-key: k"];
-        let case = |kind, version| Case { kind, version, ..Case::new() };
+        let lines = [
+            "connection: keep-alive, Upgrade",
+            "upgrade: h2c, websocket",
+            "upgrade: H2C",
+            "sec-websocket-key: k",
+        ];
+        let upgraded = [
+            "connection: Upgrade",
+            "upgrade: websocket",
+            "sec-websocket-key: k",
+        ];
+        let case = |kind, version| Case {
+            kind,
+            version,
+            ..Case::new()
+        };
         assert_eq!(case(UPGRADING, Version::HTTP_11).lines(&lines), upgraded);
-        assert_eq!(case(STREAMED, Version::HTTP_11).lines(&lines), ["sec-websocket-key: k"]);
-        assert_eq!(case(RequestKind::Protected, Version::HTTP_11).lines(&lines), ["sec-websocket-key: k"]);
-        assert!(case(UPGRADING, Version::HTTP_11).lines(&["connection: upgrade", "upgrade: h2c"]).is_empty());
-        assert!(!case(UPGRADING, Version::HTTP_10).rewrite(&lines).headers.contains_key("upgrade"));
-        let both = ["te: trailers", "connection: TE, Upgrade", "upgrade: websocket"];
+        assert_eq!(
+            case(STREAMED, Version::HTTP_11).lines(&lines),
+            ["sec-websocket-key: k"]
+        );
+        assert_eq!(
+            case(RequestKind::Protected, Version::HTTP_11).lines(&lines),
+            ["sec-websocket-key: k"]
+        );
+        assert!(
+            case(UPGRADING, Version::HTTP_11)
+                .lines(&["connection: upgrade", "upgrade: h2c"])
+                .is_empty()
+        );
+        assert!(
+            !case(UPGRADING, Version::HTTP_10)
+                .rewrite(&lines)
+                .headers
+                .contains_key("upgrade")
+        );
+        let both = [
+            "te: trailers",
+            "connection: TE, Upgrade",
+            "upgrade: websocket",
+        ];
         assert_eq!(
             case(UPGRADING, Version::HTTP_11).lines(&both),
-            ["te: trailers", "connection: TE, Upgrade", "upgrade: websocket"]
+            [
+                "te: trailers",
+                "connection: TE, Upgrade",
+                "upgrade: websocket"
+            ]
         );
     }
 
     #[test]
     fn http2_cookies_are_joined_and_values_trimmed() {
         let lines = ["cookie: a=1", "x: y", "cookie: b=2", "set-cookie: c"];
-        let case = |version| Case { version, ..Case::new() };
+        let case = |version| Case {
+            version,
+            ..Case::new()
+        };
         let joined = case(Version::HTTP_2).rewrite(&lines);
         assert_eq!(
             header_lines(&joined.headers),
-            ["host: api.test", "cookie: a=1; b=2", "x: y", "set-cookie: c", "via: 2.0 proxy"]
+            [
+                "host: api.test",
+                "cookie: a=1; b=2",
+                "x: y",
+                "set-cookie: c",
+                "via: 2.0 proxy"
+            ]
         );
-        assert_eq!(case(Version::HTTP_11).lines(&lines), ["cookie: a=1", "cookie: b=2", "x: y", "set-cookie: c"]);
+        assert_eq!(
+            case(Version::HTTP_11).lines(&lines),
+            ["cookie: a=1", "cookie: b=2", "x: y", "set-cookie: c"]
+        );
         let padded = case(Version::HTTP_2).rewrite(&["x:  \t y \t"]);
         assert_eq!(padded.headers["x"], "y");
     }
@@ -578,21 +805,35 @@ mod tests {
             (Method::OPTIONS, "x", "x"),
             (Method::GET, "5", "5"),
         ] {
-            let case = Case { method, ..Case::new() };
-            assert_eq!(case.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
+            let case = Case {
+                method,
+                ..Case::new()
+            };
+            assert_eq!(
+                case.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"],
+                expected
+            );
         }
     }
 
     #[test]
     fn max_forwards_is_capped_at_u32_max() {
-        let options = Case { method: Method::OPTIONS, ..Case::new() };
+        let options = Case {
+            method: Method::OPTIONS,
+            ..Case::new()
+        };
         for (value, expected) in [
             ("4294967295", "4294967294"),
             ("4294967296", "4294967295"),
             ("99999999999999999999999999", "4294967295"),
             ("0000000000000000000000005", "4"),
         ] {
-            assert_eq!(options.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"], expected);
+            assert_eq!(
+                options
+                    .rewrite(&[&format!("max-forwards: {value}")])
+                    .headers["max-forwards"],
+                expected
+            );
         }
     }
 
@@ -611,7 +852,10 @@ mod tests {
 
     #[test]
     fn untrusted_forwarding_headers_are_removed() {
-        assert_eq!(Case::style(ForwardedStyle::None, false).lines(&FORWARDING_HEADERS), ["x-forwarding: kept"]);
+        assert_eq!(
+            Case::style(ForwardedStyle::None, false).lines(&FORWARDING_HEADERS),
+            ["x-forwarding: kept"]
+        );
         assert_eq!(
             Case::style(ForwardedStyle::XForwarded, false).lines(&FORWARDING_HEADERS),
             [
@@ -623,11 +867,25 @@ mod tests {
         );
         assert_eq!(
             Case::style(ForwardedStyle::Forwarded, false).lines(&FORWARDING_HEADERS),
-            ["x-forwarding: kept", "forwarded: for=192.0.2.1;host=api.test;proto=http"]
+            [
+                "x-forwarding: kept",
+                "forwarded: for=192.0.2.1;host=api.test;proto=http"
+            ]
         );
-        for alias in ["X_Forwarded_For", "x-forwarded_proto", "X_REAL_IP", "x_forwarded-Anything", "X-ForwardedFor"] {
+        for alias in [
+            "X_Forwarded_For",
+            "x-forwarded_proto",
+            "X_REAL_IP",
+            "x_forwarded-Anything",
+            "X-ForwardedFor",
+        ] {
             let line = format!("{alias}: 1");
-            assert!(Case::style(ForwardedStyle::None, false).lines(&[&line]).is_empty(), "{alias}");
+            assert!(
+                Case::style(ForwardedStyle::None, false)
+                    .lines(&[&line])
+                    .is_empty(),
+                "{alias}"
+            );
         }
     }
 
@@ -641,22 +899,41 @@ mod tests {
             "x-real-ip: 198.51.100.1",
             "x-forwarding: kept",
         ];
-        let mut none = vec!["x-forwarded-for: 198.51.100.1", "x-forwarded-for: 198.51.100.2"];
+        let mut none = vec![
+            "x-forwarded-for: 198.51.100.1",
+            "x-forwarded-for: 198.51.100.2",
+        ];
         none.extend(preserved);
-        assert_eq!(Case::style(ForwardedStyle::None, true).lines(&FORWARDING_HEADERS), none);
+        assert_eq!(
+            Case::style(ForwardedStyle::None, true).lines(&FORWARDING_HEADERS),
+            none
+        );
         let mut x_forwarded = vec!["x-forwarded-for: 198.51.100.1, 198.51.100.2, 192.0.2.1"];
         x_forwarded.extend(preserved);
-        assert_eq!(Case::style(ForwardedStyle::XForwarded, true).lines(&FORWARDING_HEADERS), x_forwarded);
-        let both = Case::style(ForwardedStyle::Both, true).rewrite(&FORWARDING_HEADERS).headers;
-        assert_eq!(both["x-forwarded-for"], "198.51.100.1, 198.51.100.2, 192.0.2.1");
-        assert_eq!(both["forwarded"], "for=198.51.100.1, for=192.0.2.1;host=api.test;proto=http");
+        assert_eq!(
+            Case::style(ForwardedStyle::XForwarded, true).lines(&FORWARDING_HEADERS),
+            x_forwarded
+        );
+        let both = Case::style(ForwardedStyle::Both, true)
+            .rewrite(&FORWARDING_HEADERS)
+            .headers;
+        assert_eq!(
+            both["x-forwarded-for"],
+            "198.51.100.1, 198.51.100.2, 192.0.2.1"
+        );
+        assert_eq!(
+            both["forwarded"],
+            "for=198.51.100.1, for=192.0.2.1;host=api.test;proto=http"
+        );
     }
 
     #[test]
     fn nominated_forwarding_header_is_replaced() {
         let mut lines = vec!["connection: x-forwarded-for, via", "via: 1.1 other"];
         lines.extend(FORWARDING_HEADERS);
-        let sent = Case::style(ForwardedStyle::XForwarded, true).rewrite(&lines).headers;
+        let sent = Case::style(ForwardedStyle::XForwarded, true)
+            .rewrite(&lines)
+            .headers;
         assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
         assert_eq!(sent["via"], "1.1 proxy");
     }
@@ -664,14 +941,29 @@ mod tests {
     #[test]
     fn forwarded_addresses_are_quoted_per_rfc_7239() {
         for (peer, x_forwarded, forwarded) in [
-            (Some("2001:db8::1"), Some("2001:db8::1"), "for=\"[2001:db8::1]\""),
+            (
+                Some("2001:db8::1"),
+                Some("2001:db8::1"),
+                "for=\"[2001:db8::1]\"",
+            ),
             (Some("::ffff:192.0.2.7"), Some("192.0.2.7"), "for=192.0.2.7"),
             (None, None, "for=unknown"),
         ] {
-            let case = Case { peer, authority: "api.test:8080", ..Case::style(ForwardedStyle::Both, false) };
+            let case = Case {
+                peer,
+                authority: "api.test:8080",
+                ..Case::style(ForwardedStyle::Both, false)
+            };
             let sent = case.rewrite(&[]).headers;
-            assert_eq!(sent.get("x-forwarded-for").map(|value| value.to_str().unwrap()), x_forwarded);
-            assert_eq!(sent["forwarded"], format!("{forwarded};host=\"api.test:8080\";proto=http"));
+            assert_eq!(
+                sent.get("x-forwarded-for")
+                    .map(|value| value.to_str().unwrap()),
+                x_forwarded
+            );
+            assert_eq!(
+                sent["forwarded"],
+                format!("{forwarded};host=\"api.test:8080\";proto=http")
+            );
         }
     }
 
@@ -685,7 +977,12 @@ mod tests {
             pseudonym: "proxy",
             version: Version::HTTP_11,
         };
-        let result = rewrite_request(Case::new().parts(&[]), &hop, STREAMED, &Case::new().settings);
+        let result = rewrite_request(
+            Case::new().parts(&[]),
+            &hop,
+            STREAMED,
+            &Case::new().settings,
+        );
         assert_eq!(result.unwrap_err(), RewriteError::InvalidAuthority);
     }
 
@@ -717,14 +1014,29 @@ mod tests {
             "content-length: 5",
         ];
         assert_eq!(rewritten_response(200, &lines), expected);
-        assert_eq!(rewritten_response(200, &["content-length: 5, 5"]), ["content-length: 5"]);
-        assert!(rewritten_response(200, &["content-length: 5", "transfer-encoding: chunked"]).is_empty());
+        assert_eq!(
+            rewritten_response(200, &["content-length: 5, 5"]),
+            ["content-length: 5"]
+        );
+        assert!(
+            rewritten_response(200, &["content-length: 5", "transfer-encoding: chunked"])
+                .is_empty()
+        );
     }
 
     #[test]
     fn switching_protocols_response_keeps_upgrade() {
-        let lines = ["connection: x-hop, upgrade", "upgrade: websocket", "x-hop: 1", "sec-websocket-accept: k"];
-        let expected = ["connection: Upgrade", "upgrade: websocket", "sec-websocket-accept: k"];
+        let lines = [
+            "connection: x-hop, upgrade",
+            "upgrade: websocket",
+            "x-hop: 1",
+            "sec-websocket-accept: k",
+        ];
+        let expected = [
+            "connection: Upgrade",
+            "upgrade: websocket",
+            "sec-websocket-accept: k",
+        ];
         assert_eq!(rewritten_response(101, &lines), expected);
         assert_eq!(rewritten_response(426, &lines), ["sec-websocket-accept: k"]);
     }

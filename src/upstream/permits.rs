@@ -1,8 +1,8 @@
 //! Enforces `upstream.max_connections`, and shares it between routes.
 //!
-//! Each route has a *reserve* of a tenth of the limit. Beyond that, all routes draw on one *common* part, whose size
-//! lets a single route reach three quarters of the limit. Routes whose requests hang thus leave some permits for the
-//! others: three of them hold 192, 25 and 25 of 256.
+//! Each route has a *reserve* of a tenth of the limit. Beyond that, all routes draw on one *common*
+//! part, whose size lets a single route reach three quarters of the limit. Routes whose requests
+//! hang thus leave some permits for the others: three of them hold 192, 25 and 25 of 256.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -13,7 +13,8 @@ use crate::idempotency::RouteName;
 
 #[derive(Debug)]
 pub(super) struct Permits {
-    /// The hard limit. Every request needs one of these, because the reserves of many routes can add up to more.
+    /// The hard limit. Every request needs one of these, because the reserves of many routes can
+    /// add up to more.
     total: Arc<Semaphore>,
     common: Arc<Semaphore>,
     reserves: Mutex<HashMap<RouteName, Arc<Semaphore>>>,
@@ -21,7 +22,8 @@ pub(super) struct Permits {
     reserve_size: usize,
 }
 
-/// A permit counted against `upstream.max_connections`. It is released when the last clone is dropped.
+/// A permit counted against `upstream.max_connections`. It is released when the last clone is
+/// dropped.
 #[derive(Clone, Debug)]
 pub struct UpstreamPermit {
     _permits: Arc<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
@@ -30,16 +32,28 @@ pub struct UpstreamPermit {
 impl Permits {
     pub(super) fn new(limit: usize) -> Self {
         let reserve_size = limit / 10;
-        let [total, common] = [limit, limit - limit / 4 - reserve_size].map(|size| Arc::new(Semaphore::new(size)));
-        Self { total, common, reserves: Mutex::default(), reserve_size }
+        let [total, common] =
+            [limit, limit - limit / 4 - reserve_size].map(|size| Arc::new(Semaphore::new(size)));
+        Self {
+            total,
+            common,
+            reserves: Mutex::default(),
+            reserve_size,
+        }
     }
 
-    /// See [`super::Upstream::acquire_permit`]. Never returns `None`, because the semaphores are never closed.
+    /// See [`super::Upstream::acquire_permit`]. Never returns `None`, because the semaphores are
+    /// never closed.
     pub(super) async fn acquire(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
         let mut share = None;
         if let Some(route) = route.filter(|_| self.reserve_size > 0) {
             let new_reserve = || Arc::new(Semaphore::new(self.reserve_size));
-            let reserve = Arc::clone(self.reserves.lock().entry(route.clone()).or_insert_with(new_reserve));
+            let reserve = Arc::clone(
+                self.reserves
+                    .lock()
+                    .entry(route.clone())
+                    .or_insert_with(new_reserve),
+            );
             share = tokio::select! {
                 biased;
                 permit = reserve.acquire_owned() => permit.ok(),
@@ -47,7 +61,9 @@ impl Permits {
             };
         }
         let permit = Arc::clone(&self.total).acquire_owned().await.ok()?;
-        Some(UpstreamPermit { _permits: Arc::new((permit, share)) })
+        Some(UpstreamPermit {
+            _permits: Arc::new((permit, share)),
+        })
     }
 }
 
@@ -68,8 +84,14 @@ mod tests {
             let permits = Permits::new(limit);
             let held = ["a", "b", "c", "d"].map(|route| take_all(&permits, Some(route)));
             let counts = held.each_ref().map(Vec::len);
-            assert!(counts[0] * 4 >= limit * 3 && counts[2] > 0, "{counts:?} of {limit}");
-            assert_eq!(counts.iter().sum::<usize>() + take_all(&permits, None).len(), limit);
+            assert!(
+                counts[0] * 4 >= limit * 3 && counts[2] > 0,
+                "{counts:?} of {limit}"
+            );
+            assert_eq!(
+                counts.iter().sum::<usize>() + take_all(&permits, None).len(),
+                limit
+            );
             assert!(limit != 256 || counts == [192, 25, 25, 14], "{counts:?}");
         }
     }

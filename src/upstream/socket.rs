@@ -1,4 +1,5 @@
-//! A TCP, Unix or TLS socket connected to the upstream, and a TCP option that the client listener also sets.
+//! A TCP, Unix or TLS socket connected to the upstream, and a TCP option that the client listener
+//! also sets.
 
 use std::{fmt, os::fd::AsFd};
 
@@ -12,9 +13,9 @@ use tokio_rustls::client::TlsStream;
 
 /// Sets `TCP_NOTSENT_LOWAT` so that write progress reflects how fast the peer reads.
 ///
-/// By default the kernel buffers megabytes and reports the socket writable only after much of that has drained, so a
-/// slow but steady reader can appear stalled for minutes. Accepted connections inherit the option from their listener.
-/// Errors are ignored.
+/// By default the kernel buffers megabytes and reports the socket writable only after much of that
+/// has drained, so a slow but steady reader can appear stalled for minutes. Accepted connections
+/// inherit the option from their listener. Errors are ignored.
 pub(crate) fn limit_unsent_bytes(tcp: &impl AsFd) {
     const MAX_UNSENT_BYTES: u32 = 128 << 10;
     let _ = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
@@ -22,8 +23,8 @@ pub(crate) fn limit_unsent_bytes(tcp: &impl AsFd) {
 
 /// A connected socket.
 pub(super) trait Socket: AsyncRead + AsyncWrite + fmt::Debug + Send + Unpin {
-    /// Returns whether the socket is open and has no unread data. Uses a system call because the event loop's readiness
-    /// state may be stale.
+    /// Returns whether the socket is open and has no unread data. Uses a system call because the
+    /// event loop's readiness state may be stale.
     fn is_open_and_idle(&mut self) -> bool;
 }
 
@@ -40,12 +41,15 @@ impl Socket for UnixStream {
 }
 
 fn would_block(socket: impl AsFd) -> bool {
-    matches!(rustix::net::recv(socket, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT), Err(rustix::io::Errno::AGAIN))
+    matches!(
+        rustix::net::recv(socket, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT),
+        Err(rustix::io::Errno::AGAIN)
+    )
 }
 
 impl Socket for TlsStream<TcpStream> {
-    /// Processes pending TLS records and checks for plaintext or a close. Peeking is not enough, because records such
-    /// as session tickets can arrive on an idle connection.
+    /// Processes pending TLS records and checks for plaintext or a close. Peeking is not enough,
+    /// because records such as session tickets can arrive on an idle connection.
     fn is_open_and_idle(&mut self) -> bool {
         let (tcp, session) = self.get_mut();
         let mut buffer = [0; 4096];
@@ -61,7 +65,9 @@ impl Socket for TlsStream<TcpStream> {
             };
             let mut remaining = &buffer[..received];
             while !remaining.is_empty() {
-                if session.read_tls(&mut remaining).is_err() || session.process_new_packets().is_err() {
+                if session.read_tls(&mut remaining).is_err()
+                    || session.process_new_packets().is_err()
+                {
                     return false;
                 }
             }

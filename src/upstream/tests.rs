@@ -34,10 +34,14 @@ pub(crate) fn settings(target: Target) -> Settings {
 }
 
 fn loopback(port: u16) -> Target {
-    Target::Tcp { host: "127.0.0.1".to_owned(), port }
+    Target::Tcp {
+        host: "127.0.0.1".to_owned(),
+        port,
+    }
 }
 
-/// A client that is ready to reuse connections, and the TCP listener it connects to. The test acts as the server.
+/// A client that is ready to reuse connections, and the TCP listener it connects to. The test acts
+/// as the server.
 struct TcpFixture {
     listener: TcpListener,
     upstream: Upstream,
@@ -64,7 +68,10 @@ impl TcpFixture {
 
     /// Opens a connection and returns both ends.
     async fn connect(&self) -> (Connection, Peer<TcpStream>) {
-        let (connection, peer) = tokio::join!(self.upstream.checkout(Freshness::New, Purpose::Streamed), self.accept());
+        let (connection, peer) = tokio::join!(
+            self.upstream.checkout(Freshness::New, Purpose::Streamed),
+            self.accept()
+        );
         (connection.unwrap(), peer)
     }
 
@@ -73,7 +80,8 @@ impl TcpFixture {
         let (connection, mut peer) = self.connect().await;
         let (response, ()) = tokio::join!(connection.send(get("/first")), async {
             peer.read_head().await;
-            peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+            peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+                .await;
         });
         assert_eq!(body_text(response.unwrap()).await, "ok");
         wait_for_idle(&self.upstream, 1).await;
@@ -84,7 +92,8 @@ impl TcpFixture {
 /// Sleeps briefly so that the runtime processes pending socket events.
 async fn poll_event_loop() {
     tokio::time::sleep(Duration::from_millis(1)).await;
-    // An already expired timer completes without yielding, so also let the woken connection tasks run.
+    // An already expired timer completes without yielding, so also let the woken connection tasks
+    // run.
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
 }
@@ -103,12 +112,18 @@ impl UnixFixture {
         let listener = UnixListener::bind(&path).unwrap();
         let upstream = Upstream::new(settings(Target::Unix(path)));
         pool(&upstream).assume_evidence();
-        Self { listener, upstream, _directory: directory }
+        Self {
+            listener,
+            upstream,
+            _directory: directory,
+        }
     }
 
     async fn connect(&self) -> (Connection, Peer<UnixStream>) {
-        let (connection, accepted) =
-            tokio::join!(self.upstream.checkout(Freshness::New, Purpose::Streamed), self.listener.accept());
+        let (connection, accepted) = tokio::join!(
+            self.upstream.checkout(Freshness::New, Purpose::Streamed),
+            self.listener.accept()
+        );
         (connection.unwrap(), Peer::new(accepted.unwrap().0))
     }
 }
@@ -121,13 +136,20 @@ struct Peer<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     fn new(stream: S) -> Self {
-        Self { stream, received: Vec::new() }
+        Self {
+            stream,
+            received: Vec::new(),
+        }
     }
 
     /// Reads and returns a message head, buffering any bytes after it.
     async fn read_head(&mut self) -> String {
         loop {
-            if let Some(at) = self.received.windows(4).position(|window| window == b"\r\n\r\n") {
+            if let Some(at) = self
+                .received
+                .windows(4)
+                .position(|window| window == b"\r\n\r\n")
+            {
                 let rest = self.received.split_off(at + 4);
                 return latin1(&std::mem::replace(&mut self.received, rest));
             }
@@ -142,13 +164,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     /// Reads up to and including `end`.
     async fn read_until(&mut self, end: &str) -> String {
         while !self.received.ends_with(end.as_bytes()) {
-            assert!(self.read_more().await > 0, "the connection ended before {end:?}: {}", latin1(&self.received));
+            assert!(
+                self.read_more().await > 0,
+                "the connection ended before {end:?}: {}",
+                latin1(&self.received)
+            );
         }
         latin1(&std::mem::take(&mut self.received))
     }
 
     async fn read_more(&mut self) -> usize {
-        with_timeout(self.stream.read_buf(&mut self.received)).await.unwrap()
+        with_timeout(self.stream.read_buf(&mut self.received))
+            .await
+            .unwrap()
     }
 
     async fn write(&mut self, data: &str) {
@@ -168,7 +196,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
 }
 
 async fn with_timeout<F: Future>(future: F) -> F::Output {
-    timeout(TEST_TIMEOUT, future).await.expect("the operation should finish within the test timeout")
+    timeout(TEST_TIMEOUT, future)
+        .await
+        .expect("the operation should finish within the test timeout")
 }
 
 fn latin1(bytes: &[u8]) -> String {
@@ -180,27 +210,46 @@ fn empty_body() -> RequestBody {
 }
 
 fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
-    Full::new(bytes.into()).map_err(|never| match never {}).boxed_unsync()
+    Full::new(bytes.into())
+        .map_err(|never| match never {})
+        .boxed_unsync()
 }
 
 /// Returns a body of unknown length and a sender for its frames.
-fn channel_body() -> (tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>, RequestBody) {
+fn channel_body() -> (
+    tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>,
+    RequestBody,
+) {
     let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
-    let frames =
-        futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx).map(|frame| frame.map(Ok::<_, BoxError>)));
+    let frames = futures_util::stream::poll_fn(move |cx| {
+        receiver
+            .poll_recv(cx)
+            .map(|frame| frame.map(Ok::<_, BoxError>))
+    });
     (sender, StreamBody::new(frames).boxed_unsync())
 }
 
 fn get(path: &str) -> Request<RequestBody> {
-    Request::get(path).header("host", "api.test").body(empty_body()).unwrap()
+    Request::get(path)
+        .header("host", "api.test")
+        .body(empty_body())
+        .unwrap()
 }
 
 fn post(path: &str, body: impl Into<Bytes>) -> Request<RequestBody> {
-    Request::post(path).header("host", "api.test").body(full_body(body)).unwrap()
+    Request::post(path)
+        .header("host", "api.test")
+        .body(full_body(body))
+        .unwrap()
 }
 
 async fn body_text(response: Response<UpstreamBody>) -> String {
-    latin1(&with_timeout(response.into_body().collect()).await.unwrap().to_bytes())
+    latin1(
+        &with_timeout(response.into_body().collect())
+            .await
+            .unwrap()
+            .to_bytes(),
+    )
 }
 
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
@@ -228,32 +277,67 @@ async fn refused_connection_is_connect_error() {
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = socket.local_addr().unwrap().port();
     let upstream = Upstream::new(settings(loopback(port)));
-    let failure = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap_err();
-    assert!(matches!(&failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused));
-    assert_eq!(failure.to_string(), "cannot connect to the upstream (upstream.url): Connection refused (os error 111)");
+    let failure = upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
+    );
+    assert_eq!(
+        failure.to_string(),
+        "cannot connect to the upstream (upstream.url): Connection refused (os error 111)"
+    );
 }
 
 #[tokio::test]
 async fn unresolvable_host_is_resolve_error() {
     // An empty label fails without a DNS query.
-    let upstream = Upstream::new(settings(Target::Tcp { host: "no..name".to_owned(), port: 80 }));
-    assert!(matches!(upstream.checkout(Freshness::Any, Purpose::Streamed).await, Err(ConnectError::Resolve(_))));
+    let upstream = Upstream::new(settings(Target::Tcp {
+        host: "no..name".to_owned(),
+        port: 80,
+    }));
+    assert!(matches!(
+        upstream.checkout(Freshness::Any, Purpose::Streamed).await,
+        Err(ConnectError::Resolve(_))
+    ));
 }
 
 #[tokio::test]
 async fn missing_unix_socket_is_connect_error() {
-    let upstream = Upstream::new(settings(Target::Unix(PathBuf::from("/nonexistent/app.sock"))));
-    let failure = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap_err();
-    assert!(matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound));
+    let upstream = Upstream::new(settings(Target::Unix(PathBuf::from(
+        "/nonexistent/app.sock",
+    ))));
+    let failure = upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound)
+    );
 }
 
 #[tokio::test]
 async fn reconnect_to_a_removed_socket_is_connect_error() {
     let fixture = UnixFixture::new();
     let (connection, _peer) = fixture.connect().await;
-    std::fs::remove_file(fixture.listener.local_addr().unwrap().as_pathname().unwrap()).unwrap();
-    let failure = fixture.upstream.reconnect(connection.endpoint(), Purpose::Streamed).await.unwrap_err();
-    assert!(matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound));
+    std::fs::remove_file(
+        fixture
+            .listener
+            .local_addr()
+            .unwrap()
+            .as_pathname()
+            .unwrap(),
+    )
+    .unwrap();
+    let failure = fixture
+        .upstream
+        .reconnect(connection.endpoint(), Purpose::Streamed)
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound)
+    );
 }
 
 #[tokio::test]
@@ -289,7 +373,10 @@ async fn full_unix_socket_backlog_is_retried() {
     let mut queued = Vec::new();
     let failure = loop {
         assert!(queued.len() < 64, "the backlog never fills");
-        match short_timeout.checkout(Freshness::New, Purpose::Streamed).await {
+        match short_timeout
+            .checkout(Freshness::New, Purpose::Streamed)
+            .await
+        {
             Ok(connection) => queued.push(connection),
             Err(failure) => break failure,
         }
@@ -297,8 +384,10 @@ async fn full_unix_socket_backlog_is_retried() {
     assert!(matches!(failure, ConnectError::ConnectTimeout));
     settings.connect_timeout = TEST_TIMEOUT;
     let long_timeout = Upstream::new(settings);
-    let (connection, accepted) =
-        tokio::join!(long_timeout.checkout(Freshness::New, Purpose::Streamed), listener.accept());
+    let (connection, accepted) = tokio::join!(
+        long_timeout.checkout(Freshness::New, Purpose::Streamed),
+        listener.accept()
+    );
     accepted.unwrap();
     connection.unwrap();
 }
@@ -310,17 +399,41 @@ async fn permits_are_limited_and_released_on_drop() {
     settings.connect_timeout = Duration::from_millis(30);
     let upstream = Upstream::new(settings);
     let permit = upstream.acquire_permit(None).await.unwrap();
-    assert!(upstream.acquire_permit(None).await.is_none(), "the only permit is in use");
+    assert!(
+        upstream.acquire_permit(None).await.is_none(),
+        "the only permit is in use"
+    );
     drop(permit);
     assert!(upstream.acquire_permit(None).await.is_some());
 }
 
 #[test]
 fn address_for_traces_has_a_port_only_for_one_network_target() {
-    let (tls, unix) = (Target::Tls { host: "api.test".to_owned(), port: 443 }, Target::Unix("/api.sock".into()));
-    assert_eq!(settings(loopback(81)).address(), ("127.0.0.1".to_owned(), Some(81)));
-    assert_eq!(settings(tls.clone()).address(), ("api.test".to_owned(), Some(443)));
-    assert_eq!(settings(unix.clone()).address(), ("/api.sock".to_owned(), None));
-    let both = Settings { targets: vec![tls, unix], ..settings(loopback(81)) };
-    assert_eq!(both.address(), ("https://api.test,unix:/api.sock".to_owned(), None));
+    let (tls, unix) = (
+        Target::Tls {
+            host: "api.test".to_owned(),
+            port: 443,
+        },
+        Target::Unix("/api.sock".into()),
+    );
+    assert_eq!(
+        settings(loopback(81)).address(),
+        ("127.0.0.1".to_owned(), Some(81))
+    );
+    assert_eq!(
+        settings(tls.clone()).address(),
+        ("api.test".to_owned(), Some(443))
+    );
+    assert_eq!(
+        settings(unix.clone()).address(),
+        ("/api.sock".to_owned(), None)
+    );
+    let both = Settings {
+        targets: vec![tls, unix],
+        ..settings(loopback(81))
+    };
+    assert_eq!(
+        both.address(),
+        ("https://api.test,unix:/api.sock".to_owned(), None)
+    );
 }

@@ -51,7 +51,10 @@ pub(crate) fn get(proxy: &Proxy, path: &str) -> Response {
 
 fn post(proxy: &Proxy, id: &str, action: &str, payload: &Value) -> Response {
     let request = Req::new("POST", &format!("/records/{id}/{action}"));
-    request.auth(ADMIN_TOKEN).body(payload.to_string()).send(proxy.admin())
+    request
+        .auth(ADMIN_TOKEN)
+        .body(payload.to_string())
+        .send(proxy.admin())
 }
 
 pub(crate) fn resolve(proxy: &Proxy, id: &str, payload: Value) -> Response {
@@ -59,7 +62,12 @@ pub(crate) fn resolve(proxy: &Proxy, id: &str, payload: Value) -> Response {
 }
 
 pub(crate) fn release(proxy: &Proxy, id: &str, force: bool) -> Response {
-    post(proxy, id, "release", &json!({ "reason": "a test", "force": force }))
+    post(
+        proxy,
+        id,
+        "release",
+        &json!({ "reason": "a test", "force": force }),
+    )
 }
 
 #[track_caller]
@@ -67,19 +75,27 @@ pub(crate) fn expect_transition(response: Response, before: &str, after: &str) {
     let body = response.text();
     assert_eq!(response.status, 200, "{body}");
     let body = response.json();
-    assert_eq!((&body["before"], &body["after"]), (&json!(before), &json!(after)), "{body}");
+    assert_eq!(
+        (&body["before"], &body["after"]),
+        (&json!(before), &json!(after)),
+        "{body}"
+    );
 }
 
 /// Asserts a problem response whose `detail` contains `part`.
 #[track_caller]
 pub(crate) fn expect_problem(response: Response, status: u16, part: &str) {
     assert_eq!(response.status, status, "{}", response.text());
-    assert_eq!(response.header("content-type"), Some("application/problem+json"));
+    assert_eq!(
+        response.header("content-type"),
+        Some("application/problem+json")
+    );
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
     assert!(detail.contains(part), "{part:?} in {detail:?}");
 }
 
-/// Returns the records from all pages of `query`. Retries on 503, because a busy machine can exceed `store.timeout`.
+/// Returns the records from all pages of `query`. Retries on 503, because a busy machine can exceed
+/// `store.timeout`.
 pub(crate) fn list_all(proxy: &Proxy, query: &str) -> Vec<Value> {
     let (mut records, mut cursor) = (Vec::new(), String::new());
     loop {
@@ -115,38 +131,71 @@ pub(crate) fn id_of(record: &Value) -> String {
 
 fn resolved_with_response(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = backend.proxy(&upstream).route("name = \"pay\"\npath = \"/pay\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .route("name = \"pay\"\npath = \"/pay\"")
+        .start();
     let request = Req::pay("the-very-secret-key").auth("the-very-secret-token");
     assert!(list_all(&proxy, "state=unknown").is_empty());
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
 
     let listed = single_record(&proxy, "state=unknown");
     assert_eq!(
-        (&listed["state"], &listed["unknown_reason"], &listed["route"]),
+        (
+            &listed["state"],
+            &listed["unknown_reason"],
+            &listed["route"]
+        ),
         (&json!("unknown"), &json!("response_lost"), &json!("pay"))
     );
     let id = id_of(&listed);
     assert_eq!(id.len(), 64);
     let shown = get(&proxy, &format!("/records/{id}"));
     let record = shown.json();
-    for name in ["id", "state", "route", "since", "unknown_reason", "changed_at", "expires_at"] {
+    for name in [
+        "id",
+        "state",
+        "route",
+        "since",
+        "unknown_reason",
+        "changed_at",
+        "expires_at",
+    ] {
         // Timestamps are recomputed for each request and may differ by a few milliseconds.
         if !name.ends_with("_at") {
             assert_eq!(record[name], listed[name], "{name}");
         }
-        assert!(record[name].as_str().is_some_and(|text| !text.is_empty()), "{name} in {record}");
+        assert!(
+            record[name].as_str().is_some_and(|text| !text.is_empty()),
+            "{name} in {record}"
+        );
     }
     let since = record["since"].as_str().unwrap();
-    assert!(since.starts_with("20") && since.ends_with('Z') && since.len() == 24, "{since}");
-    assert_eq!((&record["response"], &record["lease_expires_at"]), (&Value::Null, &Value::Null));
+    assert!(
+        since.starts_with("20") && since.ends_with('Z') && since.len() == 24,
+        "{since}"
+    );
+    assert_eq!(
+        (&record["response"], &record["lease_expires_at"]),
+        (&Value::Null, &Value::Null)
+    );
     assert_eq!(record["retention_seconds"], json!(86_400.0));
     for text in [shown.text(), listed.to_string()] {
-        assert!(!text.contains("secret") && !text.contains("token") && !text.contains("fingerprint"), "{text}");
+        assert!(
+            !text.contains("secret") && !text.contains("token") && !text.contains("fingerprint"),
+            "{text}"
+        );
     }
 
     let payload = json!({ "executed": true, "status": 201, "body": "{\"id\":\"pay_1\"}", "content_type": "application/json",
                         "reason": "found in the ledger" });
-    expect_transition(resolve(&proxy, &id, payload.clone()), "unknown", "completed");
+    expect_transition(
+        resolve(&proxy, &id, payload.clone()),
+        "unknown",
+        "completed",
+    );
     for _ in 0..2 {
         let replay = proxy.send(&request);
         replay.expect(201, "", "replayed");
@@ -161,45 +210,74 @@ fn resolved_with_response(backend: &Backend) {
     assert!(list_all(&proxy, "state=unknown").is_empty());
     let record = get(&proxy, &format!("/records/{id}")).json();
     assert_eq!(record["state"], json!("completed"));
-    assert_eq!(record["response"], json!({ "stored": true, "status": 201, "bytes": 14 }));
+    assert_eq!(
+        record["response"],
+        json!({ "stored": true, "status": 201, "bytes": 14 })
+    );
     // The resolved record keeps its fingerprint.
-    proxy.send(&request.body("other")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&request.body("other"))
+        .expect(422, "key-reused", "mismatch");
 }
 
 fn resolved_without_response(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = backend.proxy(&upstream).start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     expect_transition(
-        resolve(&proxy, &id, json!({ "executed": true, "reason": "confirmed by the bank" })),
+        resolve(
+            &proxy,
+            &id,
+            json!({ "executed": true, "reason": "confirmed by the bank" }),
+        ),
         "unknown",
         "completed",
     );
-    proxy.send(&request).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&request)
+        .expect(409, "response-not-stored", "executed");
     let response = get(&proxy, &format!("/records/{id}")).json()["response"].clone();
-    assert_eq!(response, json!({ "stored": false, "status": null, "reason": "resolved" }));
+    assert_eq!(
+        response,
+        json!({ "stored": false, "status": null, "reason": "resolved" })
+    );
     // A status without a body is stored as a response.
-    proxy.send(&Req::pay("k2")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(502, "outcome-unknown", "unknown");
     let second = id_of(&single_record(&proxy, "state=unknown"));
     let payload = json!({ "executed": true, "status": 204, "reason": "no response body" });
     expect_transition(resolve(&proxy, &second, payload), "unknown", "completed");
     proxy.send(&Req::pay("k2")).expect(204, "", "replayed");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 fn not_executed(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = backend.proxy(&upstream).start();
     for (key, action, payload) in [
-        ("k1", "resolve", json!({ "executed": false, "reason": "no trace of it" })),
+        (
+            "k1",
+            "resolve",
+            json!({ "executed": false, "reason": "no trace of it" }),
+        ),
         ("k2", "release", json!({ "reason": "let them try again" })),
     ] {
         upstream.set_script(execute_and_disconnect());
         let request = Req::pay(key);
-        proxy.send(&request).expect(502, "outcome-unknown", "unknown");
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         let id = id_of(&single_record(&proxy, "state=unknown"));
         expect_transition(post(&proxy, &id, action, &payload), "unknown", "free");
         expect_problem(post(&proxy, &id, action, &payload), 404, "No record");
@@ -222,7 +300,11 @@ fn completed(backend: &Backend) {
     proxy.send(&request).expect(201, "", "executed");
     let id = id_of(&single_record(&proxy, "state=completed"));
     for executed in [true, false] {
-        expect_problem(resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })), 409, "known");
+        expect_problem(
+            resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })),
+            409,
+            "known",
+        );
     }
     proxy.send(&request).expect(201, "", "replayed");
     expect_transition(release(&proxy, &id, false), "completed", "free");
@@ -239,13 +321,22 @@ fn active_claim(backend: &Backend) {
     upstream.wait_executions(1);
     assert!(list_all(&proxy, "state=unknown").is_empty());
     let record = single_record(&proxy, "state=claimed");
-    assert!(record["lease_expires_at"].is_string() && record["unknown_reason"].is_null(), "{record}");
+    assert!(
+        record["lease_expires_at"].is_string() && record["unknown_reason"].is_null(),
+        "{record}"
+    );
     let id = id_of(&record);
     for executed in [true, false] {
-        expect_problem(resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })), 409, "still in progress");
+        expect_problem(
+            resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })),
+            409,
+            "still in progress",
+        );
     }
     expect_problem(release(&proxy, &id, false), 409, "force");
-    proxy.send(&request).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&request)
+        .expect(409, "in-progress", "in-progress");
 
     expect_transition(release(&proxy, &id, true), "claimed", "free");
     upstream.set_script(Script::pay());
@@ -255,9 +346,15 @@ fn active_claim(backend: &Backend) {
     late.expect(201, "", "unrecorded");
     assert_eq!(late.text(), "the first");
     let report = proxy.wait_log("the report", |event| {
-        log_field(event, "message").and_then(Value::as_str).is_some_and(|text| text.contains("may have run twice"))
+        log_field(event, "message")
+            .and_then(Value::as_str)
+            .is_some_and(|text| text.contains("may have run twice"))
     });
-    assert_eq!((&report["level"], log_field(&report, "record_id")), (&json!("ERROR"), Some(&json!(id))), "{report}");
+    assert_eq!(
+        (&report["level"], log_field(&report, "record_id")),
+        (&json!("ERROR"), Some(&json!(id))),
+        "{report}"
+    );
     proxy.send(&request).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 2);
 }
@@ -265,14 +362,28 @@ fn active_claim(backend: &Backend) {
 fn force_released(backend: &Backend) {
     let latch = Latch::new();
     let upstream = Upstream::start(execute_and_wait(&latch, 201, "the first"));
-    let proxy = backend.proxy(&upstream).defaults("lease = \"4s\"").set("store", "timeout = \"1s\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults("lease = \"4s\"")
+        .set("store", "timeout = \"1s\"")
+        .start();
     let request = Req::pay("k1");
     let mut first = request.begin(proxy.address());
     upstream.wait_executions(1);
     let id = id_of(&single_record(&proxy, "state=claimed"));
     let address = proxy.admin_address();
-    let release =
-        ["keys", "release", &id, "--force", "--reason", "a test", "--admin", &address, "--token", ADMIN_TOKEN];
+    let release = [
+        "keys",
+        "release",
+        &id,
+        "--force",
+        "--reason",
+        "a test",
+        "--admin",
+        &address,
+        "--token",
+        ADMIN_TOKEN,
+    ];
     let output = run_cli(&release);
     assert_eq!(output.code, 0, "{output:?}");
     // The next renewal, a third of a lease later, must not recreate the claim.
@@ -292,7 +403,9 @@ fn concurrent_resolutions(backend: &Backend) {
     for round in 0..6 {
         upstream.set_script(execute_and_disconnect());
         let request = Req::pay(&format!("k{round}"));
-        proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(502, "outcome-unknown", "unknown");
         let id = id_of(&single_record(&proxy, "state=unknown"));
         let statuses = parallel(6, |operator| {
             let payload = if operator.is_multiple_of(2) {
@@ -302,9 +415,16 @@ fn concurrent_resolutions(backend: &Backend) {
             };
             resolve(&proxy, &id, payload).status
         });
-        let winners: Vec<usize> = (0..6).filter(|operator| statuses[*operator] == 200).collect();
+        let winners: Vec<usize> = (0..6)
+            .filter(|operator| statuses[*operator] == 200)
+            .collect();
         assert_eq!(winners.len(), 1, "{statuses:?}");
-        assert!(statuses.iter().all(|status| [200, 404, 409].contains(status)), "{statuses:?}");
+        assert!(
+            statuses
+                .iter()
+                .all(|status| [200, 404, 409].contains(status)),
+            "{statuses:?}"
+        );
         upstream.set_script(Script::pay());
         let retry = proxy.send(&request);
         if winners[0].is_multiple_of(2) {
@@ -320,7 +440,9 @@ fn concurrent_resolutions(backend: &Backend) {
 fn invalid_requests(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = backend.proxy(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let missing_id = "0".repeat(64);
     for (path, part) in [
@@ -332,7 +454,10 @@ fn invalid_requests(backend: &Backend) {
         ("/records?cursor=s7-1", "`cursor`"),
         ("/records/abc", "Invalid record ID"),
         ("/records/%ff", "Invalid record ID"),
-        (&format!("/records/{}", id.to_uppercase()), "Invalid record ID"),
+        (
+            &format!("/records/{}", id.to_uppercase()),
+            "Invalid record ID",
+        ),
         (&format!("/records/{id}0"), "Invalid record ID"),
         (&format!("/records/{id}?verbose=1"), "verbose"),
     ] {
@@ -341,27 +466,69 @@ fn invalid_requests(backend: &Backend) {
     let good = json!({ "executed": true, "reason": "r" });
     expect_problem(resolve(&proxy, &missing_id, good.clone()), 404, "No record");
     expect_problem(release(&proxy, &missing_id, true), 404, "No record");
-    expect_problem(resolve(&proxy, "abc", good.clone()), 400, "Invalid record ID");
-    expect_problem(get(&proxy, &format!("/records/{missing_id}")), 404, "No record");
+    expect_problem(
+        resolve(&proxy, "abc", good.clone()),
+        400,
+        "Invalid record ID",
+    );
+    expect_problem(
+        get(&proxy, &format!("/records/{missing_id}")),
+        404,
+        "No record",
+    );
     for (payload, part) in [
         (json!({ "executed": true }), "`reason`"),
         (json!({ "executed": true, "reason": "  " }), "`reason`"),
-        (json!({ "executed": true, "reason": "r", "unexpected": 1 }), "unexpected"),
-        (json!({ "executed": true, "reason": "r", "status": 99 }), "`status`"),
-        (json!({ "executed": true, "reason": "r", "status": 199 }), "`status`"),
-        (json!({ "executed": true, "reason": "r", "status": 600 }), "`status`"),
-        (json!({ "executed": true, "reason": "r", "status": 204, "body": "x" }), "204"),
-        (json!({ "executed": true, "reason": "r", "body": "x" }), "status"),
-        (json!({ "executed": false, "reason": "r", "status": 200 }), "not executed"),
+        (
+            json!({ "executed": true, "reason": "r", "unexpected": 1 }),
+            "unexpected",
+        ),
+        (
+            json!({ "executed": true, "reason": "r", "status": 99 }),
+            "`status`",
+        ),
+        (
+            json!({ "executed": true, "reason": "r", "status": 199 }),
+            "`status`",
+        ),
+        (
+            json!({ "executed": true, "reason": "r", "status": 600 }),
+            "`status`",
+        ),
+        (
+            json!({ "executed": true, "reason": "r", "status": 204, "body": "x" }),
+            "204",
+        ),
+        (
+            json!({ "executed": true, "reason": "r", "body": "x" }),
+            "status",
+        ),
+        (
+            json!({ "executed": false, "reason": "r", "status": 200 }),
+            "not executed",
+        ),
         (json!({ "reason": "r" }), "executed"),
         (json!([]), "JSON"),
     ] {
         expect_problem(resolve(&proxy, &id, payload), 400, part);
     }
     expect_problem(post(&proxy, &id, "release", &json!({})), 400, "`reason`");
-    expect_problem(post(&proxy, &id, "release", &json!({ "reason": "r", "status": 200 })), 400, "status");
     expect_problem(
-        resolve(&proxy, &id, json!({ "executed": true, "reason": "r", "status": 200, "body": "x".repeat(2 << 20) })),
+        post(
+            &proxy,
+            &id,
+            "release",
+            &json!({ "reason": "r", "status": 200 }),
+        ),
+        400,
+        "status",
+    );
+    expect_problem(
+        resolve(
+            &proxy,
+            &id,
+            json!({ "executed": true, "reason": "r", "status": 200, "body": "x".repeat(2 << 20) }),
+        ),
         413,
         "1 MiB",
     );
@@ -371,14 +538,26 @@ fn invalid_requests(backend: &Backend) {
         ("GET", format!("/records/{id}/resolve"), "POST"),
         ("PUT", format!("/records/{id}/release"), "POST"),
     ] {
-        let response = Req::new(method, &path).auth(ADMIN_TOKEN).send(proxy.admin());
-        assert_eq!((response.status, response.header("allow")), (405, Some(allow)), "{method} {path}");
+        let response = Req::new(method, &path)
+            .auth(ADMIN_TOKEN)
+            .send(proxy.admin());
+        assert_eq!(
+            (response.status, response.header("allow")),
+            (405, Some(allow)),
+            "{method} {path}"
+        );
     }
-    for path in [format!("/records/{id}/forget"), format!("/records/{id}/resolve/"), "/recordsx".to_owned()] {
+    for path in [
+        format!("/records/{id}/forget"),
+        format!("/records/{id}/resolve/"),
+        "/recordsx".to_owned(),
+    ] {
         assert_eq!(get(&proxy, &path).status, 404, "{path}");
     }
     // None of these requests changed the record.
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(single_record(&proxy, "state=unknown")["id"], json!(id));
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -393,12 +572,16 @@ fn pages(backend: &Backend) {
     let refund = |key: &str| Req::post("/refund").auth("a").key(key);
     parallel(8, |client| {
         for number in 0..30 {
-            proxy.send(&Req::pay(&format!("p{client}-{number}"))).expect(201, "", "executed");
+            proxy
+                .send(&Req::pay(&format!("p{client}-{number}")))
+                .expect(201, "", "executed");
         }
     });
     upstream.set_script(execute_and_disconnect());
     for number in 0..7 {
-        proxy.send(&refund(&format!("r{number}"))).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&refund(&format!("r{number}")))
+            .expect(502, "outcome-unknown", "unknown");
     }
     upstream.set_script(Script::pay());
     // Add records while paginating. Each existing record must appear on exactly one page.
@@ -414,7 +597,9 @@ fn pages(backend: &Backend) {
         }
         for _ in 0..5 {
             added += 1;
-            proxy.send(&Req::pay(&format!("n{added}"))).expect(201, "", "executed");
+            proxy
+                .send(&Req::pay(&format!("n{added}")))
+                .expect(201, "", "executed");
         }
         match page["cursor"].as_str() {
             Some(next) => next.clone_into(&mut cursor),
@@ -422,16 +607,36 @@ fn pages(backend: &Backend) {
         }
     }
     assert!(count >= 5, "{count} pages");
-    assert!(times.values().all(|&times| times == 1), "a record appears on two pages");
-    assert!(times.len() >= 247, "{} of 247 records are listed", times.len());
+    assert!(
+        times.values().all(|&times| times == 1),
+        "a record appears on two pages"
+    );
+    assert!(
+        times.len() >= 247,
+        "{} of 247 records are listed",
+        times.len()
+    );
 
     assert_eq!(list_all(&proxy, "state=unknown").len(), 7);
     assert_eq!(list_all(&proxy, "route=refund+%26+more").len(), 7);
-    assert_eq!(list_all(&proxy, "route=refund%20%26%20more&state=completed").len(), 0);
+    assert_eq!(
+        list_all(&proxy, "route=refund%20%26%20more&state=completed").len(),
+        0
+    );
     assert_eq!(list_all(&proxy, "route=pay").len(), 240 + added);
-    assert_eq!(list_all(&proxy, "state=completed&limit=500").len(), 240 + added);
+    assert_eq!(
+        list_all(&proxy, "state=completed&limit=500").len(),
+        240 + added
+    );
     assert_eq!(list_all(&proxy, "route=nothing").len(), 0);
-    assert_eq!(get(&proxy, "/records").json()["records"].as_array().unwrap().len(), 100, "default page size");
+    assert_eq!(
+        get(&proxy, "/records").json()["records"]
+            .as_array()
+            .unwrap()
+            .len(),
+        100,
+        "default page size"
+    );
 }
 
 fn killed(backend: &Backend) {
@@ -443,14 +648,17 @@ fn killed(backend: &Backend) {
     proxy.kill_9();
     proxy.restart();
     // No retry has touched the record.
-    proxy.wait_until("the claim is listed as unknown", || list_all(&proxy, "state=unknown").len() == 1);
+    proxy.wait_until("the claim is listed as unknown", || {
+        list_all(&proxy, "state=unknown").len() == 1
+    });
     let record = single_record(&proxy, "state=unknown");
     assert_eq!(record["unknown_reason"], json!("lease_expired"), "{record}");
     assert!(list_all(&proxy, "state=claimed").is_empty());
     let id = id_of(&record);
     let shown = get(&proxy, &format!("/records/{id}")).json();
     assert_eq!(shown["state"], json!("unknown"), "{shown}");
-    let payload = json!({ "executed": true, "status": 200, "body": "paid", "reason": "it is in the ledger" });
+    let payload =
+        json!({ "executed": true, "status": 200, "body": "paid", "reason": "it is in the ledger" });
     expect_transition(resolve(&proxy, &id, payload), "unknown", "completed");
     latch.open();
     let replay = proxy.send(&Req::pay("k1"));

@@ -23,18 +23,27 @@ fn two_callers(backend: &Backend) {
     for _ in 0..2 {
         for caller in ["a", "b", "A"] {
             let response = proxy.send(&Req::pay("k1").auth(caller));
-            assert_eq!((response.status, response.text()), (201, format!("Bearer {caller}")));
+            assert_eq!(
+                (response.status, response.text()),
+                (201, format!("Bearer {caller}"))
+            );
         }
     }
     // A 422 here would reveal that another caller uses the key.
-    proxy.send(&Req::pay("k1").auth("c").body("{}")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth("c").body("{}"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 4);
 }
 
 /// Builds a JWT with an arbitrary signature. The default scope does not verify it.
 pub(crate) fn jwt(claims: &str, signature: &str) -> String {
     let part = |json: &str| URL_SAFE_NO_PAD.encode(json);
-    format!("{}.{}.{signature}", part(r#"{"alg":"RS256"}"#), part(claims))
+    format!(
+        "{}.{}.{signature}",
+        part(r#"{"alg":"RS256"}"#),
+        part(claims)
+    )
 }
 
 fn caller_changed(backend: &Backend) {
@@ -46,22 +55,42 @@ fn caller_changed(backend: &Backend) {
     upstream.wait_requests(1);
     let rejected = proxy.send(&Req::pay("k1").auth(&new));
     rejected.expect(409, "caller-changed", "not-executed");
-    assert!(rejected.json()["detail"].as_str().unwrap().contains("jwt:sub"), "{}", rejected.text());
+    assert!(
+        rejected.json()["detail"]
+            .as_str()
+            .unwrap()
+            .contains("jwt:sub"),
+        "{}",
+        rejected.text()
+    );
     latch.open();
     first.response().expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").auth(&new)).expect(409, "caller-changed", "not-executed");
-    // Credentials are checked before the fingerprint, so the response reveals nothing about the original request.
-    proxy.send(&Req::pay("k1").auth(&new).body("{}")).expect(409, "caller-changed", "not-executed");
-    proxy.send(&Req::pay("k1").auth(&old)).expect(201, "", "replayed");
+    proxy
+        .send(&Req::pay("k1").auth(&new))
+        .expect(409, "caller-changed", "not-executed");
+    // Credentials are checked before the fingerprint, so the response reveals nothing about the
+    // original request.
+    proxy
+        .send(&Req::pay("k1").auth(&new).body("{}"))
+        .expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").auth(&old))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
     // The same applies when the outcome is unknown.
     upstream.set_script(Script::on_request(|exchange| {
         exchange.execute();
         exchange.close();
     }));
-    proxy.send(&Req::pay("k2").auth(&old)).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("k2").auth(&new)).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k2").auth(&old))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k2").auth(&new))
+        .expect(409, "caller-changed", "not-executed");
     // The new token can use new keys.
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("k3").auth(&new)).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k3").auth(&new))
+        .expect(201, "", "executed");
 }

@@ -1,4 +1,5 @@
-//! Client disconnects: a truncated upload never claims a key, and a protected execution is never cancelled.
+//! Client disconnects: a truncated upload never claims a key, and a protected execution is never
+//! cancelled.
 
 use bytes::Bytes;
 use h2::Reason;
@@ -30,7 +31,10 @@ fn truncated_upload(backend: &Backend) {
             _ => {
                 client.half_close();
                 let response = client.try_response_to("POST");
-                assert!(response.is_none_or(|response| response.status == 400), "expected 400 or no response");
+                assert!(
+                    response.is_none_or(|response| response.status == 400),
+                    "expected 400 or no response"
+                );
             }
         }
     }
@@ -39,7 +43,11 @@ fn truncated_upload(backend: &Backend) {
     // Send all the data but omit the terminating chunk.
     chunked.send(&bytes[..bytes.len() - 5]);
     chunked.half_close();
-    assert!(chunked.try_response_to("POST").is_none_or(|response| response.status == 400));
+    assert!(
+        chunked
+            .try_response_to("POST")
+            .is_none_or(|response| response.status == 400)
+    );
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.requests().len(), 1);
 }
@@ -52,17 +60,27 @@ fn disconnect_during_execution(backend: &Backend) {
     first.reset();
     let mut h2 = H2Client::connect(proxy.address());
     let mut stream = h2.start(H2Client::pay("h2"), false);
-    stream.body.send_data(Bytes::from_static(br#"{"amount":1}"#), true).unwrap();
+    stream
+        .body
+        .send_data(Bytes::from_static(br#"{"amount":1}"#), true)
+        .unwrap();
     upstream.wait_requests(2);
     H2Client::reset(&mut stream, Reason::CANCEL);
     h2.round_trip();
     for key in ["reset", "h2"] {
-        proxy.send(&Req::pay(key)).expect(409, "in-progress", "in-progress");
+        proxy
+            .send(&Req::pay(key))
+            .expect(409, "in-progress", "in-progress");
     }
-    assert!((0..upstream.connections()).all(|index| !upstream.is_closed(index)), "upstream connections must stay open");
+    assert!(
+        (0..upstream.connections()).all(|index| !upstream.is_closed(index)),
+        "upstream connections must stay open"
+    );
     latch.open();
     for key in ["reset", "h2"] {
-        proxy.send_until_not(&Req::pay(key), "in-progress").expect(201, "", "replayed");
+        proxy
+            .send_until_not(&Req::pay(key), "in-progress")
+            .expect(201, "", "replayed");
         assert_eq!(upstream.executions(key), 1);
     }
 }

@@ -30,7 +30,10 @@ fn fifty_duplicates(backend: &Backend) {
         Some(response)
     });
     let responses: Vec<_> = responses.into_iter().flatten().collect();
-    let winners: Vec<_> = responses.iter().filter(|response| response.status == 201).collect();
+    let winners: Vec<_> = responses
+        .iter()
+        .filter(|response| response.status == 201)
+        .collect();
     assert_eq!(winners.len(), 1);
     winners[0].expect(201, "", "executed");
     for response in responses.iter().filter(|response| response.status != 201) {
@@ -54,8 +57,15 @@ fn different_keys(backend: &Backend) {
     let proxy = backend.proxy(&upstream).start();
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_requests(1);
-    let responses = parallel(20, |index| proxy.send(&Req::pay(&format!("k{index}"))).summary());
-    assert!(responses.iter().all(|summary| summary == &(201, String::new(), "executed".to_owned())), "{responses:?}");
+    let responses = parallel(20, |index| {
+        proxy.send(&Req::pay(&format!("k{index}"))).summary()
+    });
+    assert!(
+        responses
+            .iter()
+            .all(|summary| summary == &(201, String::new(), "executed".to_owned())),
+        "{responses:?}"
+    );
     latch.open();
     slow.response().expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 21);

@@ -12,24 +12,61 @@ each_store! {
 
 /// Returns requests that each differ from `Req::pay(key)` in one fingerprinted part.
 fn differing_requests(key: &str) -> Vec<(&'static str, Req)> {
-    let same = || Req::new("POST", "/pay").auth("a").key(key).header("Content-Type", "application/json");
+    let same = || {
+        Req::new("POST", "/pay")
+            .auth("a")
+            .key(key)
+            .header("Content-Type", "application/json")
+    };
     let body = r#"{"amount":1}"#;
     vec![
         ("body", Req::pay(key).body(r#"{"amount":2}"#)),
-        ("one byte of white space", Req::pay(key).body(r#"{"amount": 1}"#)),
+        (
+            "one byte of white space",
+            Req::pay(key).body(r#"{"amount": 1}"#),
+        ),
         ("empty body", Req::pay(key).body("")),
         ("path", Req::post("/pay2").auth("a").key(key)),
         ("look-alike path", Req::post("//pay").auth("a").key(key)),
         ("query", Req::post("/pay?x=1").auth("a").key(key)),
         ("empty query", Req::post("/pay?").auth("a").key(key)),
-        ("method", Req::new("PATCH", "/pay").auth("a").key(key).header("Content-Type", "application/json").body(body)),
+        (
+            "method",
+            Req::new("PATCH", "/pay")
+                .auth("a")
+                .key(key)
+                .header("Content-Type", "application/json")
+                .body(body),
+        ),
         ("authority", Req::pay(key).host("other.test")),
-        ("content type", Req::new("POST", "/pay").auth("a").key(key).header("Content-Type", "text/json").body(body)),
-        ("no content type", Req::new("POST", "/pay").auth("a").key(key).body(body)),
-        ("content coding", same().header("Content-Encoding", "br").body(body)),
-        ("X-HTTP-Method-Override", same().header("X-HTTP-Method-Override", "DELETE").body(body)),
-        ("X-HTTP-Method", same().header("X-HTTP-Method", "DELETE").body(body)),
-        ("X-Method-Override", same().header("X-Method-Override", "DELETE").body(body)),
+        (
+            "content type",
+            Req::new("POST", "/pay")
+                .auth("a")
+                .key(key)
+                .header("Content-Type", "text/json")
+                .body(body),
+        ),
+        (
+            "no content type",
+            Req::new("POST", "/pay").auth("a").key(key).body(body),
+        ),
+        (
+            "content coding",
+            same().header("Content-Encoding", "br").body(body),
+        ),
+        (
+            "X-HTTP-Method-Override",
+            same().header("X-HTTP-Method-Override", "DELETE").body(body),
+        ),
+        (
+            "X-HTTP-Method",
+            same().header("X-HTTP-Method", "DELETE").body(body),
+        ),
+        (
+            "X-Method-Override",
+            same().header("X-Method-Override", "DELETE").body(body),
+        ),
     ]
 }
 
@@ -42,16 +79,26 @@ fn every_state(backend: &Backend) {
     upstream.wait_requests(1);
     for (name, other) in differing_requests("k1") {
         let response = proxy.send(&other);
-        assert_eq!(response.summary(), (422, "key-reused".to_owned(), "mismatch".to_owned()), "{name}, in flight");
+        assert_eq!(
+            response.summary(),
+            (422, "key-reused".to_owned(), "mismatch".to_owned()),
+            "{name}, in flight"
+        );
     }
-    proxy.send(&Req::pay("k1")).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "in-progress", "in-progress");
 
     // Completed.
     latch.open();
     client.response().expect(201, "", "executed");
     for (name, other) in differing_requests("k1") {
         let response = proxy.send(&other);
-        assert_eq!(response.summary(), (422, "key-reused".to_owned(), "mismatch".to_owned()), "{name}, completed");
+        assert_eq!(
+            response.summary(),
+            (422, "key-reused".to_owned(), "mismatch".to_owned()),
+            "{name}, completed"
+        );
     }
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 
@@ -60,10 +107,16 @@ fn every_state(backend: &Backend) {
         exchange.execute();
         exchange.close();
     }));
-    proxy.send(&Req::pay("k2")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(502, "outcome-unknown", "unknown");
     for (name, other) in differing_requests("k2") {
         let response = proxy.send(&other);
-        assert_eq!(response.summary(), (422, "key-reused".to_owned(), "mismatch".to_owned()), "{name}, unknown");
+        assert_eq!(
+            response.summary(),
+            (422, "key-reused".to_owned(), "mismatch".to_owned()),
+            "{name}, unknown"
+        );
     }
     assert_eq!(upstream.executions_total(), 2);
 }

@@ -39,7 +39,10 @@ pub(crate) fn expect_success(output: CliOutput) -> String {
 pub(crate) fn expect_failure(output: &CliOutput, code: i32, part: &str) {
     assert_eq!(output.code, code, "{output:?}");
     assert!(output.stderr.contains(part), "{part:?} in {output:?}");
-    assert!(!output.stderr.contains(ADMIN_TOKEN) && !output.stdout.contains(ADMIN_TOKEN), "{output:?}");
+    assert!(
+        !output.stderr.contains(ADMIN_TOKEN) && !output.stdout.contains(ADMIN_TOKEN),
+        "{output:?}"
+    );
 }
 
 pub(crate) fn records(proxy: &Proxy, args: &[&str]) -> Vec<Value> {
@@ -50,17 +53,27 @@ pub(crate) fn records(proxy: &Proxy, args: &[&str]) -> Vec<Value> {
 
 fn list_show_resolve(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = backend.proxy(&upstream).route("name = \"pay\"\npath = \"/pay\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .route("name = \"pay\"\npath = \"/pay\"")
+        .start();
     let empty = keys(&proxy, &["list", "--state", "unknown"]);
-    assert_eq!((empty.code, empty.stdout.as_str(), empty.stderr.as_str()), (0, "", "no records\n"));
+    assert_eq!(
+        (empty.code, empty.stdout.as_str(), empty.stderr.as_str()),
+        (0, "", "no records\n")
+    );
     for key in ["k1", "k2", "k3"] {
-        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
     }
     let table = expect_success(keys(&proxy, &["list", "--state", "unknown"]));
     let lines: Vec<&str> = table.lines().collect();
     assert_eq!(lines.len(), 4, "{table}");
     assert!(
-        lines[0].starts_with("RECORD_ID") && lines[1].contains("response_lost") && lines[1].contains(" pay "),
+        lines[0].starts_with("RECORD_ID")
+            && lines[1].contains("response_lost")
+            && lines[1].contains(" pay "),
         "{table}"
     );
     assert!(expect_success(keys(&proxy, &["list", "--state", "completed"])).is_empty());
@@ -70,7 +83,10 @@ fn list_show_resolve(backend: &Backend) {
     assert_eq!((limited.code, limited.stdout.lines().count()), (0, 3));
     assert!(limited.stderr.contains("--limit"), "{limited:?}");
 
-    let record_ids: Vec<String> = lines[1..].iter().map(|line| line[..64].to_owned()).collect();
+    let record_ids: Vec<String> = lines[1..]
+        .iter()
+        .map(|line| line[..64].to_owned())
+        .collect();
     let shown = expect_success(keys(&proxy, &["show", &record_ids[0]]));
     for part in [
         "state                 unknown",
@@ -80,8 +96,11 @@ fn list_show_resolve(backend: &Backend) {
     ] {
         assert!(shown.contains(part), "{part:?} in {shown}");
     }
-    let shown: Value =
-        serde_json::from_str(&expect_success(keys(&proxy, &["show", &record_ids[0], "--format", "json"]))).unwrap();
+    let shown: Value = serde_json::from_str(&expect_success(keys(
+        &proxy,
+        &["show", &record_ids[0], "--format", "json"],
+    )))
+    .unwrap();
     assert_eq!(shown["id"], json!(record_ids[0]));
 
     let body_file = proxy.config.dir().join("response.json");
@@ -103,25 +122,79 @@ fn list_show_resolve(backend: &Backend) {
             "it is in the ledger",
         ],
     );
-    assert_eq!(expect_success(done), format!("{}  unknown -> completed\n", record_ids[0]));
-    let done = keys(&proxy, &["resolve", &record_ids[1], "--executed", "--reason", "the bank says so"]);
-    assert_eq!(expect_success(done), format!("{}  unknown -> completed\n", record_ids[1]));
-    let done = keys(&proxy, &["resolve", &record_ids[2], "--not-executed", "--reason", "no trace of it"]);
-    assert_eq!(expect_success(done), format!("{}  unknown -> free\n", record_ids[2]));
+    assert_eq!(
+        expect_success(done),
+        format!("{}  unknown -> completed\n", record_ids[0])
+    );
+    let done = keys(
+        &proxy,
+        &[
+            "resolve",
+            &record_ids[1],
+            "--executed",
+            "--reason",
+            "the bank says so",
+        ],
+    );
+    assert_eq!(
+        expect_success(done),
+        format!("{}  unknown -> completed\n", record_ids[1])
+    );
+    let done = keys(
+        &proxy,
+        &[
+            "resolve",
+            &record_ids[2],
+            "--not-executed",
+            "--reason",
+            "no trace of it",
+        ],
+    );
+    assert_eq!(
+        expect_success(done),
+        format!("{}  unknown -> free\n", record_ids[2])
+    );
     upstream.set_script(Script::pay());
-    let mut results: Vec<_> = ["k1", "k2", "k3"].map(|key| proxy.send(&Req::pay(key)).summary()).to_vec();
+    let mut results: Vec<_> = ["k1", "k2", "k3"]
+        .map(|key| proxy.send(&Req::pay(key)).summary())
+        .to_vec();
     results.sort();
-    let expected = [(201, "", "executed"), (201, "", "replayed"), (409, "response-not-stored", "executed")];
+    let expected = [
+        (201, "", "executed"),
+        (201, "", "replayed"),
+        (409, "response-not-stored", "executed"),
+    ];
     assert_eq!(
         results,
-        expected.map(|(status, slug, idempotency_status)| (status, slug.to_owned(), idempotency_status.to_owned()))
+        expected.map(|(status, slug, idempotency_status)| (
+            status,
+            slug.to_owned(),
+            idempotency_status.to_owned()
+        ))
     );
 
-    expect_failure(&keys(&proxy, &["resolve", &record_ids[0], "--executed", "--reason", "again"]), 1, "409");
+    expect_failure(
+        &keys(
+            &proxy,
+            &["resolve", &record_ids[0], "--executed", "--reason", "again"],
+        ),
+        1,
+        "409",
+    );
     assert_eq!(
-        expect_success(keys(&proxy, &["release", &record_ids[0], "--reason", "start over"])),
+        expect_success(keys(
+            &proxy,
+            &["release", &record_ids[0], "--reason", "start over"]
+        )),
         format!("{}  completed -> free\n", record_ids[0])
     );
-    expect_failure(&keys(&proxy, &["release", &record_ids[0], "--reason", "start over"]), 1, "404");
+    expect_failure(
+        &keys(
+            &proxy,
+            &["release", &record_ids[0], "--reason", "start over"],
+        ),
+        1,
+        "404",
+    );
     expect_failure(&keys(&proxy, &["show", &record_ids[0]]), 1, "404");
 }

@@ -29,19 +29,26 @@ fn during_execution(backend: &Backend) {
     assert!(client.try_response_to("POST").is_none());
     proxy.restart();
     let retry = proxy.send(&request);
-    // On Redis the lease may still be valid. The embedded store marks all claims as unknown at startup.
+    // On Redis the lease may still be valid. The embedded store marks all claims as unknown at
+    // startup.
     if retry.problem_type() != "outcome-unknown" {
         retry.expect(409, "in-progress", "in-progress");
     }
-    proxy.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send_until_not(&request, "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
     latch.open();
-    proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
     // Other keys are unaffected.
     upstream.set_script(Script::pay());
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
     proxy.kill_9();
     proxy.restart();
-    proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
     proxy.send(&Req::pay("k2")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -70,7 +77,9 @@ fn many_kills(backend: &Backend) {
         let executed = upstream.executions_total();
         let sending = crate::support::client::in_background(move || {
             parallel(KEYS, |index| {
-                let Ok(socket) = address.connect() else { return };
+                let Ok(socket) = address.connect() else {
+                    return;
+                };
                 drop(socket);
                 let mut client = Req::pay(&format!("r{round}-k{index}")).begin(&address);
                 let _ = client.try_response_to("POST");
@@ -91,7 +100,11 @@ fn many_kills(backend: &Backend) {
                 409 => drop(response.expect(409, "outcome-unknown", "unknown")),
                 other => panic!("{key}: {other}"),
             }
-            assert!(upstream.executions(&key) <= 1, "{key} was executed {} times", upstream.executions(&key));
+            assert!(
+                upstream.executions(&key) <= 1,
+                "{key} was executed {} times",
+                upstream.executions(&key)
+            );
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Tests that run against every store backend.
 //!
-//! Two test binaries include this module: `it` runs it on the memory and embedded stores, and `system` runs it on
-//! PostgreSQL and Redis. Define tests here only with `each_store!` or `each_durable_store!`, because a plain `#[test]`
-//! would run twice.
+//! Two test binaries include this module: `it` runs it on the memory and embedded stores, and
+//! `system` runs it on PostgreSQL and Redis. Define tests here only with `each_store!` or
+//! `each_durable_store!`, because a plain `#[test]` would run twice.
 
 pub(crate) mod admin_records;
 pub(crate) mod caller_scope;

@@ -1,4 +1,5 @@
-//! Every way an execution can end: the first response, the response to a retry, and the execution count.
+//! Every way an execution can end: the first response, the response to a retry, and the execution
+//! count.
 
 use crate::support::{
     backend::{Backend, each_store},
@@ -35,7 +36,11 @@ pub(crate) fn assert_attempt_and_retry(
     let request = Req::pay(key);
     proxy.send(&request).expect(first.0, first.1, first.2);
     proxy.send(&request).expect(retry.0, retry.1, retry.2);
-    assert_eq!(upstream.executions(key), executions, "executions under {key}");
+    assert_eq!(
+        upstream.executions(key),
+        executions,
+        "executions under {key}"
+    );
 }
 
 /// Status code, problem type (empty for an upstream response) and `Idempotency-Status`.
@@ -54,8 +59,12 @@ fn never_sent(backend: &Backend) {
     // Connection refused, followed by recovery.
     upstream.stop();
     let request = Req::pay("refused");
-    proxy.send(&request).expect(502, "upstream-unreachable", "not-executed");
-    proxy.send(&request).expect(502, "upstream-unreachable", "not-executed");
+    proxy
+        .send(&request)
+        .expect(502, "upstream-unreachable", "not-executed");
+    proxy
+        .send(&request)
+        .expect(502, "upstream-unreachable", "not-executed");
     upstream.restart();
     proxy.send(&request).expect(201, "", "executed");
     assert!(proxy.send(&request).is_replay());
@@ -69,8 +78,13 @@ fn never_sent(backend: &Backend) {
 
     // Connect timeout and DNS failure.
     let hole = BlackHole::open();
-    for (key, url) in [("timeout", hole.url()), ("dns", "http://upstream.invalid:80".to_owned())] {
-        let proxy = ProxyBuilder::new(&url).set("upstream", "connect_timeout = \"300ms\"").start();
+    for (key, url) in [
+        ("timeout", hole.url()),
+        ("dns", "http://upstream.invalid:80".to_owned()),
+    ] {
+        let proxy = ProxyBuilder::new(&url)
+            .set("upstream", "connect_timeout = \"300ms\"")
+            .start();
         assert_attempt_and_retry(&proxy, &upstream, key, UNREACHABLE, UNREACHABLE, 0);
     }
 }
@@ -80,7 +94,11 @@ fn start_with_status_upstream(backend: &Backend) -> (Upstream, Proxy) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
         let (status, retry_after) = status_of(exchange);
-        let headers: &[(&str, &str)] = if retry_after { &[("Retry-After", "1")] } else { &[] };
+        let headers: &[(&str, &str)] = if retry_after {
+            &[("Retry-After", "1")]
+        } else {
+            &[]
+        };
         let body = format!("status {status}");
         exchange.respond(status, headers, body.as_bytes());
     }));
@@ -96,15 +114,21 @@ fn status_of(exchange: &Exchange) -> (u16, bool) {
 
 /// POSTs to `/status/{target}` twice, and returns both responses and the execution count.
 fn status_twice(upstream: &Upstream, proxy: &Proxy, target: &str) -> (Response, Response, usize) {
-    let request = Req::post(&format!("/status/{target}")).auth("a").key(target);
-    (proxy.send(&request), proxy.send(&request), upstream.executions(target))
+    let request = Req::post(&format!("/status/{target}"))
+        .auth("a")
+        .key(target);
+    (
+        proxy.send(&request),
+        proxy.send(&request),
+        upstream.executions(target),
+    )
 }
 
 fn status_in_store(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
     for status in [
-        200, 201, 202, 203, 204, 206, 299, 300, 301, 302, 303, 304, 305, 399, 400, 402, 406, 410, 416, 418, 422, 424,
-        451, 499, 500, 501, 505, 507, 508, 511, 527, 599,
+        200, 201, 202, 203, 204, 206, 299, 300, 301, 302, 303, 304, 305, 399, 400, 402, 406, 410,
+        416, 418, 422, 424, 451, 499, 500, 501, 505, 507, 508, 511, 527, 599,
     ] {
         let (first, retry, executions) = status_twice(&upstream, &proxy, &status.to_string());
         first.expect(status, "", "executed");
@@ -117,10 +141,14 @@ fn status_in_store(backend: &Backend) {
 fn status_in_release(backend: &Backend) {
     let (upstream, proxy) = start_with_status_upstream(backend);
     let statuses = [
-        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425, 426, 428, 429,
-        431, 521, 523, 525, 526,
+        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423,
+        425, 426, 428, 429, 431, 521, 523, 525, 526,
     ];
-    for target in statuses.map(|status| status.to_string()).into_iter().chain(["503?retry-after".to_owned()]) {
+    for target in statuses
+        .map(|status| status.to_string())
+        .into_iter()
+        .chain(["503?retry-after".to_owned()])
+    {
         let status = target[..3].parse().unwrap();
         let (first, retry, executions) = status_twice(&upstream, &proxy, &target);
         for response in [&first, &retry] {
@@ -146,13 +174,34 @@ fn connection_lost(backend: &Backend) {
     let responses: &[(&str, &[u8])] = &[
         ("garbage", b"\x16\x03\x01\x02\x00garbage\r\n\r\n"),
         ("half a head", b"HTTP/1.1 201 Created\r\nContent-"),
-        ("an unsolicited 101", b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n"),
-        ("only an interim response", b"HTTP/1.1 102 Processing\r\n\r\n"),
-        ("an invalid length", b"HTTP/1.1 201 Created\r\nContent-Length: abc\r\n\r\nabc"),
-        ("two lengths", b"HTTP/1.1 201 Created\r\nContent-Length: 3\r\nContent-Length: 4\r\n\r\nabcd"),
-        ("a folded status line", b"HTTP/1.1 201 Created\r\n X-A: 1\r\nContent-Length: 0\r\n\r\n"),
-        ("a space before the colon", b"HTTP/1.1 201 Created\r\nX-A : 1\r\nContent-Length: 0\r\n\r\n"),
-        ("an unknown coding", b"HTTP/1.1 201 Created\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n"),
+        (
+            "an unsolicited 101",
+            b"HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: x\r\n\r\n",
+        ),
+        (
+            "only an interim response",
+            b"HTTP/1.1 102 Processing\r\n\r\n",
+        ),
+        (
+            "an invalid length",
+            b"HTTP/1.1 201 Created\r\nContent-Length: abc\r\n\r\nabc",
+        ),
+        (
+            "two lengths",
+            b"HTTP/1.1 201 Created\r\nContent-Length: 3\r\nContent-Length: 4\r\n\r\nabcd",
+        ),
+        (
+            "a folded status line",
+            b"HTTP/1.1 201 Created\r\n X-A: 1\r\nContent-Length: 0\r\n\r\n",
+        ),
+        (
+            "a space before the colon",
+            b"HTTP/1.1 201 Created\r\nX-A : 1\r\nContent-Length: 0\r\n\r\n",
+        ),
+        (
+            "an unknown coding",
+            b"HTTP/1.1 201 Created\r\nTransfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+        ),
     ];
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
@@ -185,7 +234,11 @@ fn connection_lost(backend: &Backend) {
     let (key, response) = proxy.send_until_reused(&upstream, Req::pay);
     response.expect(LOST.0, LOST.1, LOST.2);
     proxy.send(&Req::pay(&key)).expect(HELD.0, HELD.1, HELD.2);
-    assert_eq!(upstream.executions(&key), 1, "the request must not be resent on a new connection");
+    assert_eq!(
+        upstream.executions(&key),
+        1,
+        "the request must not be resent on a new connection"
+    );
     // Only part of the request arrived.
     upstream.set_script(Script::on_head(|exchange| {
         exchange.read_exactly(1000);
@@ -205,7 +258,10 @@ fn response_timeout(backend: &Backend) {
         script_latch.wait();
         exchange.respond(201, &[], b"late");
     }));
-    let proxy = backend.proxy(&upstream).set("upstream", "response_timeout = \"200ms\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .set("upstream", "response_timeout = \"200ms\"")
+        .start();
     let request = Req::pay("late");
     let first = proxy.send(&request);
     first.expect(504, "outcome-unknown", "in-progress");
@@ -214,7 +270,10 @@ fn response_timeout(backend: &Backend) {
     retry.expect(409, "in-progress", "in-progress");
     assert_retry_after(&retry);
     upstream.wait_executions(1);
-    assert!(!upstream.is_closed(0), "the upstream request should still be running");
+    assert!(
+        !upstream.is_closed(0),
+        "the upstream request should still be running"
+    );
     latch.open();
     let late = proxy.send_until_not(&request, "in-progress");
     late.expect(201, "", "replayed");
@@ -233,23 +292,33 @@ fn response_timeout(backend: &Backend) {
         .start();
     let request = Req::pay("never");
     assert_eq!(proxy.send(&request).status, 504);
-    proxy.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send_until_not(&request, "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("never"), 1);
 }
 
 #[track_caller]
 fn assert_retry_after(response: &Response) {
-    let seconds: u32 = response.header("retry-after").expect("missing Retry-After").parse().unwrap();
+    let seconds: u32 = response
+        .header("retry-after")
+        .expect("missing Retry-After")
+        .parse()
+        .unwrap();
     assert!((1..=30).contains(&seconds), "Retry-After: {seconds}");
 }
 
 fn truncated_body(backend: &Backend) {
     let upstream = Upstream::payments();
-    let proxy = backend.proxy(&upstream).defaults("max_response_body = \"1KiB\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults("max_response_body = \"1KiB\"")
+        .start();
     let truncated = |status: u16| {
         Script::on_request(move |exchange| {
             exchange.execute();
-            exchange.send(format!("HTTP/1.1 {status} X\r\nContent-Length: 10\r\n\r\nhalf").as_bytes());
+            exchange
+                .send(format!("HTTP/1.1 {status} X\r\nContent-Length: 10\r\n\r\nhalf").as_bytes());
             exchange.close();
         })
     };
@@ -273,7 +342,14 @@ fn truncated_body(backend: &Backend) {
         2,
     );
     upstream.set_script(truncated(503));
-    assert_attempt_and_retry(&proxy, &upstream, "unknown", (502, "response-not-stored", "unknown"), HELD, 1);
+    assert_attempt_and_retry(
+        &proxy,
+        &upstream,
+        "unknown",
+        (502, "response-not-stored", "unknown"),
+        HELD,
+        1,
+    );
 
     // A chunked body truncated by a reset.
     upstream.set_script(Script::on_request(|exchange| {
@@ -283,7 +359,14 @@ fn truncated_body(backend: &Backend) {
         exchange.reset();
     }));
     let not_stored = (409, "response-not-stored", "executed");
-    assert_attempt_and_retry(&proxy, &upstream, "chunked", (502, "response-not-stored", "executed"), not_stored, 1);
+    assert_attempt_and_retry(
+        &proxy,
+        &upstream,
+        "chunked",
+        (502, "response-not-stored", "executed"),
+        not_stored,
+        1,
+    );
 
     // A response too large to buffer is streamed, so the client receives the truncated body.
     let latch = Latch::new();
@@ -301,18 +384,31 @@ fn truncated_body(backend: &Backend) {
     assert_eq!(head.value("idempotency-status"), Some("executed"));
     latch.open();
     let (rest, closed) = client.read_to_end();
-    assert!(closed && rest.len() < 100_000, "the response should be truncated");
-    proxy.send(&request).expect(409, "response-not-stored", "executed");
+    assert!(
+        closed && rest.len() < 100_000,
+        "the response should be truncated"
+    );
+    proxy
+        .send(&request)
+        .expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("streaming"), 1);
 }
 
 fn not_stored(backend: &Backend) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let size: usize = exchange.request.target.trim_start_matches('/').parse().unwrap();
+        let size: usize = exchange
+            .request
+            .target
+            .trim_start_matches('/')
+            .parse()
+            .unwrap();
         exchange.respond(201, &[], &vec![b'x'; size]);
     }));
-    let proxy = backend.proxy(&upstream).defaults("max_response_body = \"1KiB\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults("max_response_body = \"1KiB\"")
+        .start();
     let fits = Req::post("/1024").auth("a").key("fits");
     proxy.send(&fits).expect(201, "", "executed");
     let replay = proxy.send(&fits);
@@ -347,16 +443,29 @@ fn slow_response(backend: &Backend) {
     for content_type in ["application/x-ndjson", "text/event-stream"] {
         let request = Req::pay(content_type);
         let mut client = request.begin(proxy.address());
-        assert_eq!(client.next_head().unwrap().value("idempotency-status"), Some("executed"));
+        assert_eq!(
+            client.next_head().unwrap().value("idempotency-status"),
+            Some("executed")
+        );
         for index in 0..10 {
             client.read_until(format!("line {index}\n").as_bytes());
-            proxy.send(&request).expect(409, "in-progress", "in-progress");
+            proxy
+                .send(&request)
+                .expect(409, "in-progress", "in-progress");
             latch.release_one();
         }
         client.read_until(b"0\r\n\r\n");
         let replay = proxy.send(&request);
-        assert_eq!(replay.expect(200, "", "replayed").header("content-type"), Some(content_type));
-        assert_eq!(replay.text(), (0..10).map(|index| format!("line {index}\n")).collect::<String>());
+        assert_eq!(
+            replay.expect(200, "", "replayed").header("content-type"),
+            Some(content_type)
+        );
+        assert_eq!(
+            replay.text(),
+            (0..10)
+                .map(|index| format!("line {index}\n"))
+                .collect::<String>()
+        );
         assert_eq!(upstream.executions(content_type), 1);
     }
 }
@@ -370,9 +479,13 @@ fn client_disconnected(backend: &Backend) {
     client.reset();
     let client: Client = request.begin(proxy.address());
     drop(client);
-    proxy.send(&request).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&request)
+        .expect(409, "in-progress", "in-progress");
     latch.open();
-    proxy.send_until_not(&request, "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&request, "in-progress")
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("gone"), 1);
     assert_eq!(upstream.requests().len(), 1);
 }
@@ -387,7 +500,10 @@ fn proxy_killed(backend: &Backend) {
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);
     proxy.kill_9();
-    assert!(client.try_response_to("POST").is_none(), "the connection should close without a response");
+    assert!(
+        client.try_response_to("POST").is_none(),
+        "the connection should close without a response"
+    );
     upstream.set_script(Script::pay());
     proxy.restart();
     let retry = proxy.send_until_not(&request, "in-progress");
@@ -397,7 +513,9 @@ fn proxy_killed(backend: &Backend) {
         assert_eq!(upstream.executions("killed"), 2);
     } else {
         retry.expect(409, "outcome-unknown", "unknown");
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions("killed"), 1);
     }
 }

@@ -1,4 +1,5 @@
-//! `unknown = "probe"`: a retry resolves an unknown outcome by querying the upstream for the operation.
+//! `unknown = "probe"`: a retry resolves an unknown outcome by querying the upstream for the
+//! operation.
 
 use std::{
     sync::{
@@ -30,11 +31,12 @@ each_durable_store! {
     expired_claim_of_crashed_instance_is_probed => expired_claim;
 }
 
-/// Enables probing on all routes, without checks. A "not executed" result is ignored until `settle` has elapsed.
+/// Enables probing on all routes, without checks. A "not executed" result is ignored until `settle`
+/// has elapsed.
 pub(crate) fn with_probe(builder: ProxyBuilder, settle: &str) -> ProxyBuilder {
-    builder
-        .defaults("unknown = \"probe\"")
-        .defaults(&format!("probe = {{ path = \"/payments/{{key}}\", settle = {settle:?}, verify = false }}"))
+    builder.defaults("unknown = \"probe\"").defaults(&format!(
+        "probe = {{ path = \"/payments/{{key}}\", settle = {settle:?}, verify = false }}"
+    ))
 }
 
 /// Returns a script that handles probes with `get` and all other requests with `post`.
@@ -42,7 +44,13 @@ pub(crate) fn by_method(
     post: impl Fn(&mut Exchange) + Send + Sync + 'static,
     get: impl Fn(&mut Exchange) + Send + Sync + 'static,
 ) -> Script {
-    Script::on_request(move |exchange| if exchange.request.method == "GET" { get(exchange) } else { post(exchange) })
+    Script::on_request(move |exchange| {
+        if exchange.request.method == "GET" {
+            get(exchange)
+        } else {
+            post(exchange)
+        }
+    })
 }
 
 /// Executes, then disconnects without responding.
@@ -65,7 +73,11 @@ pub(crate) fn not_found(exchange: &mut Exchange) {
 }
 
 pub(crate) fn probe_count(upstream: &Upstream) -> usize {
-    upstream.requests().iter().filter(|request| request.method == "GET").count()
+    upstream
+        .requests()
+        .iter()
+        .filter(|request| request.method == "GET")
+        .count()
 }
 
 fn found_executed(backend: &Backend) {
@@ -83,8 +95,14 @@ fn found_executed(backend: &Backend) {
     }));
     let proxy = with_probe(backend.proxy(&upstream), "1h").start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
-    assert_eq!(probe_count(&upstream), 0, "only retries should trigger a probe");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
+    assert_eq!(
+        probe_count(&upstream),
+        0,
+        "only retries should trigger a probe"
+    );
     let first = proxy.send(&request);
     first.expect(200, "", "replayed");
     assert!(first.is_replay());
@@ -102,7 +120,11 @@ fn found_executed(backend: &Backend) {
             (first.body.clone(), first.headers_except_date())
         );
     }
-    assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1), "expected one probe and one execution");
+    assert_eq!(
+        (probe_count(&upstream), upstream.executions("k1")),
+        (1, 1),
+        "expected one probe and one execution"
+    );
 }
 
 fn found_not_executed(backend: &Backend) {
@@ -113,41 +135,74 @@ fn found_not_executed(backend: &Backend) {
         .start();
     let (request, unsettled) = (Req::pay("k1"), Req::post("/patient").auth("a").key("k2"));
     let started = Instant::now();
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&unsettled).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&unsettled)
+        .expect(502, "outcome-unknown", "unknown");
     // Before `settle` elapses, a 404 may only mean that the operation is still running.
     for _ in 0..2 {
         let response = proxy.send(&unsettled);
         response.expect(409, "outcome-unknown", "unknown");
         assert!(response.json()["since"].is_string());
     }
-    assert_eq!(probe_count(&upstream), 4, "each retry should probe for both spellings of its quoted key");
+    assert_eq!(
+        probe_count(&upstream),
+        4,
+        "each retry should probe for both spellings of its quoted key"
+    );
     upstream.set_script(by_method(pay, not_found));
     let second = proxy.send_until_not(&request, "outcome-unknown");
     second.expect(201, "", "executed");
-    assert!(started.elapsed() >= settle, "executed again after {:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= settle,
+        "executed again after {:?}",
+        started.elapsed()
+    );
     proxy.send(&request).expect(201, "", "replayed");
-    proxy.send(&unsettled).expect(409, "outcome-unknown", "unknown");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 0));
+    proxy
+        .send(&unsettled)
+        .expect(409, "outcome-unknown", "unknown");
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 0)
+    );
 }
 
 /// While the application is down, its router answers 404 to the probe and to the new attempt.
 fn released_takeover(backend: &Backend) {
     let upstream = Upstream::start(by_method(lose_response, not_found));
     let proxy = with_probe(backend.proxy(&upstream), "0s").start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::on_request(not_found));
     proxy.send(&Req::pay("k1")).expect(404, "", "released");
-    upstream.set_script(by_method(pay, |exchange| exchange.respond(200, &[], b"found")));
-    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "replayed").text(), "found");
+    upstream.set_script(by_method(pay, |exchange| {
+        exchange.respond(200, &[], b"found")
+    }));
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(200, "", "replayed")
+            .text(),
+        "found"
+    );
     assert_eq!(upstream.executions("k1"), 1);
 }
 
 fn inconclusive(backend: &Backend) {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(500, &[], b"oops")));
-    let proxy = with_probe(backend.proxy(&upstream), "0s").set("upstream", "response_timeout = \"1s\"").start();
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(500, &[], b"oops")
+    }));
+    let proxy = with_probe(backend.proxy(&upstream), "0s")
+        .set("upstream", "response_timeout = \"1s\"")
+        .start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     let failures: [fn(&mut Exchange); 6] = [
         |exchange| exchange.respond(500, &[], b"oops"),
         |exchange| exchange.respond(401, &[("WWW-Authenticate", "Bearer")], b""),
@@ -163,14 +218,22 @@ fn inconclusive(backend: &Backend) {
     ];
     for (round, failure) in failures.into_iter().enumerate() {
         upstream.set_script(by_method(lose_response, failure));
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         assert!(probe_count(&upstream) > round, "each retry should probe");
     }
     upstream.stop();
-    proxy.send(&request).expect(409, "outcome-unknown", "unknown");
-    proxy.wait_until("every inconclusive probe is logged", || proxy.log_count("probe was inconclusive") >= 7);
+    proxy
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
+    proxy.wait_until("every inconclusive probe is logged", || {
+        proxy.log_count("probe was inconclusive") >= 7
+    });
     upstream.restart();
-    upstream.set_script(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    upstream.set_script(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], b"found")
+    }));
     let found = proxy.send(&request);
     found.expect(200, "", "replayed");
     assert_eq!(found.text(), "found");
@@ -189,13 +252,20 @@ fn oversized_response(backend: &Backend) {
             exchange.respond(200, &[], &large);
         }
     }));
-    let proxy = with_probe(backend.proxy(&upstream), "0s").defaults("max_response_body = \"1KiB\"").start();
+    let proxy = with_probe(backend.proxy(&upstream), "0s")
+        .defaults("max_response_body = \"1KiB\"")
+        .start();
     for key in ["announced", "chunked"] {
-        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
         for _ in 0..2 {
             let rejected = proxy.send(&Req::pay(key));
             rejected.expect(409, "response-not-stored", "executed");
-            assert!(rejected.json()["original_status"].is_null(), "a probe cannot recover the original status");
+            assert!(
+                rejected.json()["original_status"].is_null(),
+                "a probe cannot recover the original status"
+            );
         }
         assert_eq!(upstream.executions(key), 1);
     }
@@ -229,7 +299,9 @@ fn concurrent_retries(backend: &Backend) {
     }));
     let proxy = with_probe(backend.proxy(&upstream), "0s").start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     let start_retries = |script: Script| {
         upstream.set_script(script);
         let address = proxy.address().clone();
@@ -243,25 +315,44 @@ fn concurrent_retries(backend: &Backend) {
     latch.wait_for_waiters(1);
     latch.open();
     let responses = racing.join().unwrap();
-    let count = |status: &str| responses.iter().filter(|response| response.idempotency_status() == status).count();
+    let count = |status: &str| {
+        responses
+            .iter()
+            .filter(|response| response.idempotency_status() == status)
+            .count()
+    };
     assert_eq!(count("executed"), 1, "{responses:?}");
-    assert_eq!(count("executed") + count("in-progress") + count("replayed"), RETRIES, "{responses:?}");
+    assert_eq!(
+        count("executed") + count("in-progress") + count("replayed"),
+        RETRIES,
+        "{responses:?}"
+    );
     assert_eq!(gauge.peak(), 1, "probes must not overlap");
     assert_eq!(upstream.executions("k1"), 1);
 
     // If the operation did execute, one probe resolves all retries.
     let request = Req::pay("k2");
     upstream.set_script(by_method(lose_response, not_found));
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     let before = probe_count(&upstream);
-    upstream.set_script(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    upstream.set_script(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], b"found")
+    }));
     let address = proxy.address().clone();
     let responses = parallel(RETRIES, |_| Req::pay("k2").send(&address));
     assert!(
-        responses.iter().all(|response| response.idempotency_status() == "replayed" && response.text() == "found"),
+        responses
+            .iter()
+            .all(|response| response.idempotency_status() == "replayed"
+                && response.text() == "found"),
         "{responses:?}"
     );
-    assert_eq!((probe_count(&upstream) - before, upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (probe_count(&upstream) - before, upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 fn crash_during_probe(backend: &Backend) {
@@ -273,7 +364,9 @@ fn crash_during_probe(backend: &Backend) {
     }));
     let mut proxy = with_probe(backend.proxy(&upstream), "0s").start();
     let request = Req::pay("k1");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     let mut client = request.begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.kill_9();
@@ -307,5 +400,8 @@ fn expired_claim(backend: &Backend) {
     proxy.restart();
     let found = proxy.send_until_not(&request, "in-progress");
     found.expect(200, "", "replayed");
-    assert_eq!((found.text().as_str(), upstream.executions("k1")), ("found", 1));
+    assert_eq!(
+        (found.text().as_str(), upstream.executions("k1")),
+        ("found", 1)
+    );
 }

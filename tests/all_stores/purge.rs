@@ -20,7 +20,13 @@ each_store! {
 /// Runs `oncegate keys purge` with space-separated `options` and returns its output.
 #[track_caller]
 pub(crate) fn purge(proxy: &Proxy, options: &str) -> String {
-    expect_success(keys(proxy, &["purge"].into_iter().chain(options.split(' ')).collect::<Vec<_>>()))
+    expect_success(keys(
+        proxy,
+        &["purge"]
+            .into_iter()
+            .chain(options.split(' '))
+            .collect::<Vec<_>>(),
+    ))
 }
 
 fn purge_by_filter(backend: &Backend) {
@@ -28,16 +34,37 @@ fn purge_by_filter(backend: &Backend) {
     let held = latch.clone();
     let upstream = Upstream::start(Script::on_request(move |exchange| {
         exchange.execute();
-        let status = exchange.request.target.rsplit('/').next().unwrap().parse().unwrap();
+        let status = exchange
+            .request
+            .target
+            .rsplit('/')
+            .next()
+            .unwrap()
+            .parse()
+            .unwrap();
         if status == 202 {
             held.wait();
         }
         exchange.respond(status, &[], b"body");
     }));
-    let proxy = backend.proxy(&upstream).route("name = \"pay\"\npath = \"/pay/{status}\"").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .route("name = \"pay\"\npath = \"/pay/{status}\"")
+        .start();
     let request = |path: &str| Req::post(path).auth("a").key(path);
-    let paths = ["/pay/201", "/pay/400", "/other/200", "/other/400", "/other/500", "/other/502"];
-    let send_all = || paths.iter().for_each(|path| drop(proxy.send(&request(path))));
+    let paths = [
+        "/pay/201",
+        "/pay/400",
+        "/other/200",
+        "/other/400",
+        "/other/500",
+        "/other/502",
+    ];
+    let send_all = || {
+        paths
+            .iter()
+            .for_each(|path| drop(proxy.send(&request(path))))
+    };
     send_all();
     let mut running = request("/other/202").begin(proxy.address());
     latch.wait_for_waiters(1);
@@ -50,36 +77,63 @@ fn purge_by_filter(backend: &Backend) {
         ("--newer-than 0s", 0),
     ] {
         let output = purge(&proxy, &format!("{filter} --dry-run"));
-        assert!(output.starts_with(&format!("would purge {count} of 7 records")), "{filter}: {output}");
+        assert!(
+            output.starts_with(&format!("would purge {count} of 7 records")),
+            "{filter}: {output}"
+        );
     }
 
-    let output = purge(&proxy, "--route _defaults --status 4xx,5xx --newer-than 1h --reason flood");
+    let output = purge(
+        &proxy,
+        "--route _defaults --status 4xx,5xx --newer-than 1h --reason flood",
+    );
     assert_eq!(
         output,
-        "purged 2 of 7 records\n  _defaults: 2\nPurged keys can execute again if a client retries them.\n"
+        "purged 2 of 7 records\n  _defaults: 2\n\
+         Purged keys can execute again if a client retries them.\n"
     );
     let audit = proxy.wait_event("records purged by operator");
     let fields = ["audit", "route", "statuses", "purged", "reason"].map(|name| &audit[name]);
-    assert_eq!(json!(fields), json!([true, "_defaults", "4xx,5xx", 2, "flood"]));
+    assert_eq!(
+        json!(fields),
+        json!([true, "_defaults", "4xx,5xx", 2, "flood"])
+    );
     send_all();
-    assert_eq!(paths.map(|path| upstream.executions(path)), [1, 1, 1, 2, 2, 1]);
+    assert_eq!(
+        paths.map(|path| upstream.executions(path)),
+        [1, 1, 1, 2, 2, 1]
+    );
 
     assert!(purge(&proxy, "--all-ages --older-than 0s --reason all").starts_with("purged 5 of 7"));
-    assert!(purge(&proxy, "--all-ages --older-than 0s --reason again").starts_with("purged 0 of 2"));
-    proxy.send(&request("/other/502")).expect(409, "outcome-unknown", "unknown");
+    assert!(
+        purge(&proxy, "--all-ages --older-than 0s --reason again").starts_with("purged 0 of 2")
+    );
+    proxy
+        .send(&request("/other/502"))
+        .expect(409, "outcome-unknown", "unknown");
     latch.open();
     running.response().expect(202, "", "executed");
 }
 
 fn dry_run_listing(backend: &Backend) {
     let upstream = Upstream::payments();
-    let proxy = backend.proxy(&upstream).defaults("reference = ['key']").start();
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults("reference = ['key']")
+        .start();
     for number in 0..102 {
-        proxy.send(&Req::pay(&format!("order-{number}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("order-{number}")))
+            .expect(201, "", "executed");
     }
     let output = purge(&proxy, "--newer-than 1h --dry-run");
-    let rows = output.lines().filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
-    assert!(rows.count() == 100 && output.contains("\nand 2 more\n"), "{output}");
+    let rows = output
+        .lines()
+        .filter(|line| line.contains("  201  ") && line.contains("key=\"order-"));
+    assert!(
+        rows.count() == 100 && output.contains("\nand 2 more\n"),
+        "{output}"
+    );
     proxy.send(&Req::pay("order-0")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 102);
 }
@@ -88,26 +142,78 @@ fn invalid_purge(backend: &Backend) {
     let upstream = Upstream::payments();
     let proxy = backend.proxy(&upstream).start();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
-    expect_failure(&keys(&proxy, &["purge", "--all-ages", "--status", "2", "--reason", "r"]), 1, "such as 4xx");
     expect_failure(
-        &keys(&proxy, &["purge", "--all-ages", "--status", "300-200", "--reason", "r"]),
+        &keys(
+            &proxy,
+            &["purge", "--all-ages", "--status", "2", "--reason", "r"],
+        ),
+        1,
+        "such as 4xx",
+    );
+    expect_failure(
+        &keys(
+            &proxy,
+            &[
+                "purge",
+                "--all-ages",
+                "--status",
+                "300-200",
+                "--reason",
+                "r",
+            ],
+        ),
         1,
         "such as 411-415",
     );
-    for (route, hint) in [("defaults", "did you mean `_defaults`?"), ("orders", "the routes are `_defaults`")] {
-        let output = keys(&proxy, &["purge", "--all-ages", "--route", route, "--reason", "r"]);
-        assert_eq!((output.code, output.stdout.as_str()), (0, "purged 0 of 1 record\n"));
-        assert_eq!(output.stderr, format!("hint: no enforcing route is named `{route}`; {hint}\n"));
+    for (route, hint) in [
+        ("defaults", "did you mean `_defaults`?"),
+        ("orders", "the routes are `_defaults`"),
+    ] {
+        let output = keys(
+            &proxy,
+            &["purge", "--all-ages", "--route", route, "--reason", "r"],
+        );
+        assert_eq!(
+            (output.code, output.stdout.as_str()),
+            (0, "purged 0 of 1 record\n")
+        );
+        assert_eq!(
+            output.stderr,
+            format!("hint: no enforcing route is named `{route}`; {hint}\n")
+        );
     }
     assert_eq!(
-        keys(&proxy, &["purge", "--all-ages", "--route", "_defaults", "--status", "500", "--dry-run"]).stderr,
+        keys(
+            &proxy,
+            &[
+                "purge",
+                "--all-ages",
+                "--route",
+                "_defaults",
+                "--status",
+                "500",
+                "--dry-run"
+            ]
+        )
+        .stderr,
         ""
     );
-    for options in ["--status 201 --reason r", "--older-than 0s --dry-run", "--all-ages --reason r"] {
+    for options in [
+        "--status 201 --reason r",
+        "--older-than 0s --dry-run",
+        "--all-ages --reason r",
+    ] {
         let args: Vec<_> = ["purge"].into_iter().chain(options.split(' ')).collect();
         expect_failure(&keys(&proxy, &args), 2, "--newer-than");
     }
-    expect_failure(&keys(&proxy, &["purge", "--all-ages", "--newer-than", "1h", "--reason", "r"]), 2, "--all-ages");
+    expect_failure(
+        &keys(
+            &proxy,
+            &["purge", "--all-ages", "--newer-than", "1h", "--reason", "r"],
+        ),
+        2,
+        "--all-ages",
+    );
     let post = |query: &str, body: &str| Req::post(&format!("/records/purge{query}")).body(body);
     let valid = r#"{"status":["201"],"reason":"r"}"#;
     assert_eq!(post("", valid).send(proxy.admin()).status, 401);
@@ -117,9 +223,19 @@ fn invalid_purge(backend: &Backend) {
         ("", r#"{"status":["201"]}"#),
         ("", r#"{"status":["201"],"reason":"r","dryrun":true}"#),
         ("", r#"{"status":["201"],"reason":"r","cursor":"x"}"#),
-        ("", r#"{"older_than_seconds":9,"newer_than_seconds":5,"reason":"r"}"#),
+        (
+            "",
+            r#"{"older_than_seconds":9,"newer_than_seconds":5,"reason":"r"}"#,
+        ),
     ] {
-        assert_eq!(post(query, body).auth(ADMIN_TOKEN).send(proxy.admin()).status, 400, "{query} {body}");
+        assert_eq!(
+            post(query, body)
+                .auth(ADMIN_TOKEN)
+                .send(proxy.admin())
+                .status,
+            400,
+            "{query} {body}"
+        );
     }
     proxy.send(&Req::pay("k")).expect(201, "", "replayed");
 }

@@ -1,4 +1,5 @@
-//! Direct access to what a store holds, written against the frozen formats and not against oncegate's code.
+//! Direct access to what a store holds, written against the frozen formats and not against
+//! oncegate's code.
 //!
 //! No instance may be running on an embedded store, because it locks its file.
 
@@ -22,27 +23,43 @@ impl<'a> RawStore<'a> {
         match backend {
             Backend::Embedded => Self::Embedded(config.dir().join("records.db")),
             Backend::Postgres(server) => Self::Postgres(server),
-            Backend::Redis(server) => Self::Redis(redis::Client::open(server.url()).unwrap().get_connection().unwrap()),
+            Backend::Redis(server) => Self::Redis(
+                redis::Client::open(server.url())
+                    .unwrap()
+                    .get_connection()
+                    .unwrap(),
+            ),
             Backend::Memory => panic!("the memory store has no format"),
         }
     }
 
     /// Returns the ID and the bytes of each record, in ID order. Large records are not supported.
     pub(crate) fn records(&mut self) -> Vec<(String, Vec<u8>)> {
-        let rows =
-            match self {
-                Self::Embedded(path) => sqlite(path, "SELECT lower(hex(id)) || '|' || hex(head) FROM records"),
-                Self::Postgres(server) => lines(&server.sql(
-                    "SELECT encode(id, 'hex'), encode(record, 'hex') FROM oncegate.records WHERE record IS NOT NULL",
-                )),
-                Self::Redis(redis) => {
-                    let keys = redis_keys(redis);
-                    let row = |key: String| Some(format!("{}|{}", record_id(&key)?, hex::encode(get(redis, &key))));
-                    keys.into_iter().filter_map(row).collect()
-                }
-            };
+        let rows = match self {
+            Self::Embedded(path) => sqlite(
+                path,
+                "SELECT lower(hex(id)) || '|' || hex(head) FROM records",
+            ),
+            Self::Postgres(server) => lines(&server.sql(
+                "SELECT encode(id, 'hex'), encode(record, 'hex') FROM oncegate.records WHERE \
+                     record IS NOT NULL",
+            )),
+            Self::Redis(redis) => {
+                let keys = redis_keys(redis);
+                let row = |key: String| {
+                    Some(format!(
+                        "{}|{}",
+                        record_id(&key)?,
+                        hex::encode(get(redis, &key))
+                    ))
+                };
+                keys.into_iter().filter_map(row).collect()
+            }
+        };
         let rows = rows.iter().map(|row| row.split_once('|').unwrap());
-        let mut records: Vec<_> = rows.map(|(id, bytes)| (id.to_owned(), hex::decode(bytes).unwrap())).collect();
+        let mut records: Vec<_> = rows
+            .map(|(id, bytes)| (id.to_owned(), hex::decode(bytes).unwrap()))
+            .collect();
         records.sort();
         records
     }
@@ -54,14 +71,27 @@ impl<'a> RawStore<'a> {
             let digits = hex::encode(&bytes);
             match self {
                 Self::Embedded(path) => {
-                    sqlite(path, &format!("UPDATE records SET head = x'{digits}' WHERE id = x'{id}'"));
+                    sqlite(
+                        path,
+                        &format!("UPDATE records SET head = x'{digits}' WHERE id = x'{id}'"),
+                    );
                 }
                 Self::Postgres(server) => {
-                    server.sql(&format!("UPDATE oncegate.records SET record = '\\x{digits}' WHERE id = '\\x{id}'"));
+                    server.sql(&format!(
+                        "UPDATE oncegate.records SET record = '\\x{digits}' WHERE id = '\\x{id}'"
+                    ));
                 }
                 Self::Redis(redis) => {
-                    let key = redis_keys(redis).into_iter().find(|key| key.ends_with(&id)).unwrap();
-                    redis::cmd("SET").arg(key).arg(bytes).arg("KEEPTTL").exec(redis).unwrap();
+                    let key = redis_keys(redis)
+                        .into_iter()
+                        .find(|key| key.ends_with(&id))
+                        .unwrap();
+                    redis::cmd("SET")
+                        .arg(key)
+                        .arg(bytes)
+                        .arg("KEEPTTL")
+                        .exec(redis)
+                        .unwrap();
                 }
             }
         }
@@ -70,8 +100,12 @@ impl<'a> RawStore<'a> {
     /// Returns the settings that determine record IDs.
     pub(crate) fn settings(&mut self) -> serde_json::Value {
         let text = match self {
-            Self::Embedded(path) => sqlite(path, "SELECT CAST(value AS TEXT) FROM settings").concat(),
-            Self::Postgres(server) => server.sql("SELECT convert_from(value, 'UTF8') FROM oncegate.settings"),
+            Self::Embedded(path) => {
+                sqlite(path, "SELECT CAST(value AS TEXT) FROM settings").concat()
+            }
+            Self::Postgres(server) => {
+                server.sql("SELECT convert_from(value, 'UTF8') FROM oncegate.settings")
+            }
             Self::Redis(redis) => redis.get("oncegate:settings").unwrap(),
         };
         serde_json::from_str(&text).unwrap()
@@ -80,9 +114,16 @@ impl<'a> RawStore<'a> {
     pub(crate) fn set_settings(&mut self, settings: &serde_json::Value) {
         let digits = hex::encode(settings.to_string());
         match self {
-            Self::Embedded(path) => drop(sqlite(path, &format!("UPDATE settings SET value = x'{digits}'"))),
-            Self::Postgres(server) => drop(server.sql(&format!("UPDATE oncegate.settings SET value = '\\x{digits}'"))),
-            Self::Redis(redis) => redis.set("oncegate:settings", settings.to_string()).unwrap(),
+            Self::Embedded(path) => drop(sqlite(
+                path,
+                &format!("UPDATE settings SET value = x'{digits}'"),
+            )),
+            Self::Postgres(server) => drop(server.sql(&format!(
+                "UPDATE oncegate.settings SET value = '\\x{digits}'"
+            ))),
+            Self::Redis(redis) => redis
+                .set("oncegate:settings", settings.to_string())
+                .unwrap(),
         }
     }
 
@@ -142,20 +183,28 @@ impl<'a> RawStore<'a> {
         }
     }
 
-    /// Replaces the contents of the store, as if every record had just been written. Only PostgreSQL uses `schema`.
+    /// Replaces the contents of the store, as if every record had just been written. Only
+    /// PostgreSQL uses `schema`.
     pub(crate) fn restore(&mut self, dump: &[u8], schema: &str) {
         match self {
             Self::Embedded(path) => {
                 std::fs::write(&path, dump).unwrap();
                 let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
                 let (nanos, tomorrow) = (now.as_nanos(), now.as_secs() + 86_400);
-                sqlite(path, &format!("UPDATE records SET updated_at = {nanos}, expires_at = {tomorrow}"));
-                sqlite(path, &format!("UPDATE clock SET time = {nanos}, boot_id = NULL"));
+                sqlite(
+                    path,
+                    &format!("UPDATE records SET updated_at = {nanos}, expires_at = {tomorrow}"),
+                );
+                sqlite(
+                    path,
+                    &format!("UPDATE clock SET time = {nanos}, boot_id = NULL"),
+                );
             }
             Self::Postgres(server) => {
                 let rows = str::from_utf8(dump).unwrap();
                 server.sql(&format!(
-                    "SET ROLE app; DROP SCHEMA oncegate CASCADE; CREATE SCHEMA oncegate; {schema}{rows}"
+                    "SET ROLE app; DROP SCHEMA oncegate CASCADE; CREATE SCHEMA oncegate; \
+                     {schema}{rows}"
                 ));
             }
             Self::Redis(redis) => {
@@ -168,7 +217,8 @@ impl<'a> RawStore<'a> {
                             ("zset", _) => redis::Cmd::zadd(key, value, 0),
                             (_, None) => redis::Cmd::set(key, value),
                             (_, Some(_)) => {
-                                let retention_ms = u64::from_be_bytes(value[26..34].try_into().unwrap());
+                                let retention_ms =
+                                    u64::from_be_bytes(value[26..34].try_into().unwrap());
                                 redis::Cmd::pset_ex(key, value, retention_ms)
                             }
                         };
@@ -184,7 +234,11 @@ impl<'a> RawStore<'a> {
 pub(crate) fn sqlite(path: &std::path::Path, statement: &str) -> Vec<String> {
     let connection = rusqlite::Connection::open(path).unwrap();
     let mut statement = connection.prepare(statement).unwrap();
-    statement.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+    statement
+        .query_map([], |row| row.get(0))
+        .unwrap()
+        .map(Result::unwrap)
+        .collect()
 }
 
 fn lines(text: &str) -> Vec<String> {

@@ -1,4 +1,5 @@
-//! Tests that a record keeps its request details through each change of state, and can be found by them.
+//! Tests that a record keeps its request details through each change of state, and can be found by
+//! them.
 
 use serde_json::{Value, json};
 
@@ -32,7 +33,10 @@ fn plain_order() -> Req {
 
 fn order() -> Req {
     let traceparent = format!("00-{TRACE_ID}-00f067aa0ba902b7-01");
-    plain_order().header("X-Cart", "cart-canary").header("X-Request-Id", "req-9").header("traceparent", &traceparent)
+    plain_order()
+        .header("X-Cart", "cart-canary")
+        .header("X-Request-Id", "req-9")
+        .header("traceparent", &traceparent)
 }
 
 /// Returns the only record, after checking that the list and the detail view describe [`order`].
@@ -40,61 +44,137 @@ fn order() -> Req {
 fn expect_details(proxy: &Proxy, state: &str) -> Value {
     let listed = records(proxy, &["--state", state]);
     assert_eq!(listed.len(), 1, "{listed:?}");
-    let shown = get(proxy, &format!("/records/{}", listed[0]["id"].as_str().unwrap())).json();
-    let expected = if state == "completed" { [None; 3] } else { ["POST", "req-9", TRACE_ID].map(Some) };
+    let shown = get(
+        proxy,
+        &format!("/records/{}", listed[0]["id"].as_str().unwrap()),
+    )
+    .json();
+    let expected = if state == "completed" {
+        [None; 3]
+    } else {
+        ["POST", "req-9", TRACE_ID].map(Some)
+    };
     for record in [&listed[0], &shown] {
-        assert_eq!(record["references"], json!({ "json:/order_id": "Größe-Order-17", "header:x-cart": "cart-canary" }));
-        assert_eq!(["method", "request_id", "trace_id"].map(|name| record[name].as_str()), expected);
+        assert_eq!(
+            record["references"],
+            json!({ "json:/order_id": "Größe-Order-17", "header:x-cart": "cart-canary" })
+        );
+        assert_eq!(
+            ["method", "request_id", "trace_id"].map(|name| record[name].as_str()),
+            expected
+        );
     }
     shown
 }
 
 fn crash(backend: &Backend) {
     let (upstream, latch) = Upstream::with_latch();
-    let builder = backend.proxy_to_kill(&upstream).defaults(REFERENCE).set("log", "level = \"debug\"");
+    let builder = backend
+        .proxy_to_kill(&upstream)
+        .defaults(REFERENCE)
+        .set("log", "level = \"debug\"");
     let mut proxy = with_keys(builder, &format!("{KEY:?}")).start();
     let _client = order().begin(proxy.address());
     latch.wait_for_waiters(1);
     let claim = expect_details(&proxy, "claimed");
     let id = claim["id"].as_str().unwrap();
-    assert_eq!(upstream.last_request().headers("idempotency-record-id"), [id]);
+    assert_eq!(
+        upstream.last_request().headers("idempotency-record-id"),
+        [id]
+    );
     proxy.kill_9();
     let stored = match backend {
-        Backend::Postgres(server) => server.sql("SELECT r, encode(record, 'escape') FROM oncegate.records r"),
+        Backend::Postgres(server) => {
+            server.sql("SELECT r, encode(record, 'escape') FROM oncegate.records r")
+        }
         Backend::Redis(server) => server.command(&["GET", &server.record_keys()[0]]),
         Backend::Embedded | Backend::Memory => {
             let read = |name: &str| std::fs::read(proxy.config.dir().join(name)).unwrap();
-            String::from_utf8_lossy(&["records.db", "records.db-wal"].map(read).concat()).into_owned()
+            String::from_utf8_lossy(&["records.db", "records.db-wal"].map(read).concat())
+                .into_owned()
         }
     };
     assert!(stored.contains("req-9") && !stored.contains("cart-canary"));
 
     proxy.restart();
-    proxy.wait_until("the lease expires", || !records(&proxy, &["--state", "unknown"]).is_empty());
-    assert_eq!(expect_details(&proxy, "unknown")["attempt"], claim["attempt"]);
-    for (text, count) in [("GRÖßE-order", 1), ("REQ-9", 1), (&TRACE_ID[4..20], 1), (&id[9..30], 1), ("order_id", 0)] {
-        assert_eq!(records(&proxy, &["--state", "unknown", "--search", text]).len(), count, "{text}");
+    proxy.wait_until("the lease expires", || {
+        !records(&proxy, &["--state", "unknown"]).is_empty()
+    });
+    assert_eq!(
+        expect_details(&proxy, "unknown")["attempt"],
+        claim["attempt"]
+    );
+    for (text, count) in [
+        ("GRÖßE-order", 1),
+        ("REQ-9", 1),
+        (&TRACE_ID[4..20], 1),
+        (&id[9..30], 1),
+        ("order_id", 0),
+    ] {
+        assert_eq!(
+            records(&proxy, &["--state", "unknown", "--search", text]).len(),
+            count,
+            "{text}"
+        );
     }
-    assert_eq!(proxy.send(&plain_order()).expect(409, "outcome-unknown", "unknown").json()["record_id"], id);
+    assert_eq!(
+        proxy
+            .send(&plain_order())
+            .expect(409, "outcome-unknown", "unknown")
+            .json()["record_id"],
+        id
+    );
     expect_details(&proxy, "unknown");
-    expect_success(keys(&proxy, &["resolve", id, "--executed", "--reason", "found"]));
+    expect_success(keys(
+        &proxy,
+        &["resolve", id, "--executed", "--reason", "found"],
+    ));
     expect_details(&proxy, "completed");
-    assert_eq!((proxy.log_count("cart-canary"), proxy.log_count("Order-17"), upstream.requests().len()), (0, 0, 1));
+    assert_eq!(
+        (
+            proxy.log_count("cart-canary"),
+            proxy.log_count("Order-17"),
+            upstream.requests().len()
+        ),
+        (0, 0, 1)
+    );
     latch.open();
 }
 
 fn takeover(backend: &Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = backend.proxy(&upstream).defaults(REFERENCE).defaults("unknown = \"retry\"").start();
-    proxy.send(&order()).expect(502, "outcome-unknown", "unknown");
+    let proxy = backend
+        .proxy(&upstream)
+        .defaults(REFERENCE)
+        .defaults("unknown = \"retry\"")
+        .start();
+    proxy
+        .send(&order())
+        .expect(502, "outcome-unknown", "unknown");
     let first = expect_details(&proxy, "unknown");
-    proxy.send(&plain_order()).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&plain_order())
+        .expect(502, "outcome-unknown", "unknown");
     let second = expect_details(&proxy, "unknown");
     assert_ne!(first["attempt"], second["attempt"]);
 
-    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"")));
-    assert_eq!(proxy.send(&plain_order().header("X-Cart", "other").header("X-Request-Id", "other")).status, 429);
-    assert_eq!(expect_details(&proxy, "unknown")["attempt"], second["attempt"]);
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(429, &[], b"")
+    }));
+    assert_eq!(
+        proxy
+            .send(
+                &plain_order()
+                    .header("X-Cart", "other")
+                    .header("X-Request-Id", "other")
+            )
+            .status,
+        429
+    );
+    assert_eq!(
+        expect_details(&proxy, "unknown")["attempt"],
+        second["attempt"]
+    );
 
     upstream.set_script(Script::pay());
     proxy.send(&order()).expect(201, "", "executed");
@@ -104,18 +184,34 @@ fn takeover(backend: &Backend) {
 
 fn large(backend: &Backend) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        let status = if exchange.request.target == "/pay" { 201 } else { 502 };
+        let status = if exchange.request.target == "/pay" {
+            201
+        } else {
+            502
+        };
         exchange.respond(status, &[], &incompressible_bytes(40_000, 1));
     }));
-    let proxy = with_keys(backend.proxy(&upstream).defaults(REFERENCE), &format!("{KEY:?}")).start();
+    let proxy = with_keys(
+        backend.proxy(&upstream).defaults(REFERENCE),
+        &format!("{KEY:?}"),
+    )
+    .start();
     let body = json!({ "order_id": format!("x{}", "é".repeat(40_000)) }).to_string();
     let request = Req::pay("k1").body(body.clone());
     proxy.send(&request).expect(201, "", "executed");
-    assert_eq!(proxy.send(&request).expect(201, "", "replayed").body, incompressible_bytes(40_000, 1));
-    proxy.send(&Req::post("/other").key("k2").auth("a").body(body)).expect(502, "", "unknown");
+    assert_eq!(
+        proxy.send(&request).expect(201, "", "replayed").body,
+        incompressible_bytes(40_000, 1)
+    );
+    proxy
+        .send(&Req::post("/other").key("k2").auth("a").body(body))
+        .expect(502, "", "unknown");
     for state in ["completed", "unknown"] {
         let expected = json!({ "json:/order_id": format!("x{}…", "é".repeat(125)) });
-        assert_eq!(records(&proxy, &["--state", state])[0]["references"], expected);
+        assert_eq!(
+            records(&proxy, &["--state", state])[0]["references"],
+            expected
+        );
     }
     assert_eq!(upstream.requests().len(), 2);
 }

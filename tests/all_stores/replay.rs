@@ -1,5 +1,5 @@
-//! A retry receives the original status, headers and body, except for per-request headers such as `Date` and
-//! `Set-Cookie`.
+//! A retry receives the original status, headers and body, except for per-request headers such as
+//! `Date` and `Set-Cookie`.
 
 use crate::support::{
     backend::{Backend, each_durable_store, each_store},
@@ -22,7 +22,11 @@ each_durable_store! {
 
 /// The upstream's response headers, and whether a replay includes each.
 const HEADERS: &[(&str, &str, bool)] = &[
-    ("Content-Type", "application/vnd.api+json; charset=utf-8", true),
+    (
+        "Content-Type",
+        "application/vnd.api+json; charset=utf-8",
+        true,
+    ),
     ("Location", "/payments/17", true),
     ("ETag", "\"v1\"", true),
     ("Last-Modified", "Mon, 01 Jan 2001 00:00:00 GMT", true),
@@ -46,7 +50,11 @@ const HEADERS: &[(&str, &str, bool)] = &[
     ("RateLimit-Remaining", "9", false),
     ("X-RateLimit-Limit", "100", false),
     ("X-RateLimit-Reset", "1", false),
-    ("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", false),
+    (
+        "traceparent",
+        "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        false,
+    ),
     ("tracestate", "a=b", false),
     ("Server-Timing", "db;dur=53", false),
     ("X-Request-Id", "r-1", false),
@@ -77,7 +85,10 @@ pub(crate) fn all_bytes() -> Vec<u8> {
 pub(crate) fn many_headers() -> Script {
     Script::on_request(|exchange| {
         exchange.execute();
-        let headers: Vec<(&str, &str)> = HEADERS.iter().map(|&(name, value, _)| (name, value)).collect();
+        let headers: Vec<(&str, &str)> = HEADERS
+            .iter()
+            .map(|&(name, value, _)| (name, value))
+            .collect();
         let mut head = b"HTTP/1.1 201 Created\r\n".to_vec();
         for (name, value) in headers.iter().chain(HOP_BY_HOP) {
             head.extend_from_slice(format!("{name}: ").as_bytes());
@@ -93,14 +104,29 @@ pub(crate) fn many_headers() -> Script {
 
 /// Returns the headers in order with lowercased names, excluding those that the proxy generates.
 fn upstream_headers(response: &Response) -> Vec<(String, String)> {
-    let generated = ["date", "content-length", "idempotency-status", "idempotent-replayed"];
-    let headers = response.head.headers.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
-    headers.filter(|(name, _)| !generated.contains(&name.as_str())).collect()
+    let generated = [
+        "date",
+        "content-length",
+        "idempotency-status",
+        "idempotent-replayed",
+    ];
+    let headers = response
+        .head
+        .headers
+        .iter()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
+    headers
+        .filter(|(name, _)| !generated.contains(&name.as_str()))
+        .collect()
 }
 
 fn expected_headers(replay: bool) -> Vec<(String, String)> {
-    let included = HEADERS.iter().filter(|&&(name, _, included)| name != "Date" && (included || !replay));
-    included.map(|&(name, value, _)| (name.to_ascii_lowercase(), value.to_owned())).collect()
+    let included = HEADERS
+        .iter()
+        .filter(|&&(name, _, included)| name != "Date" && (included || !replay));
+    included
+        .map(|&(name, value, _)| (name.to_ascii_lowercase(), value.to_owned()))
+        .collect()
 }
 
 fn same_response(backend: &Backend) {
@@ -109,7 +135,10 @@ fn same_response(backend: &Backend) {
     let mut client = proxy.connect();
     let first = client.expect_usable(&Req::pay("k1"));
     first.expect(201, "", "executed");
-    assert!(!first.has_header("idempotent-replayed"), "the upstream's forged header must be removed");
+    assert!(
+        !first.has_header("idempotent-replayed"),
+        "the upstream's forged header must be removed"
+    );
     assert_eq!(first.headers("idempotency-status"), ["executed"]);
     assert_eq!(upstream_headers(&first), expected_headers(false));
     assert_eq!(first.headers("date"), ["Mon, 01 Jan 2001 00:00:00 GMT"]);
@@ -124,7 +153,11 @@ fn same_response(backend: &Backend) {
         assert_eq!(replay.headers("content-length"), ["5000"]);
         let date = replay.headers("date");
         assert_eq!(date.len(), 1);
-        assert_ne!(date, ["Mon, 01 Jan 2001 00:00:00 GMT"], "a replay has a fresh date");
+        assert_ne!(
+            date,
+            ["Mon, 01 Jan 2001 00:00:00 GMT"],
+            "a replay has a fresh date"
+        );
         assert_eq!(replay.body, all_bytes());
     }
     assert_eq!(upstream.executions("k1"), 1);
@@ -140,12 +173,19 @@ fn bodyless(backend: &Backend) {
         }));
         let key = status.to_string();
         let mut client = proxy.connect();
-        client.expect_usable(&Req::pay(&key)).expect(status, "", "executed");
+        client
+            .expect_usable(&Req::pay(&key))
+            .expect(status, "", "executed");
         let replay = client.expect_usable(&Req::pay(&key));
         replay.expect(status, "", "replayed");
-        assert_eq!((replay.body.len(), replay.header("etag")), (0, Some("\"1\"")));
+        assert_eq!(
+            (replay.body.len(), replay.header("etag")),
+            (0, Some("\"1\""))
+        );
         // A stray body would corrupt the next response.
-        client.expect_usable(&Req::pay(&key)).expect(status, "", "replayed");
+        client
+            .expect_usable(&Req::pay(&key))
+            .expect(status, "", "replayed");
         assert_eq!(upstream.executions(&key), 1);
     }
 }
@@ -159,7 +199,9 @@ fn trailers(backend: &Backend) {
         exchange.last_chunk(&[("X-Sum", "11")]);
     }));
     let proxy = backend.proxy(&upstream).start();
-    let request = Req::pay("k1").header("TE", "trailers").header("Connection", "TE");
+    let request = Req::pay("k1")
+        .header("TE", "trailers")
+        .header("Connection", "TE");
     for status in ["executed", "replayed", "replayed"] {
         let response = proxy.send(&request);
         response.expect(200, "", status);
@@ -167,7 +209,14 @@ fn trailers(backend: &Backend) {
         assert_eq!(trailer(&response, "x-sum"), ["11"]);
     }
     let response = proxy.send(&Req::pay("k1"));
-    assert_eq!((response.text().as_str(), response.trailers.len(), response.complete), ("hello world", 0, true));
+    assert_eq!(
+        (
+            response.text().as_str(),
+            response.trailers.len(),
+            response.complete
+        ),
+        ("hello world", 0, true)
+    );
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -185,14 +234,22 @@ fn trailer_rules(backend: &Backend) {
         ]);
     }));
     let proxy = backend.proxy(&upstream).start();
-    let request = Req::pay("k1").header("TE", "trailers").header("Connection", "TE");
+    let request = Req::pay("k1")
+        .header("TE", "trailers")
+        .header("Connection", "TE");
     for (status, request_ids) in [("executed", &["r-1"][..]), ("replayed", &[])] {
         let response = proxy.send(&request);
         response.expect(200, "", status);
         assert_eq!(trailer(&response, "x-sum"), ["5"]);
         assert_eq!(trailer(&response, "x-request-id"), request_ids);
-        assert!(trailer(&response, "idempotency-status").is_empty(), "{response:?}");
-        assert!(trailer(&response, "idempotent-replayed").is_empty(), "{response:?}");
+        assert!(
+            trailer(&response, "idempotency-status").is_empty(),
+            "{response:?}"
+        );
+        assert!(
+            trailer(&response, "idempotent-replayed").is_empty(),
+            "{response:?}"
+        );
     }
 }
 

@@ -1,4 +1,5 @@
-//! `request-hash`: identical requests are duplicates while the first one runs and for `key.window` after it ends.
+//! `request-hash`: identical requests are duplicates while the first one runs and for `key.window`
+//! after it ends.
 
 use crate::support::{
     backend::{Backend, each_store},
@@ -14,15 +15,21 @@ each_store! {
 }
 
 pub(crate) fn with_window(builder: ProxyBuilder, window: &str) -> ProxyBuilder {
-    let key = format!("key = {{ sources = ['header:Idempotency-Key', 'request-hash'], window = '{window}' }}");
-    builder.route(&format!("name = 'all'\npath = '/{{*rest}}'\nmethods = ['POST']\n{key}"))
+    let key = format!(
+        "key = {{ sources = ['header:Idempotency-Key', 'request-hash'], window = '{window}' }}"
+    );
+    builder.route(&format!(
+        "name = 'all'\npath = '/{{*rest}}'\nmethods = ['POST']\n{key}"
+    ))
 }
 
 /// Waits until a whole window has passed on the store's clock.
 fn wait_for_window(proxy: &Proxy) {
     let request = Req::post("/clock").auth("a");
     proxy.send(&request).expect(201, "", "executed");
-    proxy.wait_until("the request executes again", || proxy.send(&request).idempotency_status() == "executed");
+    proxy.wait_until("the request executes again", || {
+        proxy.send(&request).idempotency_status() == "executed"
+    });
 }
 
 fn identical_requests(backend: &Backend) {
@@ -36,7 +43,9 @@ fn identical_requests(backend: &Backend) {
         Req::pay("k1"),
     ] {
         proxy.send(&request).expect(201, "", "executed");
-        proxy.send(&request.header("X-Attempt", "2")).expect(201, "", "replayed");
+        proxy
+            .send(&request.header("X-Attempt", "2"))
+            .expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions_total(), 5);
 }
@@ -67,5 +76,8 @@ fn window(backend: &Backend) {
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     latch.open();
     first.response().expect(201, "", "executed");
-    assert_eq!(["/slow", "/lost", "k1", "/clock"].map(|operation| upstream.executions(operation)), [1, 1, 1, 2]);
+    assert_eq!(
+        ["/slow", "/lost", "k1", "/clock"].map(|operation| upstream.executions(operation)),
+        [1, 1, 1, 2]
+    );
 }

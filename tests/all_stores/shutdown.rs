@@ -33,7 +33,9 @@ pub(crate) fn blocking_upstream() -> (Upstream, Latch) {
 
 /// Waits until the listener closes, which shows that draining has started.
 pub(crate) fn wait_listener_closed(proxy: &Proxy) {
-    proxy.wait_until("the listener is closed", || proxy.address().connect().is_err());
+    proxy.wait_until("the listener is closed", || {
+        proxy.address().connect().is_err()
+    });
 }
 
 fn drains(backend: &Backend) {
@@ -58,8 +60,13 @@ fn drains(backend: &Backend) {
     assert_eq!(rejected.header("connection"), Some("close"));
     idle.expect_closed();
     other_idle.send(&Req::get("/x").bytes());
-    let rejected = other_idle.try_response_to("GET").expect("an unprotected request should get a response");
-    assert_eq!((rejected.status, rejected.problem_type().as_str()), (503, "draining"));
+    let rejected = other_idle
+        .try_response_to("GET")
+        .expect("an unprotected request should get a response");
+    assert_eq!(
+        (rejected.status, rejected.problem_type().as_str()),
+        (503, "draining")
+    );
     assert!(proxy.is_running());
     latch.open();
     let response = running.response();
@@ -76,7 +83,10 @@ fn drains(backend: &Backend) {
 
 fn grace_ends(backend: &Backend) {
     let (upstream, latch) = blocking_upstream();
-    let mut proxy = backend.proxy(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
+    let mut proxy = backend
+        .proxy(&upstream)
+        .set("server", "shutdown_grace = \"300ms\"")
+        .start();
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     let started = Instant::now();
@@ -89,7 +99,9 @@ fn grace_ends(backend: &Backend) {
     assert!(elapsed >= Duration::from_millis(290), "{elapsed:?}");
     proxy.restart();
     // The unknown outcome was stored at shutdown, so there is no wait for the lease to expire.
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
     latch.open();
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -1,11 +1,12 @@
-//! This build shares a store with a simulated later release: it works with additions and keeps them, and it fails
-//! closed on anything that needs a newer reader. See `docs/upgrading.md`.
+//! This build shares a store with a simulated later release: it works with additions and keeps
+//! them, and it fails closed on anything that needs a newer reader. See `docs/upgrading.md`.
 
 use serde_json::json;
 
 use super::{
     admin_records::{
-        execute_and_disconnect, expect_problem, expect_transition, get, id_of, list_all, resolve, single_record,
+        execute_and_disconnect, expect_problem, expect_transition, get, id_of, list_all, resolve,
+        single_record,
     },
     raw_store::{RawStore, sqlite},
 };
@@ -53,9 +54,15 @@ fn add_field(record: &mut Vec<u8>) {
 /// Asserts that the only record is in `state`, and still has the added field.
 #[track_caller]
 fn expect_field(store: &mut RawStore<'_>, state: char) {
-    let [(_, record)] = &store.records()[..] else { panic!("expected one record") };
+    let [(_, record)] = &store.records()[..] else {
+        panic!("expected one record")
+    };
     assert_eq!(char::from(record[1]), state);
-    assert!(record[..details_span(record).1].ends_with(LATER_FIELD), "{}", record.escape_ascii());
+    assert!(
+        record[..details_span(record).1].ends_with(LATER_FIELD),
+        "{}",
+        record.escape_ascii()
+    );
 }
 
 fn replay(backend: &Backend) {
@@ -86,14 +93,19 @@ fn takeover(backend: &Backend) {
     let send = |status, idempotency_status: &str| {
         let proxy = config.start();
         let response = proxy.send(&Req::pay("k1"));
-        assert_eq!((response.status, response.idempotency_status()), (status, idempotency_status));
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (status, idempotency_status)
+        );
         stop(proxy);
     };
     send(502, "unknown");
     let mut store = RawStore::new(backend, &config);
     store.edit_records(add_field);
 
-    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"")));
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(429, &[], b"")
+    }));
     send(429, "released");
     expect_field(&mut store, 'U');
     upstream.set_script(execute_and_disconnect());
@@ -113,18 +125,27 @@ fn verdict(backend: &Backend) {
     upstream.wait_requests(1);
     proxy.kill_9();
     let mut store = RawStore::new(backend, &config);
-    // Editing the file applies and deletes its write-ahead log, so the next start must not expect one.
+    // Editing the file applies and deletes its write-ahead log, so the next start must not expect
+    // one.
     if let RawStore::Embedded(path) = &store {
         sqlite(path, "PRAGMA user_version = 0");
     }
     store.edit_records(add_field);
 
     let proxy = config.start();
-    proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send_until_not(&Req::pay("k1"), "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     let executed = json!({ "executed": true, "reason": "r", "status": 201, "body": "paid" });
     expect_transition(resolve(&proxy, &id, executed), "unknown", "completed");
-    assert_eq!(proxy.send(&Req::pay("k1")).expect(201, "", "replayed").text(), "paid");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(201, "", "replayed")
+            .text(),
+        "paid"
+    );
     stop(proxy);
     expect_field(&mut store, 'C');
     assert_eq!(upstream.requests().len(), 1);
@@ -134,9 +155,13 @@ fn newer_record(backend: &Backend) {
     let upstream = Upstream::payments();
     let config = backend.proxy(&upstream).defaults("unknown = 'retry'");
     let proxy = config.start();
-    proxy.send(&Req::pay("completed")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("completed"))
+        .expect(201, "", "executed");
     upstream.set_script(execute_and_disconnect());
-    proxy.send(&Req::pay("unknown")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("unknown"))
+        .expect(502, "outcome-unknown", "unknown");
     stop(proxy);
     let mut store = RawStore::new(backend, &config);
     store.edit_records(|record| record[0] = 2);
@@ -145,13 +170,19 @@ fn newer_record(backend: &Backend) {
     upstream.set_script(Script::pay());
     let proxy = config.start();
     for key in ["completed", "unknown"] {
-        proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1);
     }
     for (id, _) in &before {
         let shown = get(&proxy, &format!("/records/{id}")).text();
         assert!(shown.contains("only a newer release"), "{shown}");
-        expect_problem(resolve(&proxy, id, json!({ "executed": false, "reason": "r" })), 409, "newer release");
+        expect_problem(
+            resolve(&proxy, id, json!({ "executed": false, "reason": "r" })),
+            409,
+            "newer release",
+        );
     }
     proxy.send(&Req::pay("other")).expect(201, "", "executed");
     stop(proxy);
@@ -178,7 +209,9 @@ fn newer_schema(backend: &Backend) {
             sqlite(path, "CREATE TABLE added (value TEXT)");
         }
         RawStore::Postgres(server) => drop(server.sql(POSTGRES_ADDITIONS)),
-        RawStore::Redis(redis) => redis::Cmd::lpush("oncegate:{mm}:added", "kept").exec(redis).unwrap(),
+        RawStore::Redis(redis) => redis::Cmd::lpush("oncegate:{mm}:added", "kept")
+            .exec(redis)
+            .unwrap(),
     }
 
     // A new route makes the instance rewrite the settings.
@@ -188,11 +221,23 @@ fn newer_schema(backend: &Backend) {
     assert_eq!(list_all(&proxy, "state=completed").len(), 2);
     stop(proxy);
     let rewritten = store.settings();
-    assert!(rewritten != settings && rewritten["added"] == settings["added"], "{rewritten}");
+    assert!(
+        rewritten != settings && rewritten["added"] == settings["added"],
+        "{rewritten}"
+    );
     if let RawStore::Embedded(path) = &store {
-        assert_eq!(sqlite(path, "SELECT added FROM clock UNION ALL SELECT added FROM settings"), ["kept", "kept"]);
+        assert_eq!(
+            sqlite(
+                path,
+                "SELECT added FROM clock UNION ALL SELECT added FROM settings"
+            ),
+            ["kept", "kept"]
+        );
     }
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 /// Upgrades the PostgreSQL schema as a later release may.
@@ -213,7 +258,10 @@ fn newer_settings(backend: &Backend) {
     store.set_settings(&settings);
     for config in [config.clone(), config.flag("--accept-config-change")] {
         let (code, log) = config.start_expecting_exit();
-        assert!(code == 78 && log.contains("need a newer release") && !log.contains("--accept"), "{log}");
+        assert!(
+            code == 78 && log.contains("need a newer release") && !log.contains("--accept"),
+            "{log}"
+        );
         assert_eq!(store.settings(), settings);
     }
 }

@@ -17,7 +17,9 @@ each_store! {
 
 /// `wait_timeout` exceeds the test client's timeout, so a waiter that is not woken fails the test.
 pub(crate) fn with_wait(builder: ProxyBuilder) -> ProxyBuilder {
-    builder.defaults("in_flight = \"wait\"").defaults("wait_timeout = \"1m\"")
+    builder
+        .defaults("in_flight = \"wait\"")
+        .defaults("wait_timeout = \"1m\"")
 }
 
 fn woken(backend: &Backend) {
@@ -25,10 +27,15 @@ fn woken(backend: &Backend) {
     let proxy = with_wait(backend.proxy(&upstream)).start();
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
-    let mut waiters: Vec<_> = (0..10).map(|_| Req::pay("k1").begin(proxy.address())).collect();
+    let mut waiters: Vec<_> = (0..10)
+        .map(|_| Req::pay("k1").begin(proxy.address()))
+        .collect();
     proxy.wait_for_waiters(10);
     for waiter in &mut waiters {
-        assert!(waiter.is_silent_for(Duration::from_millis(10)), "the duplicate should wait");
+        assert!(
+            waiter.is_silent_for(Duration::from_millis(10)),
+            "the duplicate should wait"
+        );
     }
     latch.open();
     first.response().expect(201, "", "executed");
@@ -71,12 +78,20 @@ fn woken_by_failure(backend: &Backend) {
     }));
     let mut first = Req::pay("k2").begin(proxy.address());
     upstream.wait_executions(2);
-    let mut waiters: Vec<_> = (0..5).map(|_| Req::pay("k2").begin(proxy.address())).collect();
+    let mut waiters: Vec<_> = (0..5)
+        .map(|_| Req::pay("k2").begin(proxy.address()))
+        .collect();
     proxy.wait_for_waiters(5);
     latch.open();
     first.response().expect(429, "", "released");
-    let mut summaries: Vec<_> = waiters.iter_mut().map(|waiter| waiter.response().summary().2).collect();
+    let mut summaries: Vec<_> = waiters
+        .iter_mut()
+        .map(|waiter| waiter.response().summary().2)
+        .collect();
     summaries.sort();
-    assert_eq!(summaries, ["executed", "replayed", "replayed", "replayed", "replayed"]);
+    assert_eq!(
+        summaries,
+        ["executed", "replayed", "replayed", "replayed", "replayed"]
+    );
     assert_eq!(upstream.executions("k2"), 2);
 }

@@ -25,15 +25,19 @@ pub(crate) struct Bank {
 
 impl Bank {
     pub(crate) fn start() -> Self {
-        let bank = Self { database: PostgresServer::start(), port: ReservedPort::new(), process: Mutex::new(None) };
+        let bank = Self {
+            database: PostgresServer::start(),
+            port: ReservedPort::new(),
+            process: Mutex::new(None),
+        };
         bank.restart(|| ());
         bank
     }
 
     /// Returns the ID and reference of each of Alice's transfers, directly from the database.
     pub(crate) fn transfers(&self) -> Vec<(i64, String)> {
-        let query =
-            "SELECT t.id, reference FROM bank_transfer t JOIN auth_user u ON u.id = owner_id WHERE username = 'alice'";
+        let query = "SELECT t.id, reference FROM bank_transfer t JOIN auth_user u ON u.id = \
+             owner_id WHERE username = 'alice'";
         let rows = self.database.sql(query);
         rows.lines()
             .map(|row| row.split_once('|').unwrap())
@@ -52,18 +56,39 @@ impl App for Bank {
         *process = None;
         while_down();
         let mut gunicorn = Gunicorn::command("bank", self.port.address);
-        *process = Some(Gunicorn::start(gunicorn.env("BANK_DATABASE_PORT", self.database.port().to_string())));
+        *process = Some(Gunicorn::start(
+            gunicorn.env("BANK_DATABASE_PORT", self.database.port().to_string()),
+        ));
         wait_until_up(&self.address(), || "gunicorn did not start".to_owned());
     }
 
     fn lock(&self, lock: Lock) -> impl Sized {
-        let mode = if lock == Lock::Writes { "EXCLUSIVE" } else { "ACCESS EXCLUSIVE" };
+        let mode = if lock == Lock::Writes {
+            "EXCLUSIVE"
+        } else {
+            "ACCESS EXCLUSIVE"
+        };
         let mut psql = Command::new("psql");
         let mut psql = Session(
-            psql.args(["-XAtq", &self.database.url()]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap(),
+            psql.args(["-XAtq", &self.database.url()])
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap(),
         );
-        writeln!(psql.0.stdin.as_ref().unwrap(), "BEGIN; LOCK bank_transfer IN {mode} MODE; SELECT 'locked';").unwrap();
-        assert_eq!(BufReader::new(psql.0.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap(), "locked");
+        writeln!(
+            psql.0.stdin.as_ref().unwrap(),
+            "BEGIN; LOCK bank_transfer IN {mode} MODE; SELECT 'locked';"
+        )
+        .unwrap();
+        assert_eq!(
+            BufReader::new(psql.0.stdout.as_mut().unwrap())
+                .lines()
+                .next()
+                .unwrap()
+                .unwrap(),
+            "locked"
+        );
         psql
     }
 }
@@ -76,7 +101,15 @@ impl Gunicorn {
     pub(crate) fn command(module: &str, address: SocketAddr) -> Command {
         let mut command = tools::python();
         command
-            .args(["-m", "gunicorn", module, "--chdir=../apps", "--threads=4", "--timeout=0", "--no-control-socket"])
+            .args([
+                "-m",
+                "gunicorn",
+                module,
+                "--chdir=../apps",
+                "--threads=4",
+                "--timeout=0",
+                "--no-control-socket",
+            ])
             .args(["--log-level=critical", "--bind", &address.to_string()]);
         command
     }

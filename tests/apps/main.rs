@@ -1,10 +1,13 @@
-//! oncegate in front of unmodified applications: Debian's Redmine, a Django API on PostgreSQL, and the SOAP and GraphQL
-//! servers in [`single_url`]. Run these tests with `tests/run apps`.
+//! oncegate in front of unmodified applications: Debian's Redmine, a Django API on PostgreSQL, and
+//! the SOAP and GraphQL servers in [`single_url`]. Run these tests with `tests/run apps`.
 //!
-//! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends steady traffic. Nobody
-//! resolves a record. [`browser`] uses Redmine's web interface instead.
+//! Clients retry until they succeed, while the faults in [`faults`] occur and another user sends
+//! steady traffic. Nobody resolves a record. [`browser`] uses Redmine's web interface instead.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 
@@ -92,10 +95,21 @@ impl<A: App> Deployment<A> {
     fn start(app: A, route: Option<&str>) -> Self {
         let faults = Arc::new(Faults::new(app));
         let (relay, port) = (faults.start_relay(), ReservedPort::new());
-        let builder = ProxyBuilder::new(&relay.url()).set("server", &format!("listen = \"{}\"", port.address));
-        *faults.proxy.lock().unwrap() = route.map(|route| builder.store("file:oncegate.db").route(route).start());
-        let address = Address::Tcp(if route.is_some() { port.address } else { relay.address() });
-        Self { faults, relay, address, _port: port }
+        let builder = ProxyBuilder::new(&relay.url())
+            .set("server", &format!("listen = \"{}\"", port.address));
+        *faults.proxy.lock().unwrap() =
+            route.map(|route| builder.store("file:oncegate.db").route(route).start());
+        let address = Address::Tcp(if route.is_some() {
+            port.address
+        } else {
+            relay.address()
+        });
+        Self {
+            faults,
+            relay,
+            address,
+            _port: port,
+        }
     }
 
     /// Asserts that oncegate, if it is deployed, has found nothing wrong with the setup.
@@ -105,7 +119,8 @@ impl<A: App> Deployment<A> {
         }
     }
 
-    /// Runs one client for each operation, and returns its successful body, or `None` if it gave up after `patience`.
+    /// Runs one client for each operation, and returns its successful body, or `None` if it gave up
+    /// after `patience`.
     fn run(
         &self,
         name: &str,
@@ -118,40 +133,64 @@ impl<A: App> Deployment<A> {
             scope.spawn(|| {
                 // The limit ends this thread if a client panics.
                 let started = Instant::now();
-                for number in (0..).take_while(|_| !is_finished.load(SeqCst) && started.elapsed() < 2 * GIVE_UP_AFTER) {
-                    try_send(address, &other(number).key(&format!("other-{number}")).bytes());
+                for number in (0..).take_while(|_| {
+                    !is_finished.load(SeqCst) && started.elapsed() < 2 * GIVE_UP_AFTER
+                }) {
+                    try_send(
+                        address,
+                        &other(number).key(&format!("other-{number}")).bytes(),
+                    );
                     thread::sleep(OTHER_TRAFFIC_INTERVAL);
                 }
             });
             let results = parallel(OPERATIONS, |number| {
                 thread::sleep(ARRIVAL_INTERVAL * u32::try_from(number).unwrap());
-                send_with_retries::<A>(address, &operation(number).key(&number.to_string()), patience)
+                send_with_retries::<A>(
+                    address,
+                    &operation(number).key(&number.to_string()),
+                    patience,
+                )
             });
             is_finished.store(true, SeqCst);
             results
         });
         let requests: usize = results.iter().map(|(_, attempts)| attempts).sum();
         let responses = || results.iter().map(|(response, _)| response.as_ref());
-        let replays = responses().flatten().filter(|response| response.is_replay()).count();
+        let replays = responses()
+            .flatten()
+            .filter(|response| response.is_replay())
+            .count();
         let unfinished = OPERATIONS - responses().flatten().count();
-        println!("{name}: {OPERATIONS} operations, {requests} requests, {replays} replays, {unfinished} unfinished");
+        println!(
+            "{name}: {OPERATIONS} operations, {requests} requests, {replays} replays, {unfinished} \
+             unfinished"
+        );
         let finished = (0..OPERATIONS).filter(|number| results[*number].0.is_some());
         println!("{name}: {:?}", self.faults.assert_all_injected(finished));
-        responses().map(|response| response.map(Response::json)).collect()
+        responses()
+            .map(|response| response.map(Response::json))
+            .collect()
     }
 }
 
-/// Retries after a connection failure, a 409, a 5xx or an error inside a 200. Returns the final response and the number
-/// of attempts.
-fn send_with_retries<A: App>(address: &Address, request: &Req, patience: Duration) -> (Option<Response>, usize) {
+/// Retries after a connection failure, a 409, a 5xx or an error inside a 200. Returns the final
+/// response and the number of attempts.
+fn send_with_retries<A: App>(
+    address: &Address,
+    request: &Req,
+    patience: Duration,
+) -> (Option<Response>, usize) {
     let (started, mut attempts) = (Instant::now(), 0);
     while started.elapsed() < patience {
         attempts += 1;
         match try_send(address, &request.bytes()) {
             Some(response) if A::is_success(&response) => return (Some(response), attempts),
-            Some(response) if !matches!(response.status, 200 | 409 | 500..) => panic!("{response:?}"),
+            Some(response) if !matches!(response.status, 200 | 409 | 500..) => {
+                panic!("{response:?}")
+            }
             response => {
-                let retry_after = response.and_then(|response| response.header("Retry-After")?.parse().ok());
+                let retry_after =
+                    response.and_then(|response| response.header("Retry-After")?.parse().ok());
                 thread::sleep(retry_after.map_or(RETRY_DELAY, Duration::from_secs));
             }
         }
@@ -170,17 +209,25 @@ fn new_issue(user: usize, subject: &str) -> Req {
         .body(json!({ "issue": { "subject": subject } }).to_string())
 }
 
-/// Lets each client create an issue whose subject an older issue already has. Checks that it gets a new issue with that
-/// subject, and returns the number of new issues.
+/// Lets each client create an issue whose subject an older issue already has. Checks that it gets a
+/// new issue with that subject, and returns the number of new issues.
 fn create_issues(name: &str, route: Option<&str>) -> usize {
     let redmine = Redmine::start();
     let create = |number| new_issue(number, &subject(number));
-    (0..OPERATIONS)
-        .for_each(|number| assert_eq!(try_send(&redmine.address(), &create(number).bytes()).unwrap().status, 201));
+    (0..OPERATIONS).for_each(|number| {
+        assert_eq!(
+            try_send(&redmine.address(), &create(number).bytes())
+                .unwrap()
+                .status,
+            201
+        )
+    });
     redmine.backdate_issues();
     let old = redmine.issues();
     let deployment = Deployment::start(redmine, route);
-    let results = deployment.run(name, GIVE_UP_AFTER, create, |number| new_issue(0, &format!("other {number}")));
+    let results = deployment.run(name, GIVE_UP_AFTER, create, |number| {
+        new_issue(0, &format!("other {number}"))
+    });
     deployment.expect_no_problem();
     let mut issues = deployment.faults.app.issues();
     issues.retain(|id, subject| !old.contains_key(id) && !subject.starts_with("other"));
@@ -194,7 +241,10 @@ fn create_issues(name: &str, route: Option<&str>) -> usize {
 
 #[test]
 fn every_issue_is_created_exactly_once() {
-    assert_eq!(create_issues("Redmine with oncegate", Some(REDMINE_ROUTE)), OPERATIONS);
+    assert_eq!(
+        create_issues("Redmine with oncegate", Some(REDMINE_ROUTE)),
+        OPERATIONS
+    );
 }
 
 #[test]
@@ -203,19 +253,39 @@ fn same_faults_cause_duplicate_issues_without_oncegate() {
 }
 
 fn new_transfer(user: &str) -> Req {
-    Req::post("/transfers").header("Authorization", &format!("Token {user}")).body(r#"{"to": "carol", "amount": 10.5}"#)
+    Req::post("/transfers")
+        .header("Authorization", &format!("Token {user}"))
+        .body(r#"{"to": "carol", "amount": 10.5}"#)
 }
 
-/// Lets Alice make identical transfers. Checks that no operation has two rows, and that each client's result is the row
-/// of its own operation. Returns the number of rows and of clients with a result.
+/// Lets Alice make identical transfers. Checks that no operation has two rows, and that each
+/// client's result is the row of its own operation. Returns the number of rows and of clients with
+/// a result.
 fn make_transfers(name: &str, deployment: &Deployment<Bank>, patience: Duration) -> (usize, usize) {
-    let results = deployment.run(name, patience, |_| new_transfer("alice"), |_| new_transfer("bob"));
-    let (rows, requests) = (deployment.faults.app.transfers(), deployment.relay.requests());
+    let results = deployment.run(
+        name,
+        patience,
+        |_| new_transfer("alice"),
+        |_| new_transfer("bob"),
+    );
+    let (rows, requests) = (
+        deployment.faults.app.transfers(),
+        deployment.relay.requests(),
+    );
     for (number, result) in results.iter().enumerate() {
-        let attempts = requests.iter().filter(|request| request.operation() == number.to_string());
-        let bodies = attempts.map(|request| serde_json::from_slice::<Value>(&request.body.bytes).unwrap());
-        let stamps: BTreeSet<_> = bodies.map(|body| body["reference"].as_str().unwrap().to_owned()).collect();
-        let own: Vec<_> = rows.iter().filter(|(_, reference)| stamps.contains(reference)).map(|(id, _)| *id).collect();
+        let attempts = requests
+            .iter()
+            .filter(|request| request.operation() == number.to_string());
+        let bodies =
+            attempts.map(|request| serde_json::from_slice::<Value>(&request.body.bytes).unwrap());
+        let stamps: BTreeSet<_> = bodies
+            .map(|body| body["reference"].as_str().unwrap().to_owned())
+            .collect();
+        let own: Vec<_> = rows
+            .iter()
+            .filter(|(_, reference)| stamps.contains(reference))
+            .map(|(id, _)| *id)
+            .collect();
         match result {
             Some(result) => assert_eq!(own, [result["id"].as_i64().unwrap()], "operation {number}"),
             None => assert!(own.len() <= 1, "operation {number} has the rows {own:?}"),
@@ -227,16 +297,25 @@ fn make_transfers(name: &str, deployment: &Deployment<Bank>, patience: Duration)
 
 #[test]
 fn every_identical_transfer_is_made_exactly_once() {
-    let route = format!("{BANK_ROUTE}probe.path = '/transfers?reference={{stamp}}'\nprobe.settle = '20s'");
+    let route =
+        format!("{BANK_ROUTE}probe.path = '/transfers?reference={{stamp}}'\nprobe.settle = '20s'");
     let deployment = Deployment::start(Bank::start(), Some(&route));
-    assert_eq!(make_transfers("Django with oncegate", &deployment, GIVE_UP_AFTER), (OPERATIONS, OPERATIONS));
+    assert_eq!(
+        make_transfers("Django with oncegate", &deployment, GIVE_UP_AFTER),
+        (OPERATIONS, OPERATIONS)
+    );
     deployment.expect_no_problem();
 }
 
 #[test]
 fn same_faults_cause_duplicate_transfers_without_oncegate() {
     let deployment = Deployment::start(Bank::start(), None);
-    deployment.run("Django without oncegate", GIVE_UP_AFTER, |_| new_transfer("alice"), |_| new_transfer("bob"));
+    deployment.run(
+        "Django without oncegate",
+        GIVE_UP_AFTER,
+        |_| new_transfer("alice"),
+        |_| new_transfer("bob"),
+    );
     let rows = deployment.faults.app.transfers().len();
     println!("Django without oncegate: {rows} rows");
     assert!(rows > OPERATIONS);
@@ -245,14 +324,38 @@ fn same_faults_cause_duplicate_transfers_without_oncegate() {
 #[test]
 fn search_that_lags_and_loses_writes_is_reported_and_causes_no_duplicate() {
     for settle in ["", "10s"] {
-        let route = format!("{BANK_ROUTE}probe.path = '/search?reference={{stamp}}'\nprobe.settle = '{settle}'");
+        let route = format!(
+            "{BANK_ROUTE}probe.path = '/search?reference={{stamp}}'\nprobe.settle = '{settle}'"
+        );
         let deployment = Deployment::start(Bank::start(), Some(&route));
-        new_transfer("bob").key("first").send(&deployment.address).expect(201, "", "executed");
-        deployment.faults.proxy.lock().unwrap().as_ref().unwrap().wait_log_text("probe missed an operation");
-        assert_eq!(deployment.faults.proxy.lock().unwrap().as_ref().unwrap().report(&["--check"]).code, 1);
+        new_transfer("bob")
+            .key("first")
+            .send(&deployment.address)
+            .expect(201, "", "executed");
+        deployment
+            .faults
+            .proxy
+            .lock()
+            .unwrap()
+            .as_ref()
+            .unwrap()
+            .wait_log_text("probe missed an operation");
+        assert_eq!(
+            deployment
+                .faults
+                .proxy
+                .lock()
+                .unwrap()
+                .as_ref()
+                .unwrap()
+                .report(&["--check"])
+                .code,
+            1
+        );
         let name = format!("lagging search, settle = {settle:?}");
         let (rows, finished) = make_transfers(&name, &deployment, Duration::from_secs(45));
-        // Some operations were committed and never indexed, so a probe that was trusted would have repeated them.
+        // Some operations were committed and never indexed, so a probe that was trusted would have
+        // repeated them.
         assert!(rows > finished, "{rows} rows, {finished} finished");
     }
 }

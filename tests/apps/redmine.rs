@@ -17,14 +17,15 @@ use crate::{
 };
 
 const HOME: &str = "/usr/share/redmine";
-/// The database that the package creates, with the schema and the default roles and trackers. It is only copied.
+/// The database that the package creates, with the schema and the default roles and trackers. It is
+/// only copied.
 const TEMPLATE: &str = "/var/lib/dbconfig-common/sqlite3/redmine/instances/default/redmine_default";
 
 pub(crate) const API_KEY_HEADER: &str = "X-Redmine-API-Key";
 pub(crate) const USERS: usize = 4;
 
-/// Enables the REST API, and creates a private project with one member for each API key in the arguments. The key is
-/// also the member's password.
+/// Enables the REST API, and creates a private project with one member for each API key in the
+/// arguments. The key is also the member's password.
 const SETUP: &str = "
 Setting.rest_api_enabled = '1'
 Setting.notified_events = []
@@ -58,42 +59,72 @@ impl Redmine {
     /// Starts two instances that share their database, files and session key.
     pub(crate) fn start_pair() -> [Self; 2] {
         let first = Self::start_with(20_000);
-        let second = Self { dir: Arc::clone(&first.dir), port: ReservedPort::new(), process: Mutex::new(None) };
+        let second = Self {
+            dir: Arc::clone(&first.dir),
+            port: ReservedPort::new(),
+            process: Mutex::new(None),
+        };
         second.restart(|| ());
         [first, second]
     }
 
     fn start_with(lock_timeout: u32) -> Self {
-        let dir = tempfile::Builder::new().prefix("oncegate-redmine-").tempdir().unwrap();
+        let dir = tempfile::Builder::new()
+            .prefix("oncegate-redmine-")
+            .tempdir()
+            .unwrap();
         for name in ["config", "files", "log", "tmp"] {
             fs::create_dir(dir.path().join(name)).unwrap();
         }
         let database = dir.path().join("redmine.db");
         fs::copy(TEMPLATE, &database)
             .unwrap_or_else(|error| panic!("{TEMPLATE}: {error}; use `tests/run --install apps`"));
-        let config =
-            format!("production:\n  adapter: sqlite3\n  database: {}\n  timeout: {lock_timeout}\n", database.display());
+        let config = format!(
+            "production:\n  adapter: sqlite3\n  database: {}\n  timeout: {lock_timeout}\n",
+            database.display()
+        );
         fs::write(dir.path().join("config/database.yml"), config).unwrap();
         fs::write(dir.path().join("config/secret_key.txt"), "0".repeat(32)).unwrap();
-        let redmine = Self { dir: Arc::new(dir), port: ReservedPort::new(), process: Mutex::new(None) };
+        let redmine = Self {
+            dir: Arc::new(dir),
+            port: ReservedPort::new(),
+            process: Mutex::new(None),
+        };
         let mut setup = redmine.command("ruby");
-        let status = setup.args(["bin/rails", "runner", SETUP]).args((0..USERS).map(api_key)).status().unwrap();
+        let status = setup
+            .args(["bin/rails", "runner", SETUP])
+            .args((0..USERS).map(api_key))
+            .status()
+            .unwrap();
         assert!(status.success(), "{}", redmine.output());
         redmine.restart(|| ());
         redmine
     }
 
     fn command(&self, program: &str) -> Command {
-        let log = File::options().create(true).append(true).open(self.output_path()).unwrap();
+        let log = File::options()
+            .create(true)
+            .append(true)
+            .open(self.output_path())
+            .unwrap();
         let mut command = Command::new(program);
         // The package looks for an instance's files in `instances/$REDMINE_INSTANCE`.
-        command.env("REDMINE_INSTANCE", format!("../../../..{}", self.dir.path().display()));
-        command.env("RAILS_ENV", "production").current_dir(HOME).stdout(log.try_clone().unwrap()).stderr(log);
+        command.env(
+            "REDMINE_INSTANCE",
+            format!("../../../..{}", self.dir.path().display()),
+        );
+        command
+            .env("RAILS_ENV", "production")
+            .current_dir(HOME)
+            .stdout(log.try_clone().unwrap())
+            .stderr(log);
         command
     }
 
     fn output_path(&self) -> PathBuf {
-        self.dir.path().join(format!("output-{}", self.port.address.port()))
+        self.dir
+            .path()
+            .join(format!("output-{}", self.port.address.port()))
     }
 
     /// Returns what this instance has printed, which includes a line for each request.
@@ -115,7 +146,8 @@ impl Redmine {
         self.begin("IMMEDIATE").execute_batch(sql).unwrap();
     }
 
-    /// Starts a transaction of the given kind, which holds its lock until the connection is dropped.
+    /// Starts a transaction of the given kind, which holds its lock until the connection is
+    /// dropped.
     fn begin(&self, kind: &str) -> Connection {
         let database = Connection::open(self.dir.path().join("redmine.db")).unwrap();
         database.busy_timeout(START_TIMEOUT).unwrap();
@@ -126,10 +158,14 @@ impl Redmine {
     /// Returns the subject of each issue by its ID, directly from the database.
     pub(crate) fn issues(&self) -> BTreeMap<i64, String> {
         let database = self.begin("DEFERRED");
-        let sql =
-            "SELECT id, subject FROM issues WHERE project_id = (SELECT id FROM projects WHERE identifier = 'shop')";
+        let sql = "SELECT id, subject FROM issues WHERE project_id = (SELECT id FROM projects \
+             WHERE identifier = 'shop')";
         let mut query = database.prepare(sql).unwrap();
-        query.query_map([], |row| Ok((row.get(0)?, row.get(1)?))).unwrap().map(Result::unwrap).collect()
+        query
+            .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))
+            .unwrap()
+            .map(Result::unwrap)
+            .collect()
     }
 }
 
@@ -143,19 +179,31 @@ impl App for Redmine {
         kill(&mut process);
         while_down();
         let bind = format!("tcp://{}", self.port.address);
-        *process =
-            Some(self.command("puma").args(["--log-requests", "--threads", "1", "--bind", &bind]).spawn().unwrap());
+        *process = Some(
+            self.command("puma")
+                .args(["--log-requests", "--threads", "1", "--bind", &bind])
+                .spawn()
+                .unwrap(),
+        );
         wait_until_up(&self.address(), || self.output());
     }
 
     fn lock(&self, lock: Lock) -> impl Sized {
-        self.begin(if lock == Lock::Writes { "IMMEDIATE" } else { "EXCLUSIVE" })
+        self.begin(if lock == Lock::Writes {
+            "IMMEDIATE"
+        } else {
+            "EXCLUSIVE"
+        })
     }
 }
 
 impl Drop for Redmine {
     fn drop(&mut self) {
-        kill(self.process.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner));
+        kill(
+            self.process
+                .get_mut()
+                .unwrap_or_else(std::sync::PoisonError::into_inner),
+        );
     }
 }
 

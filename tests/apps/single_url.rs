@@ -1,7 +1,9 @@
-//! A SOAP service and a GraphQL server, each with a lookup service, behind the routes that their guides show.
+//! A SOAP service and a GraphQL server, each with a lookup service, behind the routes that their
+//! guides show.
 
 use std::{
-    collections::BTreeSet, net::SocketAddr, path::PathBuf, process::Command, sync::Mutex, thread, time::Duration,
+    collections::BTreeSet, net::SocketAddr, path::PathBuf, process::Command, sync::Mutex, thread,
+    time::Duration,
 };
 
 use rusqlite::Connection;
@@ -34,11 +36,18 @@ struct Service {
 
 impl Service {
     fn start(module: &'static str) -> Self {
-        let service =
-            Self { process: Mutex::default(), module, port: ReservedPort::new(), dir: TempDir::new().unwrap() };
+        let service = Self {
+            process: Mutex::default(),
+            module,
+            port: ReservedPort::new(),
+            dir: TempDir::new().unwrap(),
+        };
         for table in ["transfers", "refunds", "vouchers"] {
             let columns = "id INTEGER PRIMARY KEY, owner, request_id, recipient, amount INTEGER";
-            service.connect().execute_batch(&format!("CREATE TABLE {table} ({columns})")).unwrap();
+            service
+                .connect()
+                .execute_batch(&format!("CREATE TABLE {table} ({columns})"))
+                .unwrap();
         }
         service.restart(|| ());
         service
@@ -63,14 +72,29 @@ impl Service {
     /// Returns the IDs of the rows in `table` that satisfy the SQL `condition`.
     fn rows(&self, table: &str, condition: &str) -> Vec<i64> {
         let database = self.connect();
-        let mut query = database.prepare(&format!("SELECT id FROM {table} WHERE {condition}")).unwrap();
-        query.query_map([], |row| row.get(0)).unwrap().map(Result::unwrap).collect()
+        let mut query = database
+            .prepare(&format!("SELECT id FROM {table} WHERE {condition}"))
+            .unwrap();
+        query
+            .query_map([], |row| row.get(0))
+            .unwrap()
+            .map(Result::unwrap)
+            .collect()
     }
 
     /// Puts oncegate in front of the service, with the routes of the first file in `guide`.
     fn deploy(self, guide: &str, lookup: SocketAddr) -> Deployment<Self> {
         let file = code_blocks(guide, "toml")[0].replace("127.0.0.1:9500", &lookup.to_string());
-        Deployment::start(self, Some(&file.split_once("[[route]]").unwrap().1.replace("\"2m\"", "\"20s\"")))
+        Deployment::start(
+            self,
+            Some(
+                &file
+                    .split_once("[[route]]")
+                    .unwrap()
+                    .1
+                    .replace("\"2m\"", "\"20s\""),
+            ),
+        )
     }
 }
 
@@ -83,13 +107,21 @@ impl App for Service {
         let mut process = self.process.lock().unwrap();
         *process = None;
         while_down();
-        *process = Some(Gunicorn::start(&mut self.gunicorn(self.module, self.port.address)));
+        *process = Some(Gunicorn::start(
+            &mut self.gunicorn(self.module, self.port.address),
+        ));
         wait_until_up(&self.address(), || format!("{} did not start", self.module));
     }
 
     fn lock(&self, lock: Lock) -> impl Sized {
         let database = self.connect();
-        database.execute_batch(if lock == Lock::Writes { "BEGIN IMMEDIATE" } else { "BEGIN EXCLUSIVE" }).unwrap();
+        database
+            .execute_batch(if lock == Lock::Writes {
+                "BEGIN IMMEDIATE"
+            } else {
+                "BEGIN EXCLUSIVE"
+            })
+            .unwrap();
         database
     }
 
@@ -112,12 +144,17 @@ const SOAP_KEY_PREFIX: &str = "00000000-0000-4000-8000-";
 fn every_soap_transfer_is_made_exactly_once() {
     let (service, port) = (Service::start("soap_bank"), ReservedPort::new());
     let mut lookup = tools::python();
-    lookup.arg(repo_root().join("docker/lookup_service.py")).arg(service.database());
+    lookup
+        .arg(repo_root().join("docker/lookup_service.py"))
+        .arg(service.database());
     let _lookup = Server::start(lookup.arg(port.address.port().to_string()), port.address);
     let deployment = service.deploy("docs/guides/soap.md", port.address);
 
     let mut clients = tools::python();
-    clients.args(["../apps/soap_clients.py", &format!("http://{}/soap", deployment.address.tcp())]);
+    clients.args([
+        "../apps/soap_clients.py",
+        &format!("http://{}/soap", deployment.address.tcp()),
+    ]);
     clients.arg(OPERATIONS.to_string());
     clients.args([ARRIVAL_INTERVAL, GIVE_UP_AFTER].map(|time| time.as_secs_f64().to_string()));
     let results: Vec<(i64, usize)> = serde_json::from_str(&tools::stdout(&mut clients)).unwrap();
@@ -126,19 +163,32 @@ fn every_soap_transfer_is_made_exactly_once() {
     let rows = service.rows("transfers", "owner = 'alice'").len();
     let attempts: usize = results.iter().map(|(_, attempts)| attempts).sum();
     println!("spyne: {OPERATIONS} operations, {attempts} requests, {rows} rows");
-    println!("spyne: {:?}", deployment.faults.assert_all_injected(0..OPERATIONS));
+    println!(
+        "spyne: {:?}",
+        deployment.faults.assert_all_injected(0..OPERATIONS)
+    );
     assert_eq!((results.len(), rows), (OPERATIONS, OPERATIONS));
     for (number, (row, _)) in results.iter().enumerate() {
-        assert_eq!(service.rows("transfers", &format!("request_id = '{SOAP_KEY_PREFIX}{number:012}'")), [*row]);
+        assert_eq!(
+            service.rows(
+                "transfers",
+                &format!("request_id = '{SOAP_KEY_PREFIX}{number:012}'")
+            ),
+            [*row]
+        );
     }
     // Some operations reached the service again, and then with another digest.
-    let bodies: Vec<_> =
-        requests.iter().filter(|request| Service::operation(request).is_some()).map(|sent| &sent.body.bytes).collect();
+    let bodies: Vec<_> = requests
+        .iter()
+        .filter(|request| Service::operation(request).is_some())
+        .map(|sent| &sent.body.bytes)
+        .collect();
     assert!(bodies.len() > OPERATIONS && BTreeSet::from_iter(&bodies).len() == bodies.len());
     deployment.expect_no_problem();
 }
 
-/// Returns the body of a call of the mutation `name`. The spaces would not survive if it were serialized again.
+/// Returns the body of a call of the mutation `name`. The spaces would not survive if it were
+/// serialized again.
 fn mutation(name: &str, recipient: &str) -> String {
     let field = name[..1].to_lowercase() + &name[1..];
     let query = format!("mutation {name}($input: Details!) {{ {field}(input: $input) {{ id }} }}");
@@ -147,42 +197,72 @@ fn mutation(name: &str, recipient: &str) -> String {
 }
 
 fn call(user: &str, name: &str, recipient: &str) -> Req {
-    Req::post("/graphql").auth(user).body(mutation(name, recipient))
+    Req::post("/graphql")
+        .auth(user)
+        .body(mutation(name, recipient))
 }
 
 #[test]
 fn every_identical_graphql_mutation_is_made_exactly_once() {
-    /// The calls of the two mutations without a stamp. Their numbers go through one cycle of the faults.
+    /// The calls of the two mutations without a stamp. Their numbers go through one cycle of the
+    /// faults.
     const UNSTAMPED: usize = 50;
     let unstamped = |index: usize| {
         let (name, table) = [("CreateRefund", "refunds"), ("SendVoucher", "vouchers")][index % 2];
-        (OPERATIONS + index, name, table, format!("recipient {index}"))
+        (
+            OPERATIONS + index,
+            name,
+            table,
+            format!("recipient {index}"),
+        )
     };
     // These calls have no planned fault, and get an error inside a 200 after their commit.
-    let with_failure =
-        |request: Req, number: usize| if number % 10 == 3 { request.header("X-Mail-Server", "down") } else { request };
+    let with_failure = |request: Req, number: usize| {
+        if number % 10 == 3 {
+            request.header("X-Mail-Server", "down")
+        } else {
+            request
+        }
+    };
 
     let (service, port) = (Service::start("graphql_bank"), ReservedPort::new());
-    let _lookup = Server::start(&mut service.gunicorn("graphql_bank:lookup", port.address), port.address);
+    let _lookup = Server::start(
+        &mut service.gunicorn("graphql_bank:lookup", port.address),
+        port.address,
+    );
     let deployment = service.deploy("docs/guides/graphql.md", port.address);
     let (transfers, others) = thread::scope(|scope| {
         let others = scope.spawn(|| {
             parallel(UNSTAMPED, |index| {
                 let (number, name, _, recipient) = unstamped(index);
-                thread::sleep(ARRIVAL_INTERVAL * u32::try_from(index * OPERATIONS / UNSTAMPED + 2).unwrap());
-                let request = with_failure(call("alice", name, &recipient), number).key(&number.to_string());
+                thread::sleep(
+                    ARRIVAL_INTERVAL * u32::try_from(index * OPERATIONS / UNSTAMPED + 2).unwrap(),
+                );
+                let request =
+                    with_failure(call("alice", name, &recipient), number).key(&number.to_string());
                 // The second round repeats a call that has succeeded, too.
-                [(); 2].map(|()| send_with_retries::<Service>(&deployment.address, &request, Duration::from_secs(10)).0)
+                [(); 2].map(|()| {
+                    send_with_retries::<Service>(
+                        &deployment.address,
+                        &request,
+                        Duration::from_secs(10),
+                    )
+                    .0
+                })
             })
         });
         let transfer = |number| with_failure(call("alice", "CreateTransfer", "carol"), number);
-        let transfers = deployment.run("Ariadne", GIVE_UP_AFTER, transfer, |_| call("bob", "CreateTransfer", "carol"));
+        let transfers = deployment.run("Ariadne", GIVE_UP_AFTER, transfer, |_| {
+            call("bob", "CreateTransfer", "carol")
+        });
         (transfers, others.join().unwrap())
     });
 
     let (service, requests) = (&deployment.faults.app, deployment.relay.requests());
     let bodies = |number| {
-        let attempts = requests.iter().filter(move |request| Service::operation(request) == Some(number));
+        let attempts = requests
+            .iter()
+            .filter(move |request| Service::operation(request) == Some(number));
         attempts.map(|request| &request.body.bytes[..])
     };
     let rows = service.rows("transfers", "owner = 'alice'").len();
@@ -191,23 +271,47 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
     for (number, result) in transfers.iter().enumerate() {
         let sent: Value = serde_json::from_slice(bodies(number).next().unwrap()).unwrap();
         let stamp = sent["variables"]["input"]["reference"].as_str().unwrap();
-        let id = result.as_ref().unwrap()["data"]["createTransfer"]["id"].as_i64().unwrap();
-        assert_eq!(service.rows("transfers", &format!("request_id = '{stamp}'")), [id], "operation {number}");
+        let id = result.as_ref().unwrap()["data"]["createTransfer"]["id"]
+            .as_i64()
+            .unwrap();
+        assert_eq!(
+            service.rows("transfers", &format!("request_id = '{stamp}'")),
+            [id],
+            "operation {number}"
+        );
     }
 
     let (mut finished, mut held_after_commit) = (0, 0);
     for (index, responses) in others.iter().enumerate() {
         let (number, name, table, recipient) = unstamped(index);
-        assert!(bodies(number).all(|body| body == mutation(name, &recipient).as_bytes()), "operation {number}");
+        assert!(
+            bodies(number).all(|body| body == mutation(name, &recipient).as_bytes()),
+            "operation {number}"
+        );
         let rows = service.rows(table, &format!("recipient = '{recipient}'"));
-        assert!(rows.len() <= 1 && bodies(number).count() <= 1, "operation {number} has the rows {rows:?}");
+        assert!(
+            rows.len() <= 1 && bodies(number).count() <= 1,
+            "operation {number} has the rows {rows:?}"
+        );
         for response in responses.iter().flatten() {
             let data = response.json()["data"].take();
-            assert_eq!(rows, [data.as_object().unwrap().values().next().unwrap()["id"].as_i64().unwrap()]);
+            assert_eq!(
+                rows,
+                [data.as_object().unwrap().values().next().unwrap()["id"]
+                    .as_i64()
+                    .unwrap()]
+            );
         }
-        if responses[1].is_some() { finished += 1 } else { held_after_commit += rows.len() }
+        if responses[1].is_some() {
+            finished += 1
+        } else {
+            held_after_commit += rows.len()
+        }
     }
-    println!("Ariadne: {UNSTAMPED} unstamped calls, {finished} finished, {held_after_commit} held after their commit");
+    println!(
+        "Ariadne: {UNSTAMPED} unstamped calls, {finished} finished, {held_after_commit} held after \
+         their commit"
+    );
     assert!(finished > 0 && held_after_commit > 0);
     deployment.expect_no_problem();
 }

@@ -1,8 +1,9 @@
 //! Runs a real client in a child process.
 //!
-//! The scripts in `clients/` read one JSON object per line: `url` and `amount`, and where needed `token`, `key`,
-//! `account`, `origin`, `credentials` and `recipe`. Without a `key`, the client generates one. Each line makes one
-//! payment, including the client's own retries. The reply is a line with the payment's ID or the caller's error.
+//! The scripts in `clients/` read one JSON object per line: `url` and `amount`, and where needed
+//! `token`, `key`, `account`, `origin`, `credentials` and `recipe`. Without a `key`, the client
+//! generates one. Each line makes one payment, including the client's own retries. The reply is a
+//! line with the payment's ID or the caller's error.
 
 use std::{
     io::{BufRead, BufReader, Write},
@@ -37,10 +38,18 @@ impl Client {
     }
 
     fn spawn(command: &mut Command) -> Self {
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let (sender, results) = mpsc::channel();
-        thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
+        thread::spawn(move || {
+            lines
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
+        });
         Self { child, results }
     }
 
@@ -55,7 +64,9 @@ impl Client {
     }
 
     pub(crate) fn result(&self) -> String {
-        self.results.recv_timeout(DEADLINE * 6).expect("the client reported no result")
+        self.results
+            .recv_timeout(DEADLINE * 6)
+            .expect("the client reported no result")
     }
 
     pub(crate) fn pay(&self, call: &Value) -> String {
@@ -77,6 +88,10 @@ impl Drop for Client {
 /// Starts a server for an empty web page. Its URL is the `origin` of a browser's requests.
 pub(crate) fn web_page() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
-        exchange.respond(200, &[("Content-Type", "text/html")], b"<!doctype html><title>Shop</title>");
+        exchange.respond(
+            200,
+            &[("Content-Type", "text/html")],
+            b"<!doctype html><title>Shop</title>",
+        );
     }))
 }

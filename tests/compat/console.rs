@@ -1,4 +1,5 @@
-//! The web console in Chromium. Each test prepares a proxy, runs one scenario of `console.js`, and checks the effect.
+//! The web console in Chromium. Each test prepares a proxy, runs one scenario of `console.js`, and
+//! checks the effect.
 //!
 //! Screenshots are written to `target/tmp/console`.
 
@@ -27,7 +28,12 @@ fn browse_url(scenario: &str, url: &str, token: &str, argument: &str) {
 
 fn browse(scenario: &str, proxy: &Proxy, argument: &str) {
     let address = proxy.admin_address();
-    browse_url(scenario, &format!("http://{address}/ui"), ADMIN_TOKEN, argument);
+    browse_url(
+        scenario,
+        &format!("http://{address}/ui"),
+        ADMIN_TOKEN,
+        argument,
+    );
 }
 
 fn builder(upstream: &Upstream, redis: &RedisServer) -> ProxyBuilder {
@@ -65,34 +71,55 @@ fn fifty_payments_interrupted_by_kill_9_are_resolved_in_two_actions() {
             exchange.close();
         }
     }));
-    let mut proxy = builder(&upstream, &redis).set("store", "timeout = \"1s\"").defaults("lease = \"4s\"").start();
-    let _clients: Vec<_> = orders.iter().map(|order| payment(order, order).begin(proxy.address())).collect();
+    let mut proxy = builder(&upstream, &redis)
+        .set("store", "timeout = \"1s\"")
+        .defaults("lease = \"4s\"")
+        .start();
+    let _clients: Vec<_> = orders
+        .iter()
+        .map(|order| payment(order, order).begin(proxy.address()))
+        .collect();
     latch.wait_for_waiters(50);
     proxy.kill_9();
     latch.open();
     upstream.set_script(Script::pay());
     proxy.restart();
     proxy.wait_until("all leases have expired", || {
-        let page = Req::get("/records?state=unknown").auth(ADMIN_TOKEN).send(proxy.admin()).json();
-        page["records"].as_array().is_some_and(|records| records.len() == 50)
+        let page = Req::get("/records?state=unknown")
+            .auth(ADMIN_TOKEN)
+            .send(proxy.admin())
+            .json();
+        page["records"]
+            .as_array()
+            .is_some_and(|records| records.len() == 50)
     });
     assert_eq!(upstream.executions_total(), 25);
 
     browse("bulk", &proxy, &booked.join("\n"));
 
     for order in &orders {
-        let expected = if booked.contains(order) { "replayed" } else { "executed" };
+        let expected = if booked.contains(order) {
+            "replayed"
+        } else {
+            "executed"
+        };
         proxy.send(&payment(order, order)).expect(201, "", expected);
         assert_eq!(upstream.executions(order), 1, "{order}");
     }
     assert_eq!(upstream.executions_total(), 50);
-    proxy.wait_until("each action is audited", || proxy.log_count("checked the ledger") == 50);
+    proxy.wait_until("each action is audited", || {
+        proxy.log_count("checked the ledger") == 50
+    });
 }
 
 #[test]
 fn sign_in_and_the_empty_loading_and_error_states() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
-    browse("states", &builder(&upstream, &redis).start(), &redis.pid().to_string());
+    browse(
+        "states",
+        &builder(&upstream, &redis).start(),
+        &redis.pid().to_string(),
+    );
 }
 
 #[test]
@@ -105,7 +132,10 @@ fn markup_in_a_reference_is_text_and_the_keyboard_resolves_it() {
 
     browse("markup", &proxy, markup);
 
-    assert_eq!(proxy.send(&request).expect(201, "", "replayed").json(), json!({ "id": 7 }));
+    assert_eq!(
+        proxy.send(&request).expect(201, "", "replayed").json(),
+        json!({ "id": 7 })
+    );
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -118,7 +148,9 @@ fn second_operator_cannot_overwrite_a_verdict() {
 
     browse("twoOperators", &proxy, "");
 
-    proxy.send(&request).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&request)
+        .expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -126,7 +158,9 @@ fn second_operator_cannot_overwrite_a_verdict() {
 fn response_for_a_shared_reference_must_be_forced() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
     let proxy = builder(&upstream, &redis).start();
-    proxy.send(&payment("k", "order-1").auth("other")).expect(201, "", "executed");
+    proxy
+        .send(&payment("k", "order-1").auth("other"))
+        .expect(201, "", "executed");
     let request = payment("k", "order-1");
     make_unknown(&proxy, &upstream, &request);
 
@@ -138,10 +172,13 @@ fn response_for_a_shared_reference_must_be_forced() {
 #[test]
 fn overview_shows_traffic_and_shadow_findings() {
     let (upstream, redis) = (Upstream::payments(), RedisServer::start());
-    let proxy =
-        builder(&upstream, &redis).route("name = \"create-refund\"\npath = \"/refund\"\nmode = \"shadow\"").start();
+    let proxy = builder(&upstream, &redis)
+        .route("name = \"create-refund\"\npath = \"/refund\"\nmode = \"shadow\"")
+        .start();
     make_unknown(&proxy, &upstream, &payment("lost", "order-1"));
-    proxy.send(&Req::post("/refund").auth("a")).expect(201, "", "");
+    proxy
+        .send(&Req::post("/refund").auth("a"))
+        .expect(201, "", "");
 
     browse("overview", &proxy, &proxy.port().to_string());
 
@@ -150,15 +187,26 @@ fn overview_shows_traffic_and_shadow_findings() {
 
 #[test]
 fn demo_leaves_payments_to_resolve() {
-    let mut demo = tools::command(binary()).args(["demo", "--keep-running"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut demo = tools::command(binary())
+        .args(["demo", "--keep-running"])
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
     let mut lines = BufReader::new(demo.stdout.take().unwrap()).lines();
-    let mut value_after =
-        |label| lines.find_map(|line| Some(line.unwrap().trim().strip_prefix(label)?.trim().to_owned())).unwrap();
+    let mut value_after = |label| {
+        lines
+            .find_map(|line| Some(line.unwrap().trim().strip_prefix(label)?.trim().to_owned()))
+            .unwrap()
+    };
     let (url, token) = (value_after("Console"), value_after("Token"));
 
     // Stop the demo even if the scenario fails.
     let result = std::panic::catch_unwind(|| browse_url("demo", &url, &token, ""));
-    rustix::process::kill_process(rustix::process::Pid::from_child(&demo), rustix::process::Signal::TERM).unwrap();
+    rustix::process::kill_process(
+        rustix::process::Pid::from_child(&demo),
+        rustix::process::Signal::TERM,
+    )
+    .unwrap();
     assert!(demo.wait().unwrap().success());
     result.unwrap();
 }

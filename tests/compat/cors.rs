@@ -22,22 +22,33 @@ fn scripts_on_listed_origins_read_errors_and_replays() {
             "credentials": credentials,
         }))
     };
-    let unlisted = shop.proxy().set("cors", "allow_origins = [\"https://other.example\"]").start();
+    let unlisted = shop
+        .proxy()
+        .set("cors", "allow_origins = [\"https://other.example\"]")
+        .start();
     assert_eq!(fetch(&unlisted, "first", 1, "omit"), "TypeError");
     assert_eq!(shop.executions(), 0);
 
-    let config = shop.proxy().set("cors", &format!("allow_origins = [{:?}]", page.url()));
+    let config = shop
+        .proxy()
+        .set("cors", &format!("allow_origins = [{:?}]", page.url()));
     let proxy = config.start();
     assert_eq!(fetch(&proxy, "first", 1, "omit"), "201 pay_1 executed");
     assert_eq!(fetch(&proxy, "first", 2, "omit"), "422 key-reused mismatch");
 
     // This request has no `Origin`, so its stored response has no CORS headers.
     let host = proxy.address().tcp().to_string();
-    let slow = post("/payments", &json!({ "amount": 1 })).host(&host).auth(&token).key("slow");
+    let slow = post("/payments", &json!({ "amount": 1 }))
+        .host(&host)
+        .auth(&token)
+        .key("slow");
     let mut original = shop.while_slow(|| {
         let original = slow.begin(proxy.address());
         proxy.wait_until("the payment is running", || shop.executions() == 2);
-        assert_eq!(fetch(&proxy, "slow", 1, "omit"), "409 in-progress in-progress Retry-After");
+        assert_eq!(
+            fetch(&proxy, "slow", 1, "omit"),
+            "409 in-progress in-progress Retry-After"
+        );
         original
     });
     original.response().expect(201, "", "executed");
@@ -45,10 +56,19 @@ fn scripts_on_listed_origins_read_errors_and_replays() {
 
     assert_eq!(fetch(&proxy, "first", 2, "include"), "TypeError");
     let with_credentials = config.set("cors", "allow_credentials = true").start();
-    assert_eq!(fetch(&with_credentials, "cookies", 1, "include"), "201 pay_3 executed");
-    assert_eq!(fetch(&with_credentials, "cookies", 2, "include"), "422 key-reused mismatch");
+    assert_eq!(
+        fetch(&with_credentials, "cookies", 1, "include"),
+        "201 pay_3 executed"
+    );
+    assert_eq!(
+        fetch(&with_credentials, "cookies", 2, "include"),
+        "422 key-reused mismatch"
+    );
 
     shop.stop();
-    assert_eq!(fetch(&proxy, "outage", 1, "omit"), "502 upstream-unreachable not-executed");
+    assert_eq!(
+        fetch(&proxy, "outage", 1, "omit"),
+        "502 upstream-unreachable not-executed"
+    );
     assert_eq!(shop.executions(), 3);
 }

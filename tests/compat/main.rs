@@ -1,6 +1,10 @@
-//! Tests with real SDKs, a real application server and a real browser. Run them with `tests/run compat`.
+//! Tests with real SDKs, a real application server and a real browser. Run them with
+//! `tests/run compat`.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 

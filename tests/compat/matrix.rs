@@ -1,4 +1,5 @@
-//! Runs every client through the same faults, and compares the results with the table in the documentation.
+//! Runs every client through the same faults, and compares the results with the table in the
+//! documentation.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -30,7 +31,11 @@ impl Endpoint {
         let proxy = config.start();
         let network = FaultRelay::start(proxy.address().clone());
         call["url"] = json!(format!("http://{}", network.address()));
-        Self { proxy, network, call }
+        Self {
+            proxy,
+            network,
+            call,
+        }
     }
 
     fn keyed_call(&self, key: &str, amount: u32) -> Value {
@@ -41,8 +46,12 @@ impl Endpoint {
 
     fn has_waiter(&self) -> bool {
         let metrics = self.proxy.admin_get("/metrics").text();
-        let series = metrics.lines().filter(|line| line.starts_with("oncegate_waiters{"));
-        series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).any(|waiters| waiters > 0.0)
+        let series = metrics
+            .lines()
+            .filter(|line| line.starts_with("oncegate_waiters{"));
+        series
+            .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+            .any(|waiters| waiters > 0.0)
     }
 
     fn lost_response(&self, client: &Client) -> String {
@@ -52,12 +61,14 @@ impl Endpoint {
         result
     }
 
-    /// Breaks the client's connection during the payment, which then continues until the retry waits or gives up.
+    /// Breaks the client's connection during the payment, which then continues until the retry
+    /// waits or gives up.
     fn duplicate_in_flight(&self, client: &Client, shop: &Shop) -> String {
         let (before, mut result) = (shop.executions(), None);
         shop.while_slow(|| {
             client.begin(&self.call);
-            self.proxy.wait_until("the payment is running", || shop.executions() > before);
+            self.proxy
+                .wait_until("the payment is running", || shop.executions() > before);
             self.network.close_connections();
             self.proxy.wait_until("the client waits or gives up", || {
                 result = client.try_result();
@@ -79,15 +90,25 @@ fn cell(shop: &Shop, executions: u64, scenario: impl FnOnce() -> String) -> Stri
     let before = shop.executions();
     let result = scenario();
     assert_eq!(shop.executions() - before, executions, "{result}");
-    if result == format!("pay_{}", before + 1) { "success".to_owned() } else { format!("`{result}`") }
+    if result == format!("pay_{}", before + 1) {
+        "success".to_owned()
+    } else {
+        format!("`{result}`")
+    }
 }
 
-/// Checks the table row named `name`. `settings` are the documented lines of `[defaults]` that the client needs.
+/// Checks the table row named `name`. `settings` are the documented lines of `[defaults]` that the
+/// client needs.
 fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
     let (mut shop, page, documentation) = (Shop::start(), web_page(), read_repo_file(PAGE));
-    let mut config = shop.proxy().set("cors", &format!("allow_origins = [{:?}]", page.url()));
+    let mut config = shop
+        .proxy()
+        .set("cors", &format!("allow_origins = [{:?}]", page.url()));
     for setting in settings {
-        assert!(documentation.contains(setting), "{PAGE} does not mention {setting}");
+        assert!(
+            documentation.contains(setting),
+            "{PAGE} does not mention {setting}"
+        );
         config = config.defaults(setting);
     }
     let call = json!({ "amount": 1, "token": shop.log_in("alice")["access"], "origin": page.url(), "recipe": recipe });
@@ -100,16 +121,25 @@ fn check_row(name: &str, client: &Client, settings: &[&str], recipe: &str) {
         cell(&shop, 1, || waiting.duplicate_in_flight(client, &shop)),
         cell(&shop, 1, || rejecting.duplicate_in_flight(client, &shop)),
         cell(&shop, 1, || waiting.changed_body(client)),
-        cell(&shop, 1, || shop.while_crashing(|| client.pay(&waiting.call))),
+        cell(&shop, 1, || {
+            shop.while_crashing(|| client.pay(&waiting.call))
+        }),
     ];
     let pay = || client.pay(&waiting.keyed_call("outage", 1));
     shop.stop();
     cells.push(cell(&shop, 0, pay));
     shop.restart();
-    assert_eq!(cell(&shop, 1, pay), "success", "the key must be usable after the outage");
+    assert_eq!(
+        cell(&shop, 1, pay),
+        "success",
+        "the key must be usable after the outage"
+    );
 
     let row = format!("| {name} | {} |", cells.join(" | "));
-    assert!(documentation.lines().any(|line| line == row), "{PAGE} lacks this row:\n{row}");
+    assert!(
+        documentation.lines().any(|line| line == row),
+        "{PAGE} lacks this row:\n{row}"
+    );
 }
 
 fn recipe(language: &str) -> String {
@@ -128,19 +158,37 @@ fn stripe_python() {
 
 #[test]
 fn botocore_query_protocol() {
-    check_row("botocore, EC2", &Client::python("botocore EC2"), &[r#"key.sources = ["form:ClientToken"]"#], "");
+    check_row(
+        "botocore, EC2",
+        &Client::python("botocore EC2"),
+        &[r#"key.sources = ["form:ClientToken"]"#],
+        "",
+    );
 }
 
 #[test]
 fn botocore_json_protocol() {
-    let settings = [r#"key.sources = ["json:/clientToken"]"#, r#"fingerprint.headers = ["X-Amz-Target"]"#];
-    check_row("botocore, ECS", &Client::python("botocore ECS"), &settings, "");
+    let settings = [
+        r#"key.sources = ["json:/clientToken"]"#,
+        r#"fingerprint.headers = ["X-Amz-Target"]"#,
+    ];
+    check_row(
+        "botocore, ECS",
+        &Client::python("botocore ECS"),
+        &settings,
+        "",
+    );
 }
 
 #[test]
 fn botocore_with_one_caller() {
     let settings = [r#"key.sources = ["json:/clientToken"]"#, "scope = []"];
-    check_row("botocore, ECS, one caller", &Client::python("botocore ECS"), &settings, "");
+    check_row(
+        "botocore, ECS, one caller",
+        &Client::python("botocore ECS"),
+        &settings,
+        "",
+    );
 }
 
 #[test]
@@ -167,17 +215,30 @@ fn chromium() {
 fn documented_function_keeps_retrying_until_a_probe_recovers() {
     // The first request is lost. The next reaches only a router, and the third is executed.
     let posts = AtomicUsize::new(0);
-    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.method.as_str() {
-        "GET" => exchange.respond(404, &[], b""),
-        _ => match posts.fetch_add(1, Ordering::SeqCst) {
-            0 => exchange.close(),
-            1 => exchange.respond(404, &[], b""),
-            _ => exchange.respond(201, &[], format!(r#"{{"id": "pay_{}"}}"#, exchange.execute()).as_bytes()),
-        },
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        match exchange.request.method.as_str() {
+            "GET" => exchange.respond(404, &[], b""),
+            _ => match posts.fetch_add(1, Ordering::SeqCst) {
+                0 => exchange.close(),
+                1 => exchange.respond(404, &[], b""),
+                _ => exchange.respond(
+                    201,
+                    &[],
+                    format!(r#"{{"id": "pay_{}"}}"#, exchange.execute()).as_bytes(),
+                ),
+            },
+        }
     }));
-    let probe = "unknown = 'probe'\nprobe = { path = '/payments/{key}', settle = '0s', verify = false }";
+    let probe =
+        "unknown = 'probe'\nprobe = { path = '/payments/{key}', settle = '0s', verify = false }";
     let proxy = Proxy::builder(&upstream).defaults(probe).start();
     let url = format!("http://127.0.0.1:{}", proxy.port());
     let call = json!({ "url": url, "token": "a", "amount": 1, "recipe": recipe("js") });
-    assert_eq!((Client::node("Node.js").pay(&call).as_str(), upstream.executions_total()), ("pay_1", 1));
+    assert_eq!(
+        (
+            Client::node("Node.js").pay(&call).as_str(),
+            upstream.executions_total()
+        ),
+        ("pay_1", 1)
+    );
 }

@@ -26,8 +26,15 @@ impl ReverseProxy {
     /// `configure` gets an empty directory and the address to listen on.
     fn start(configure: impl FnOnce(&Path, SocketAddr) -> Command) -> Self {
         let (dir, port) = (tempfile::tempdir().unwrap(), ReservedPort::new());
-        let server = Server::start(configure(dir.path(), port.address).current_dir(dir.path()), port.address);
-        Self { _server: server, _dir: dir, port }
+        let server = Server::start(
+            configure(dir.path(), port.address).current_dir(dir.path()),
+            port.address,
+        );
+        Self {
+            _server: server,
+            _dir: dir,
+            port,
+        }
     }
 
     fn caddy(application: &Upstream, keepalive: &str) -> Self {
@@ -35,10 +42,15 @@ impl ReverseProxy {
             let (port, target) = (address.port(), application.address());
             let options = "{\nadmin off\ngrace_period 1s\nlog {\noutput discard\n}\n}";
             let transport = format!("transport http {{\nkeepalive {keepalive}\n}}");
-            let site = format!("http://:{port} {{\nbind 127.0.0.1\nreverse_proxy {target} {{\n{transport}\n}}\n}}");
+            let site = format!(
+                "http://:{port} {{\nbind 127.0.0.1\nreverse_proxy {target} {{\n{transport}\n}}\n}}"
+            );
             fs::write(dir.join("Caddyfile"), format!("{options}\n{site}\n")).unwrap();
             let mut caddy = tools::command("caddy");
-            caddy.arg("run").env("XDG_CONFIG_HOME", dir).env("XDG_DATA_HOME", dir);
+            caddy
+                .arg("run")
+                .env("XDG_CONFIG_HOME", dir)
+                .env("XDG_DATA_HOME", dir);
             caddy
         })
     }
@@ -46,7 +58,10 @@ impl ReverseProxy {
     /// Runs the shipped configuration with the servers at `urls`.
     fn nginx(urls: &[String]) -> Self {
         Self::start(|dir, address| {
-            let servers: Vec<_> = urls.iter().map(|url| url.replace("http://", "server ")).collect();
+            let servers: Vec<_> = urls
+                .iter()
+                .map(|url| url.replace("http://", "server "))
+                .collect();
             let site = read_repo_file("config/nginx.conf")
                 .replace("127.0.0.1:9000", &address.to_string())
                 .replace("server 127.0.0.1:8000", &servers.join("; "));
@@ -54,7 +69,8 @@ impl ReverseProxy {
         })
     }
 
-    /// Runs the shipped configuration with the PHP scripts in `root` and the FastCGI server at `application`.
+    /// Runs the shipped configuration with the PHP scripts in `root` and the FastCGI server at
+    /// `application`.
     fn nginx_fastcgi(root: &Path, application: SocketAddr) -> Self {
         Self::start(|dir, address| {
             let site = read_repo_file("config/nginx-fastcgi.conf")
@@ -68,10 +84,16 @@ impl ReverseProxy {
     /// Runs the shipped configuration with the servers at `urls`.
     fn haproxy(urls: &[String]) -> Self {
         Self::start(|dir, address| {
-            let servers = urls.iter().enumerate().map(|(n, url)| url.replace("http://", &format!("server app{n} ")));
+            let servers = urls
+                .iter()
+                .enumerate()
+                .map(|(n, url)| url.replace("http://", &format!("server app{n} ")));
             let config = read_repo_file("config/haproxy.cfg")
                 .replace("127.0.0.1:9000", &address.to_string())
-                .replace("server app1 127.0.0.1:8000", &servers.collect::<Vec<_>>().join("\n"));
+                .replace(
+                    "server app1 127.0.0.1:8000",
+                    &servers.collect::<Vec<_>>().join("\n"),
+                );
             fs::write(dir.join("haproxy.cfg"), config).unwrap();
             let mut haproxy = tools::command("haproxy");
             haproxy.args(["-db", "-q", "-n", "100", "-f", "haproxy.cfg"]);
@@ -86,20 +108,22 @@ impl ReverseProxy {
 
 /// Starts an application that executes requests for `/drop` and then closes the connection.
 fn application() -> Upstream {
-    Upstream::start(Script::on_request(|exchange| match exchange.request.target.as_str() {
-        "/drop" => {
-            exchange.execute();
-            exchange.close();
+    Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.target.as_str() {
+            "/drop" => {
+                exchange.execute();
+                exchange.close();
+            }
+            "/reset" => {
+                exchange.execute();
+                exchange.reset();
+            }
+            "/unavailable" => exchange.respond(503, &[], b""),
+            // Go returns a connection to its pool before it delivers a response without a body.
+            "/connect" => exchange.respond(204, &[], b""),
+            "/bad-gateway" => exchange.respond(502, &[], b""),
+            _ => exchange.pay(),
         }
-        "/reset" => {
-            exchange.execute();
-            exchange.reset();
-        }
-        "/unavailable" => exchange.respond(503, &[], b""),
-        // Go returns a connection to its pool before it delivers a response without a body.
-        "/connect" => exchange.respond(204, &[], b""),
-        "/bad-gateway" => exchange.respond(502, &[], b""),
-        _ => exchange.pay(),
     }))
 }
 
@@ -108,13 +132,27 @@ fn caddy_resends_a_request_unless_the_key_is_withheld_or_keepalive_is_off() {
     for (forward, keepalive, executions) in [(true, "2m", 2), (false, "2m", 1), (true, "off", 1)] {
         let application = application();
         let caddy = ReverseProxy::caddy(&application, keepalive);
-        let proxy = caddy.oncegate().defaults(&format!("key.forward = {forward}")).start();
+        let proxy = caddy
+            .oncegate()
+            .defaults(&format!("key.forward = {forward}"))
+            .start();
         proxy.send(&Req::get("/connect")).expect(204, "", "");
-        let request = Req::new("POST", "/drop").auth("a").key("k").header("X-Idempotency-Key", "k");
+        let request = Req::new("POST", "/drop")
+            .auth("a")
+            .key("k")
+            .header("X-Idempotency-Key", "k");
         proxy.send(&request).expect(502, "", "unknown");
-        assert_eq!(application.requests()[1].connection == 0, keepalive != "off", "connection reuse");
+        assert_eq!(
+            application.requests()[1].connection == 0,
+            keepalive != "off",
+            "connection reuse"
+        );
         assert_eq!(proxy.send(&request).idempotency_status(), "unknown");
-        assert_eq!(application.executions_total(), executions, "key.forward = {forward}");
+        assert_eq!(
+            application.executions_total(),
+            executions,
+            "key.forward = {forward}"
+        );
         if forward {
             proxy.wait_log_text("key.forward = false");
         }
@@ -131,7 +169,13 @@ fn nginx_recipe_releases_the_key_while_the_application_is_stopped() {
         let nginx = ReverseProxy::nginx(&urls);
         let proxy = nginx.oncegate().start();
         for _ in 0..3 {
-            assert_eq!(proxy.send(&Req::pay("k")).expect(503, "", "released").header("retry-after"), Some("1"));
+            assert_eq!(
+                proxy
+                    .send(&Req::pay("k"))
+                    .expect(503, "", "released")
+                    .header("retry-after"),
+                Some("1")
+            );
         }
         if urls.len() == 1 {
             first.restart();
@@ -145,17 +189,33 @@ fn nginx_recipe_releases_the_key_while_the_application_is_stopped() {
 fn nginx_recipe_releases_the_key_after_a_connect_timeout() {
     let application = BlackHole::open();
     let nginx = ReverseProxy::nginx(&[application.url()]);
-    nginx.oncegate().start().send(&Req::pay("k")).expect(503, "", "released");
+    nginx
+        .oncegate()
+        .start()
+        .send(&Req::pay("k"))
+        .expect(503, "", "released");
 }
 
 #[test]
 fn nginx_recipe_holds_the_key_once_the_application_was_reached() {
-    for (method, path) in [("POST", "/drop"), ("PUT", "/drop"), ("POST", "/bad-gateway")] {
+    for (method, path) in [
+        ("POST", "/drop"),
+        ("PUT", "/drop"),
+        ("POST", "/bad-gateway"),
+    ] {
         let application = application();
         let nginx = ReverseProxy::nginx(&[application.url(), application.url()]);
-        let proxy = nginx.oncegate().defaults("methods = [\"POST\", \"PUT\"]").start();
+        let proxy = nginx
+            .oncegate()
+            .defaults("methods = [\"POST\", \"PUT\"]")
+            .start();
         let request = Req::new(method, path).auth("a").key("k");
-        assert!(!proxy.send(&request).expect(502, "", "unknown").has_header("retry-after"));
+        assert!(
+            !proxy
+                .send(&request)
+                .expect(502, "", "unknown")
+                .has_header("retry-after")
+        );
         assert_eq!(proxy.send(&request).idempotency_status(), "unknown");
         assert_eq!(application.requests().len(), 1, "{method} {path}");
     }
@@ -167,7 +227,13 @@ fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
     application.stop();
     let haproxy = ReverseProxy::haproxy(&[application.url(), silent.url()]);
     let proxy = haproxy.oncegate().start();
-    assert_eq!(proxy.send(&Req::pay("k")).expect(503, "", "released").header("retry-after"), Some("1"));
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k"))
+            .expect(503, "", "released")
+            .header("retry-after"),
+        Some("1")
+    );
     application.restart();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
     assert_eq!(application.executions_total(), 1);
@@ -177,13 +243,27 @@ fn haproxy_recipe_releases_the_key_if_it_cannot_connect() {
 fn haproxy_recipe_holds_the_key_once_the_application_was_reached() {
     let application = application();
     let haproxy = ReverseProxy::haproxy(&[application.url(), application.url()]);
-    let proxy = haproxy.oncegate().defaults("methods = [\"POST\", \"PUT\"]").start();
-    let cases = [("POST", "/drop", 502), ("PUT", "/drop", 502), ("POST", "/reset", 502), ("POST", "/unavailable", 503)];
+    let proxy = haproxy
+        .oncegate()
+        .defaults("methods = [\"POST\", \"PUT\"]")
+        .start();
+    let cases = [
+        ("POST", "/drop", 502),
+        ("PUT", "/drop", 502),
+        ("POST", "/reset", 502),
+        ("POST", "/unavailable", 503),
+    ];
     for (number, (method, path, status)) in cases.into_iter().enumerate() {
         let request = Req::new(method, path).auth("a").key(&number.to_string());
         let response = proxy.send(&request);
-        assert_eq!((response.status, response.idempotency_status()), (status, "unknown"), "{method} {path}");
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (status, "unknown"),
+            "{method} {path}"
+        );
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         assert_eq!(application.requests().len(), number + 1, "{method} {path}");
     }
 }
@@ -196,12 +276,29 @@ fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
     fs::write(root.path().join("index.php"), SCRIPT).unwrap();
     let nginx = ReverseProxy::nginx_fastcgi(root.path(), port.address);
     let proxy = nginx.oncegate().start();
-    assert_eq!(proxy.send(&Req::pay("k")).expect(503, "", "released").header("retry-after"), Some("1"));
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k"))
+            .expect(503, "", "released")
+            .header("retry-after"),
+        Some("1")
+    );
 
-    let _php = Server::start(tools::command("php-cgi").args(["-b", &port.address.to_string()]), port.address);
+    let _php = Server::start(
+        tools::command("php-cgi").args(["-b", &port.address.to_string()]),
+        port.address,
+    );
     proxy.send(&Req::pay("k")).expect(200, "", "executed");
     let crash = Req::post("/crash").auth("a").key("crash");
-    assert!(!proxy.send(&crash).expect(502, "", "unknown").has_header("retry-after"));
+    assert!(
+        !proxy
+            .send(&crash)
+            .expect(502, "", "unknown")
+            .has_header("retry-after")
+    );
     proxy.send(&crash).expect(409, "outcome-unknown", "unknown");
-    assert_eq!(fs::read_to_string(root.path().join("executions")).unwrap(), "xx");
+    assert_eq!(
+        fs::read_to_string(root.path().join("executions")).unwrap(),
+        "xx"
+    );
 }

@@ -18,11 +18,15 @@ impl Server {
     /// Starts `command` and waits until it listens on `address`.
     pub(crate) fn start(command: &mut Command, address: SocketAddr) -> Self {
         let child = command.stdin(Stdio::null()).spawn();
-        let mut server = Self(child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")));
+        let mut server =
+            Self(child.unwrap_or_else(|error| panic!("cannot start {command:?}: {error}")));
         let deadline = Instant::now() + DEADLINE * 6;
         while TcpStream::connect(address).is_err() {
             assert_eq!(server.0.try_wait().unwrap(), None, "{command:?} exited");
-            assert!(Instant::now() < deadline, "{command:?} does not listen on {address}");
+            assert!(
+                Instant::now() < deadline,
+                "{command:?} does not listen on {address}"
+            );
             thread::sleep(Duration::from_millis(20));
         }
         server

@@ -19,7 +19,11 @@ pub(crate) struct Shop {
 
 impl Shop {
     pub(crate) fn start() -> Self {
-        let mut shop = Self { server: None, port: ReservedPort::new(), dir: tempfile::tempdir().unwrap() };
+        let mut shop = Self {
+            server: None,
+            port: ReservedPort::new(),
+            dir: tempfile::tempdir().unwrap(),
+        };
         shop.restart();
         shop
     }
@@ -37,8 +41,21 @@ impl Shop {
     pub(crate) fn restart(&mut self) {
         let mut gunicorn = tools::python();
         gunicorn
-            .args(["-m", "gunicorn", "shop.wsgi", "--preload", "--workers=2", "--timeout=0", "--graceful-timeout=1"])
-            .args(["--no-control-socket", "--log-level=critical", "--bind", &self.port.address.to_string()])
+            .args([
+                "-m",
+                "gunicorn",
+                "shop.wsgi",
+                "--preload",
+                "--workers=2",
+                "--timeout=0",
+                "--graceful-timeout=1",
+            ])
+            .args([
+                "--no-control-socket",
+                "--log-level=critical",
+                "--bind",
+                &self.port.address.to_string(),
+            ])
             .env("DJANGO_SETTINGS_MODULE", "shop.settings")
             .env("SHOP_STATE_DIR", self.dir.path());
         self.server = Some(Server::start(&mut gunicorn, self.port.address));
@@ -74,16 +91,25 @@ impl Shop {
 
     /// Returns the `access` and `refresh` tokens of `alice` or `bob`.
     pub(crate) fn log_in(&self, user: &str) -> Value {
-        self.send(post("/token", &json!({ "username": user, "password": "password" })))
+        self.send(post(
+            "/token",
+            &json!({ "username": user, "password": "password" }),
+        ))
     }
 
     /// Sends a request directly to the application and returns its JSON response.
     pub(crate) fn send(&self, request: Req) -> Value {
-        request.send(&Address::Tcp(self.port.address)).expect(200, "", "").json()
+        request
+            .send(&Address::Tcp(self.port.address))
+            .expect(200, "", "")
+            .json()
     }
 }
 
 /// Builds a JSON request with a host that the application accepts.
 pub(crate) fn post(path: &str, body: &Value) -> Req {
-    Req::new("POST", path).host("127.0.0.1").header("Content-Type", "application/json").body(body.to_string())
+    Req::new("POST", path)
+        .host("127.0.0.1")
+        .header("Content-Type", "application/json")
+        .body(body.to_string())
 }

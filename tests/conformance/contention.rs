@@ -31,14 +31,25 @@ async fn race(store: &Instances, swaps: Vec<(RecordId, Expect, Write)>) -> Vec<S
     outcomes.into_iter().map(|(_, swapped)| swapped).collect()
 }
 
-/// Asserts that exactly one swap succeeded and that all others returned its claim. Returns that claim.
+/// Asserts that exactly one swap succeeded and that all others returned its claim. Returns that
+/// claim.
 #[track_caller]
 fn only_winner(number: u64, outcomes: &[SwapResult]) -> Claim {
-    let winners: Vec<usize> = (0..outcomes.len()).filter(|&index| outcomes[index] == SwapResult::Applied).collect();
+    let winners: Vec<usize> = (0..outcomes.len())
+        .filter(|&index| outcomes[index] == SwapResult::Applied)
+        .collect();
     assert_eq!(winners.len(), 1, "{outcomes:?}");
     let winner = claim(number, u8::try_from(winners[0]).unwrap() + 1);
-    for swapped in outcomes.iter().filter(|swapped| **swapped != SwapResult::Applied) {
-        let SwapResult::Conflict { current: Some(stored) } = swapped else { panic!("{swapped:?}") };
+    for swapped in outcomes
+        .iter()
+        .filter(|swapped| **swapped != SwapResult::Applied)
+    {
+        let SwapResult::Conflict {
+            current: Some(stored),
+        } = swapped
+        else {
+            panic!("{swapped:?}")
+        };
         assert_eq!(stored.record, winner.record(State::Claimed));
     }
     winner
@@ -46,10 +57,25 @@ fn only_winner(number: u64, outcomes: &[SwapResult]) -> Claim {
 
 async fn one_of_many_concurrent_claims_succeeds(store: Instances) {
     for number in 0..ROUNDS {
-        let claims =
-            (1..=CONTENDERS).map(|owner| (record_id(number), Expect::Absent, claim(number, owner).acquire())).collect();
+        let claims = (1..=CONTENDERS)
+            .map(|owner| {
+                (
+                    record_id(number),
+                    Expect::Absent,
+                    claim(number, owner).acquire(),
+                )
+            })
+            .collect();
         let winner = only_winner(number, &race(&store, claims).await);
-        assert_eq!(store.read(&record_id(number)).await.unwrap().unwrap().record, winner.record(State::Claimed));
+        assert_eq!(
+            store
+                .read(&record_id(number))
+                .await
+                .unwrap()
+                .unwrap()
+                .record,
+            winner.record(State::Claimed)
+        );
     }
 }
 
@@ -57,9 +83,19 @@ async fn one_of_many_concurrent_takeovers_succeeds(store: Instances) {
     for number in 0..ROUNDS {
         let old = claim(number, 200);
         expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
-        expect_applied(store.swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old)).await);
+        expect_applied(
+            store
+                .swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old))
+                .await,
+        );
         let claims = (1..=CONTENDERS)
-            .map(|owner| (record_id(number), Expect::OutcomeUnknown(old.token), claim(number, owner).acquire()))
+            .map(|owner| {
+                (
+                    record_id(number),
+                    Expect::OutcomeUnknown(old.token),
+                    claim(number, owner).acquire(),
+                )
+            })
             .collect();
         only_winner(number, &race(&store, claims).await);
     }
@@ -69,7 +105,11 @@ async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
     for number in 0..ROUNDS * 2 {
         let (old, new) = (claim(number, 1), claim(number, 2));
         expect_applied(store.swap(&old.id, Expect::Absent, &old.acquire()).await);
-        expect_applied(store.swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old)).await);
+        expect_applied(
+            store
+                .swap(&old.id, Expect::HeldBy(old.token), &mark_unknown(&old))
+                .await,
+        );
         let swaps = vec![
             (old.id, Expect::HeldBy(old.token), complete(&old, "late")),
             (old.id, Expect::OutcomeUnknown(old.token), new.acquire()),
@@ -80,7 +120,9 @@ async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
             (SwapResult::Applied, SwapResult::Conflict { .. }) => {
                 assert_eq!(stored.state, State::Completed(stored_response("late")))
             }
-            (SwapResult::Conflict { .. }, SwapResult::Applied) => assert_eq!(stored, new.record(State::Claimed)),
+            (SwapResult::Conflict { .. }, SwapResult::Applied) => {
+                assert_eq!(stored, new.record(State::Claimed))
+            }
             both => panic!("{both:?}"),
         }
     }
@@ -88,17 +130,43 @@ async fn completion_and_takeover_are_mutually_exclusive(store: Instances) {
 
 async fn concurrent_writes_to_many_records_are_all_stored(store: Instances) {
     const RECORDS: u64 = 600;
-    let claims = (0..RECORDS).map(|number| (record_id(number), Expect::Absent, claim(number, 1).acquire())).collect();
-    assert!(race(&store, claims).await.iter().all(|swapped| *swapped == SwapResult::Applied));
+    let claims = (0..RECORDS)
+        .map(|number| {
+            (
+                record_id(number),
+                Expect::Absent,
+                claim(number, 1).acquire(),
+            )
+        })
+        .collect();
+    assert!(
+        race(&store, claims)
+            .await
+            .iter()
+            .all(|swapped| *swapped == SwapResult::Applied)
+    );
     let completions = (0..RECORDS)
         .map(|number| {
             let mine = claim(number, 1);
-            (record_id(number), Expect::HeldBy(mine.token), complete(&mine, number.to_string()))
+            (
+                record_id(number),
+                Expect::HeldBy(mine.token),
+                complete(&mine, number.to_string()),
+            )
         })
         .collect();
-    assert!(race(&store, completions).await.iter().all(|swapped| *swapped == SwapResult::Applied));
+    assert!(
+        race(&store, completions)
+            .await
+            .iter()
+            .all(|swapped| *swapped == SwapResult::Applied)
+    );
     for number in 0..RECORDS {
         let stored = store.read(&record_id(number)).await.unwrap().unwrap();
-        assert_eq!(stored.record.state, State::Completed(stored_response(number.to_string())), "record {number}");
+        assert_eq!(
+            stored.record.state,
+            State::Completed(stored_response(number.to_string())),
+            "record {number}"
+        );
     }
 }

@@ -7,12 +7,13 @@ pub(crate) use bytes::Bytes;
 pub(crate) use http::{HeaderName, HeaderValue, StatusCode};
 pub(crate) use oncegate::internal::{
     idempotency::{
-        CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId, RouteName, StoreKey,
-        StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
+        CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId,
+        RouteName, StoreKey, StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason,
+        WallMillis, Write,
     },
     store::{
-        self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Selection, Settings, Store,
-        StoreError,
+        self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Selection,
+        Settings, Store, StoreError,
     },
 };
 pub(crate) use tempfile::TempDir;
@@ -30,7 +31,8 @@ use oncegate::internal::{
 pub(crate) use crate::support::redis::RedisServer;
 use crate::support::{http1::Address, postgres::PostgresServer, redis_topology::RedisCluster};
 
-/// Two instances on one backend, which may be the same instance. Each use as a `Store` goes to the other one.
+/// Two instances on one backend, which may be the same instance. Each use as a `Store` goes to the
+/// other one.
 #[derive(Clone)]
 pub(crate) struct Instances(Arc<([Arc<Store>; 2], AtomicUsize)>);
 
@@ -61,12 +63,21 @@ pub(crate) struct TestStore {
 impl TestStore {
     async fn one_instance(settings: Settings, resources: impl Any) -> Self {
         let store = store::open(&settings).await.unwrap();
-        Self { instances: Instances::new(Arc::clone(&store), store), _resources: Box::new(resources) }
+        Self {
+            instances: Instances::new(Arc::clone(&store), store),
+            _resources: Box::new(resources),
+        }
     }
 
     async fn two_instances(settings: Settings, resources: impl Any) -> Self {
-        let (first, second) = (store::open(&settings).await.unwrap(), store::open(&settings).await.unwrap());
-        Self { instances: Instances::new(first, second), _resources: Box::new(resources) }
+        let (first, second) = (
+            store::open(&settings).await.unwrap(),
+            store::open(&settings).await.unwrap(),
+        );
+        Self {
+            instances: Instances::new(first, second),
+            _resources: Box::new(resources),
+        }
     }
 
     pub(crate) async fn memory() -> Self {
@@ -110,12 +121,20 @@ impl TestStore {
 
     pub(crate) async fn redis_encrypted() -> Self {
         let server = RedisServer::start_with(&[]);
-        Self::two_instances(encrypted_settings(Location::Redis(address_of(&server))), server).await
+        Self::two_instances(
+            encrypted_settings(Location::Redis(address_of(&server))),
+            server,
+        )
+        .await
     }
 
     pub(crate) async fn redis_cluster_shared() -> Self {
         let cluster = RedisCluster::start(3, 0);
-        Self::two_instances(settings(cluster_location(&cluster, store::Credentials::default())), cluster).await
+        Self::two_instances(
+            settings(cluster_location(&cluster, store::Credentials::default())),
+            cluster,
+        )
+        .await
     }
 }
 
@@ -131,7 +150,11 @@ where
     W: Send + Sync + 'static,
 {
     let backend = Box::new(Intercepted(backend, write));
-    Arc::new(Store::new(backend, &settings(Location::Memory), &MemoryBudget::new(u64::MAX)))
+    Arc::new(Store::new(
+        backend,
+        &settings(Location::Memory),
+        &MemoryBudget::new(u64::MAX),
+    ))
 }
 
 #[async_trait]
@@ -140,7 +163,12 @@ where
     W: for<'a> Fn(&'a MemoryBackend, &'a RecordId, When<'a>, &'a Change<'a>) -> WriteFuture<'a>,
     W: Send + Sync + 'static,
 {
-    async fn write(&self, id: &RecordId, when: When<'_>, change: &Change<'_>) -> Result<Written, StoreError> {
+    async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
         self.1(&self.0, id, when, change).await
     }
 
@@ -148,11 +176,20 @@ where
         self.0.read(id, part).await
     }
 
-    async fn scan(&self, which: Selection, from: &Cursor, limit: usize) -> Result<Option<RowPage>, StoreError> {
+    async fn scan(
+        &self,
+        which: Selection,
+        from: &Cursor,
+        limit: usize,
+    ) -> Result<Option<RowPage>, StoreError> {
         self.0.scan(which, from, limit).await
     }
 
-    async fn swap_settings(&self, old: Option<&[u8]>, new: Option<&[u8]>) -> Result<Option<Bytes>, StoreError> {
+    async fn swap_settings(
+        &self,
+        old: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, StoreError> {
         self.0.swap_settings(old, new).await
     }
 
@@ -190,7 +227,10 @@ pub(crate) fn settings(location: Location) -> Settings {
 }
 
 pub(crate) fn encrypted_settings(location: Location) -> Settings {
-    Settings { keys: Keyring::new([Some(StoreKey::new([7; 32]))]), ..settings(location) }
+    Settings {
+        keys: Keyring::new([Some(StoreKey::new([7; 32]))]),
+        ..settings(location)
+    }
 }
 
 pub(crate) async fn open(location: Location) -> Result<Arc<Store>, OpenError> {
@@ -198,7 +238,9 @@ pub(crate) async fn open(location: Location) -> Result<Arc<Store>, OpenError> {
 }
 
 pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
-    let Address::Tcp(address) = server.address() else { panic!("not on TCP") };
+    let Address::Tcp(address) = server.address() else {
+        panic!("not on TCP")
+    };
     RedisAddress {
         endpoint: RedisEndpoint::Tcp(address.ip().to_string(), address.port()),
         credentials: Default::default(),
@@ -207,13 +249,31 @@ pub(crate) fn address_of(server: &RedisServer) -> RedisAddress {
 }
 
 fn postgres_location(server: &PostgresServer) -> Location {
-    let text = format!("[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {:?}\n", server.url());
-    oncegate::internal::config::parse(&text, "test.toml", ".".as_ref(), &|_| None).unwrap().settings.store.location
+    let text = format!(
+        "[upstream]\nurl = \"http://127.0.0.1:9\"\n[store]\nurl = {:?}\n",
+        server.url()
+    );
+    oncegate::internal::config::parse(&text, "test.toml", ".".as_ref(), &|_| None)
+        .unwrap()
+        .settings
+        .store
+        .location
 }
 
-pub(crate) fn cluster_location(cluster: &RedisCluster, credentials: store::Credentials) -> Location {
-    let seeds = cluster.nodes.iter().map(|node| ("127.0.0.1".to_owned(), node.port())).collect();
-    Location::Cluster(store::ClusterAddress { seeds, tls: false, credentials })
+pub(crate) fn cluster_location(
+    cluster: &RedisCluster,
+    credentials: store::Credentials,
+) -> Location {
+    let seeds = cluster
+        .nodes
+        .iter()
+        .map(|node| ("127.0.0.1".to_owned(), node.port()))
+        .collect();
+    Location::Cluster(store::ClusterAddress {
+        seeds,
+        tls: false,
+        credentials,
+    })
 }
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
@@ -251,11 +311,23 @@ pub(crate) fn stored_response(body: impl Into<Bytes>) -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
         headers: vec![
-            (HeaderName::from_static("content-type"), HeaderValue::from_static("application/json")),
-            (HeaderName::from_static("link"), HeaderValue::from_static("</a>")),
-            (HeaderName::from_static("link"), HeaderValue::from_static("</b>")),
+            (
+                HeaderName::from_static("content-type"),
+                HeaderValue::from_static("application/json"),
+            ),
+            (
+                HeaderName::from_static("link"),
+                HeaderValue::from_static("</a>"),
+            ),
+            (
+                HeaderName::from_static("link"),
+                HeaderValue::from_static("</b>"),
+            ),
         ],
-        body: StoredBody::Full { bytes: body.into(), trailers: Vec::new() },
+        body: StoredBody::Full {
+            bytes: body.into(),
+            trailers: Vec::new(),
+        },
     }
 }
 
@@ -264,7 +336,10 @@ pub(crate) fn complete(claim: &Claim, body: impl Into<Bytes>) -> Write {
 }
 
 pub(crate) fn mark_unknown(claim: &Claim) -> Write {
-    claim.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None })
+    claim.finish(Disposition::Unknown {
+        reason: UnknownReason::ResponseLost,
+        response: None,
+    })
 }
 
 /// Asserts that the swap's precondition failed, and returns the record found.
@@ -291,7 +366,9 @@ pub(crate) async fn poll_until<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), polling).await.expect("timed out waiting for the store")
+    tokio::time::timeout(Duration::from_secs(20), polling)
+        .await
+        .expect("timed out waiting for the store")
 }
 
 pub(crate) fn store_path(dir: &TempDir) -> PathBuf {

@@ -24,19 +24,38 @@ fn hashed_claim(number: u64) -> Claim {
         state ^= state >> 27;
         chunk.copy_from_slice(&state.to_be_bytes());
     }
-    Claim { id: RecordId(id), ..claim(number, 1) }
+    Claim {
+        id: RecordId(id),
+        ..claim(number, 1)
+    }
 }
 
 async fn insert_claim(store: &Instances, claim: &Claim) {
-    expect_applied(store.swap(&claim.id, Expect::Absent, &claim.acquire()).await);
+    expect_applied(
+        store
+            .swap(&claim.id, Expect::Absent, &claim.acquire())
+            .await,
+    );
 }
 
 /// Reads all pages, calling `between` after each.
-async fn list(store: &Instances, limit: usize, mut between: impl AsyncFnMut()) -> Vec<ListedRecord> {
+async fn list(
+    store: &Instances,
+    limit: usize,
+    mut between: impl AsyncFnMut(),
+) -> Vec<ListedRecord> {
     let (mut records, mut cursor) = (Vec::new(), Some(Cursor::Start));
     while let Some(from) = cursor {
-        let page = store.list(Selection::All, &from, limit).await.unwrap().expect("a cursor of this store");
-        assert!(page.records.len() <= limit, "{} records on a page of {limit}", page.records.len());
+        let page = store
+            .list(Selection::All, &from, limit)
+            .await
+            .unwrap()
+            .expect("a cursor of this store");
+        assert!(
+            page.records.len() <= limit,
+            "{} records on a page of {limit}",
+            page.records.len()
+        );
         records.extend(page.records);
         // Round-trip the cursor through text, as the admin API does.
         cursor = page.next.map(|next| next.to_string().parse().unwrap());
@@ -63,10 +82,19 @@ async fn each_record_is_listed_once_during_inserts(store: Instances) {
         *times.entry(entry.id).or_default() += 1;
     }
     for number in 0..600 {
-        assert_eq!(times.get(&hashed_claim(number).id), Some(&1), "record {number}");
+        assert_eq!(
+            times.get(&hashed_claim(number).id),
+            Some(&1),
+            "record {number}"
+        );
     }
     for number in 10_000..next {
-        assert!(times.get(&hashed_claim(number).id).is_none_or(|&times| times == 1), "record {number}");
+        assert!(
+            times
+                .get(&hashed_claim(number).id)
+                .is_none_or(|&times| times == 1),
+            "record {number}"
+        );
     }
 }
 
@@ -76,14 +104,28 @@ async fn page_size_is_limited(store: Instances) {
         insert_claim(&store, &hashed_claim(number)).await;
     }
     for limit in [1, 2, 7, 500] {
-        assert_eq!(list(&store, limit, async || ()).await.len(), 520, "pages of {limit}");
+        assert_eq!(
+            list(&store, limit, async || ()).await.len(),
+            520,
+            "pages of {limit}"
+        );
     }
     for limit in [501, usize::MAX] {
-        let page = store.list(Selection::All, &Cursor::Start, limit).await.unwrap().unwrap();
+        let page = store
+            .list(Selection::All, &Cursor::Start, limit)
+            .await
+            .unwrap()
+            .unwrap();
         assert!(page.records.len() <= 500 && page.next.is_some());
     }
     assert_eq!(
-        store.list(Selection::All, &Cursor::Start, 0).await.unwrap().unwrap().records.len(),
+        store
+            .list(Selection::All, &Cursor::Start, 0)
+            .await
+            .unwrap()
+            .unwrap()
+            .records
+            .len(),
         1,
         "a limit of 0 must still make progress"
     );
@@ -96,29 +138,78 @@ async fn listing_returns_summaries_with_effective_state(store: Instances) {
         insert_claim(&store, claim).await;
     }
     let holder = |claim: &Claim| Expect::HeldBy(claim.token);
-    expect_applied(store.swap(&paid.id, holder(&paid), &complete(&paid, vec![b'x'; 600_000])).await);
-    expect_applied(store.swap(&lost.id, holder(&lost), &mark_unknown(&lost)).await);
+    expect_applied(
+        store
+            .swap(
+                &paid.id,
+                holder(&paid),
+                &complete(&paid, vec![b'x'; 600_000]),
+            )
+            .await,
+    );
+    expect_applied(
+        store
+            .swap(&lost.id, holder(&lost), &mark_unknown(&lost))
+            .await,
+    );
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let write = bad_gateway.finish(Disposition::Unknown { reason, response: Some(stored_response("no")) });
-    expect_applied(store.swap(&bad_gateway.id, holder(&bad_gateway), &write).await);
+    let write = bad_gateway.finish(Disposition::Unknown {
+        reason,
+        response: Some(stored_response("no")),
+    });
+    expect_applied(
+        store
+            .swap(&bad_gateway.id, holder(&bad_gateway), &write)
+            .await,
+    );
 
     let expected = [
         (&live, StateKind::Claimed, StateKind::Claimed),
-        (&expired, StateKind::Claimed, StateKind::Unknown(UnknownReason::LeaseExpired)),
+        (
+            &expired,
+            StateKind::Claimed,
+            StateKind::Unknown(UnknownReason::LeaseExpired),
+        ),
         (&paid, StateKind::Completed, StateKind::Completed),
-        (&lost, StateKind::Unknown(UnknownReason::ResponseLost), StateKind::Unknown(UnknownReason::ResponseLost)),
-        (&bad_gateway, StateKind::Unknown(reason), StateKind::Unknown(reason)),
+        (
+            &lost,
+            StateKind::Unknown(UnknownReason::ResponseLost),
+            StateKind::Unknown(UnknownReason::ResponseLost),
+        ),
+        (
+            &bad_gateway,
+            StateKind::Unknown(reason),
+            StateKind::Unknown(reason),
+        ),
     ];
-    poll_until(async || store.read(&expired.id).await.unwrap().unwrap().is_outcome_unknown().then_some(())).await;
-    let records: BTreeMap<RecordId, RecordSummary> =
-        list(&store, 100, async || ()).await.into_iter().map(|entry| (entry.id, entry.summary.unwrap())).collect();
+    poll_until(async || {
+        store
+            .read(&expired.id)
+            .await
+            .unwrap()
+            .unwrap()
+            .is_outcome_unknown()
+            .then_some(())
+    })
+    .await;
+    let records: BTreeMap<RecordId, RecordSummary> = list(&store, 100, async || ())
+        .await
+        .into_iter()
+        .map(|entry| (entry.id, entry.summary.unwrap()))
+        .collect();
     assert_eq!(records.len(), expected.len());
     for (claim, written, effective) in expected {
         let summary = &records[&claim.id];
-        assert_eq!((summary.state, summary.effective_state()), (written, effective));
+        assert_eq!(
+            (summary.state, summary.effective_state()),
+            (written, effective)
+        );
         assert_eq!(
             *summary,
-            RecordSummary { state: written, ..RecordSummary::new(&claim.record(State::Claimed), summary.idle) }
+            RecordSummary {
+                state: written,
+                ..RecordSummary::new(&claim.record(State::Claimed), summary.idle)
+            }
         );
         assert!(summary.idle < Duration::from_secs(60), "{:?}", summary.idle);
     }
@@ -127,8 +218,12 @@ async fn listing_returns_summaries_with_effective_state(store: Instances) {
 async fn expired_records_are_not_listed(store: Instances) {
     let retained = hashed_claim(1);
     insert_claim(&store, &retained).await;
-    let brief: Vec<Claim> =
-        (2..60).map(|number| Claim { retention: Duration::from_millis(1), ..hashed_claim(number) }).collect();
+    let brief: Vec<Claim> = (2..60)
+        .map(|number| Claim {
+            retention: Duration::from_millis(1),
+            ..hashed_claim(number)
+        })
+        .collect();
     for claim in &brief {
         insert_claim(&store, claim).await;
     }
@@ -136,7 +231,10 @@ async fn expired_records_are_not_listed(store: Instances) {
         poll_until(async || store.read(&claim.id).await.unwrap().is_none().then_some(())).await;
     }
     let records = list(&store, 10, async || ()).await;
-    assert_eq!(records.iter().map(|entry| entry.id).collect::<Vec<_>>(), [retained.id]);
+    assert_eq!(
+        records.iter().map(|entry| entry.id).collect::<Vec<_>>(),
+        [retained.id]
+    );
 }
 
 async fn cursor_from_another_store_is_rejected(store: Instances) {
@@ -146,7 +244,16 @@ async fn cursor_from_another_store_is_rejected(store: Instances) {
         .chain([Cursor::After(record_id(1))]);
     let mut accepted = 0;
     for cursor in cursors {
-        accepted += usize::from(store.list(Selection::All, &cursor, 10).await.unwrap().is_some());
+        accepted += usize::from(
+            store
+                .list(Selection::All, &cursor, 10)
+                .await
+                .unwrap()
+                .is_some(),
+        );
     }
-    assert_eq!(accepted, 1, "each store accepts exactly one of these cursors");
+    assert_eq!(
+        accepted, 1,
+        "each store accepts exactly one of these cursors"
+    );
 }

@@ -1,10 +1,10 @@
 //! The conformance suite, which every backend must pass. `RecordSlot::swap` is the reference model.
 //!
-//! A backend that can be shared runs it twice: with one instance, and with two that take turns. The test binary's
-//! `store_tests!` macro selects the backends.
+//! A backend that can be shared runs it twice: with one instance, and with two that take turns. The
+//! test binary's `store_tests!` macro selects the backends.
 //!
-//! Redis cannot use a mock clock, so these tests use real time. Leases and retentions are either much longer than a
-//! test or short enough to wait for.
+//! Redis cannot use a mock clock, so these tests use real time. Leases and retentions are either
+//! much longer than a test or short enough to wait for.
 
 mod contention;
 mod expiry;
@@ -19,7 +19,8 @@ pub(crate) mod unresolved;
 use self::fixtures::*;
 use crate::store::store_tests;
 
-/// Generates a module that runs each listed async function on the store returned by `TestStore::$store`.
+/// Generates a module that runs each listed async function on the store returned by
+/// `TestStore::$store`.
 macro_rules! tests_on_store {
     ($store:ident: $($test:ident),*) => {
         mod $store {$(

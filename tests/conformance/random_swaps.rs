@@ -1,7 +1,8 @@
 //! Applies random swaps to each store and to the `RecordSlot` model, and compares the results.
 //!
-//! Each step advances real time by a few milliseconds and model time by an hour. Leases and retentions last either one
-//! millisecond or 1,000 hours, so they expire at the same step on both clocks.
+//! Each step advances real time by a few milliseconds and model time by an hour. Leases and
+//! retentions last either one millisecond or 1,000 hours, so they expire at the same step on both
+//! clocks.
 
 use std::collections::HashMap;
 
@@ -17,7 +18,8 @@ store_tests!(encrypted: random_swaps_match_the_model);
 store_tests!(cluster: random_swaps_match_the_model);
 
 const MIN_STEPS: u32 = 300;
-/// With an unlucky seed, the test continues up to this many steps until every kind of result has occurred.
+/// With an unlucky seed, the test continues up to this many steps until every kind of result has
+/// occurred.
 const MAX_STEPS: u32 = 3000;
 /// Long enough for a one-millisecond lease to expire on a clock with millisecond resolution.
 const STEP_DELAY: Duration = Duration::from_millis(3);
@@ -51,13 +53,24 @@ impl Random {
         let owner = u8::try_from(self.below(3)).unwrap() + 1;
         let claim = self.record(number, owner);
         // Usually expect the writer's own token, and sometimes another.
-        let expected = if self.chance(3) { token(u8::try_from(self.below(3)).unwrap() + 1) } else { claim.token };
+        let expected = if self.chance(3) {
+            token(u8::try_from(self.below(3)).unwrap() + 1)
+        } else {
+            claim.token
+        };
         let expect = match self.below(8) {
             0 | 1 => Expect::Absent,
             2..=4 => Expect::HeldBy(expected),
             5 => Expect::OutcomeUnknown(expected),
             // Either already elapsed or never reached, on both clocks.
-            6 => Expect::UnknownFor(expected, if self.chance(2) { Duration::ZERO } else { 900 * HOUR }),
+            6 => Expect::UnknownFor(
+                expected,
+                if self.chance(2) {
+                    Duration::ZERO
+                } else {
+                    900 * HOUR
+                },
+            ),
             _ if self.chance(4) => Expect::Unreadable,
             _ => Expect::AnyState(expected),
         };
@@ -80,13 +93,22 @@ fn comparable(swapped: &SwapResult) -> (&'static str, Option<(&Record, bool)>) {
         SwapResult::Recreated => ("recreated", None),
         SwapResult::Conflict { current: stored } => {
             // Stores need not report the age of a completed record.
-            ("refused", stored.as_ref().map(|stored| (&stored.record, stored.is_outcome_unknown())))
+            (
+                "refused",
+                stored
+                    .as_ref()
+                    .map(|stored| (&stored.record, stored.is_outcome_unknown())),
+            )
         }
     }
 }
 
 async fn random_swaps_match_the_model(store: Instances) {
-    let seed = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_nanos() as u64 | 1;
+    let seed = std::time::SystemTime::now()
+        .duration_since(std::time::UNIX_EPOCH)
+        .unwrap()
+        .as_nanos() as u64
+        | 1;
     println!("seed: {seed}");
     let mut random = Random(seed);
     let mut slots: HashMap<RecordId, RecordSlot> = HashMap::new();
@@ -100,12 +122,18 @@ async fn random_swaps_match_the_model(store: Instances) {
         let slot = slots.entry(id).or_default();
         let expected = slot.swap(expect, &write, now);
         let found = store.swap(&id, expect, &write.clone()).await.unwrap();
-        assert_eq!(comparable(&found), comparable(&expected), "step {step} of seed {seed}: {expect:?} {write:?}");
+        assert_eq!(
+            comparable(&found),
+            comparable(&expected),
+            "step {step} of seed {seed}: {expect:?} {write:?}"
+        );
         coverage[match &expected {
             SwapResult::Applied => 0,
             SwapResult::Recreated => 1,
             SwapResult::Conflict { current: None } => 2,
-            SwapResult::Conflict { current: Some(stored) } => match stored.record.state {
+            SwapResult::Conflict {
+                current: Some(stored),
+            } => match stored.record.state {
                 State::Claimed => 3,
                 State::Completed(_) => 4,
                 State::Unknown { .. } => 5,
@@ -116,10 +144,17 @@ async fn random_swaps_match_the_model(store: Instances) {
         let stored = store.read(&id).await.unwrap();
         let expected = slots[&id].get(later);
         assert_eq!(
-            stored.as_ref().map(|stored| (&stored.record, stored.is_outcome_unknown())),
-            expected.as_ref().map(|stored| (&stored.record, stored.is_outcome_unknown())),
+            stored
+                .as_ref()
+                .map(|stored| (&stored.record, stored.is_outcome_unknown())),
+            expected
+                .as_ref()
+                .map(|stored| (&stored.record, stored.is_outcome_unknown())),
             "after step {step} of seed {seed}: {expect:?} {write:?}"
         );
     }
-    assert!(coverage.iter().all(|&count| count > 0), "seed {seed} did not produce every kind of result: {coverage:?}");
+    assert!(
+        coverage.iter().all(|&count| count > 0),
+        "seed {seed} did not produce every kind of result: {coverage:?}"
+    );
 }

@@ -11,14 +11,24 @@ store_tests! {
 }
 
 async fn unresolved_page(store: &Store, from: &Cursor, limit: usize) -> Page {
-    store.list(Selection::Unresolved, from, limit).await.unwrap().unwrap()
+    store
+        .list(Selection::Unresolved, from, limit)
+        .await
+        .unwrap()
+        .unwrap()
 }
 
 /// Runs maintenance until the index is complete.
 pub(crate) async fn build_index(store: &Store) {
     poll_until(async || {
-        while matches!(store.rebuild_index(false).await, Ok(IndexProgress::Rebuilding)) {}
-        unresolved_page(store, &Cursor::Start, 1).await.is_complete.then_some(())
+        while matches!(
+            store.rebuild_index(false).await,
+            Ok(IndexProgress::Rebuilding)
+        ) {}
+        unresolved_page(store, &Cursor::Start, 1)
+            .await
+            .is_complete
+            .then_some(())
     })
     .await;
 }
@@ -27,47 +37,87 @@ pub(crate) async fn build_index(store: &Store) {
 pub(crate) async fn indexed(store: &Store) -> Option<Vec<RecordId>> {
     let (mut ids, mut cursor) = (Vec::new(), Cursor::Start);
     loop {
-        let page = Some(unresolved_page(store, &cursor, 7).await).filter(|page| page.is_complete)?;
+        let page =
+            Some(unresolved_page(store, &cursor, 7).await).filter(|page| page.is_complete)?;
         assert!(page.records.len() <= 7);
         ids.extend(page.records.iter().map(|listed| listed.id));
-        let Some(next) = page.next else { return Some(ids) };
+        let Some(next) = page.next else {
+            return Some(ids);
+        };
         cursor = next;
     }
 }
 
 pub(crate) async fn acquire(store: &Store, claim: &Claim) -> RecordId {
-    expect_applied(store.swap(&claim.id, Expect::Absent, &claim.acquire()).await);
+    expect_applied(
+        store
+            .swap(&claim.id, Expect::Absent, &claim.acquire())
+            .await,
+    );
     claim.id
 }
 
 pub(crate) async fn execute(store: &Store, claim: &Claim) {
     acquire(store, claim).await;
-    expect_applied(store.swap(&claim.id, Expect::HeldBy(claim.token), &complete(claim, "paid")).await);
+    expect_applied(
+        store
+            .swap(
+                &claim.id,
+                Expect::HeldBy(claim.token),
+                &complete(claim, "paid"),
+            )
+            .await,
+    );
 }
 
 async fn index_follows_every_transition(store: Instances) {
     build_index(&store).await;
-    // Like the proxy, this uses a new token for each claim attempt. The Redis index depends on that.
+    // Like the proxy, this uses a new token for each claim attempt. The Redis index depends on
+    // that.
     let (first, second) = (claim(1, 1), claim(1, 2));
     let restore = Write::Restore(mark_unknown(&first).record().unwrap().clone());
-    let (held, unknown) = (Expect::HeldBy(first.token), Expect::OutcomeUnknown(first.token));
+    let (held, unknown) = (
+        Expect::HeldBy(first.token),
+        Expect::OutcomeUnknown(first.token),
+    );
     for (step, expect, write, is_indexed) in [
         ("claim", Expect::Absent, first.acquire(), true),
         ("release", held, Write::Delete, false),
         ("recreate", held, first.renew(), true),
-        ("refused completion", Expect::HeldBy(second.token), complete(&second, "paid"), true),
+        (
+            "refused completion",
+            Expect::HeldBy(second.token),
+            complete(&second, "paid"),
+            true,
+        ),
         ("mark unknown", held, mark_unknown(&first), true),
         ("take over", unknown, second.acquire(), true),
         ("restore", Expect::HeldBy(second.token), restore, true),
         ("resolve", unknown, complete(&first, "paid"), false),
         ("replay", Expect::Absent, claim(1, 3).acquire(), false),
-        ("operator release", Expect::AnyState(first.token), Write::Delete, false),
+        (
+            "operator release",
+            Expect::AnyState(first.token),
+            Write::Delete,
+            false,
+        ),
         ("claim again", Expect::Absent, claim(1, 4).acquire(), true),
     ] {
         store.swap(&first.id, expect, &write).await.unwrap();
-        assert_eq!(indexed(&store).await, Some(Vec::from_iter(is_indexed.then_some(first.id))), "{step}");
+        assert_eq!(
+            indexed(&store).await,
+            Some(Vec::from_iter(is_indexed.then_some(first.id))),
+            "{step}"
+        );
     }
-    acquire(&store, &Claim { retention: Duration::from_millis(20), ..claim(2, 1) }).await;
+    acquire(
+        &store,
+        &Claim {
+            retention: Duration::from_millis(20),
+            ..claim(2, 1)
+        },
+    )
+    .await;
     poll_until(async || (indexed(&store).await == Some(vec![first.id])).then_some(())).await;
 }
 
@@ -88,12 +138,46 @@ async fn count_includes_expired_claims_but_not_shadow_records(store: Instances) 
     build_index(&store).await;
     let lease = Duration::from_millis(1);
     acquire(&store, &claim(1, 1)).await;
-    acquire(&store, &Claim { lease, route: RouteName::from(RouteName::SHADOW), ..claim(2, 1) }).await;
-    acquire(&store, &Claim { lease, retention: HOUR, ..claim(3, 1) }).await;
-    let last = acquire(&store, &Claim { lease, started_at: WallMillis(0), ..claim(4, 1) }).await;
-    poll_until(async || store.read(&last).await.unwrap().filter(StoredRecord::is_outcome_unknown)).await;
+    acquire(
+        &store,
+        &Claim {
+            lease,
+            route: RouteName::from(RouteName::SHADOW),
+            ..claim(2, 1)
+        },
+    )
+    .await;
+    acquire(
+        &store,
+        &Claim {
+            lease,
+            retention: HOUR,
+            ..claim(3, 1)
+        },
+    )
+    .await;
+    let last = acquire(
+        &store,
+        &Claim {
+            lease,
+            started_at: WallMillis(0),
+            ..claim(4, 1)
+        },
+    )
+    .await;
+    poll_until(async || {
+        store
+            .read(&last)
+            .await
+            .unwrap()
+            .filter(StoredRecord::is_outcome_unknown)
+    })
+    .await;
     let (totals, is_complete) = count(&store).await;
     assert_eq!((totals.count, totals.expiring, is_complete), (2, 0, true));
     assert!(totals.oldest_age > 50 * 365 * 24 * HOUR, "{totals:?}");
-    assert!((HOUR / 2..2 * HOUR).contains(&totals.earliest_expiry), "{totals:?}");
+    assert!(
+        (HOUR / 2..2 * HOUR).contains(&totals.earliest_expiry),
+        "{totals:?}"
+    );
 }

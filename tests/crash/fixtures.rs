@@ -1,4 +1,5 @@
-//! Scripted upstreams, proxy configuration and expected responses shared by the crash and panic tests.
+//! Scripted upstreams, proxy configuration and expected responses shared by the crash and panic
+//! tests.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -59,8 +60,8 @@ pub(crate) fn upstream_with_sequence(behaviors: &[UpstreamBehavior]) -> Upstream
     }))
 }
 
-/// Starts an upstream that closes the connection on the first POST, after executing it if `executed` is set. Later
-/// POSTs succeed, and a GET reports whether the payment exists.
+/// Starts an upstream that closes the connection on the first POST, after executing it if
+/// `executed` is set. Later POSTs succeed, and a GET reports whether the payment exists.
 pub(crate) fn upstream_with_probe_endpoint(executed: bool) -> Upstream {
     let posts = AtomicUsize::new(0);
     Upstream::start(Script::on_request(move |exchange: &mut Exchange<'_>| {
@@ -79,20 +80,25 @@ pub(crate) fn upstream_with_probe_endpoint(executed: bool) -> Upstream {
     }))
 }
 
-/// Configures a lease that expires soon after a crash but survives a busy machine. The embedded store can use a longer
-/// one, because a restart ends all leases immediately.
+/// Configures a lease that expires soon after a crash but survives a busy machine. The embedded
+/// store can use a longer one, because a restart ends all leases immediately.
 pub(crate) fn builder(backend: &Backend, upstream: &Upstream) -> ProxyBuilder {
     let (lease, timeout) = match backend {
         Backend::Memory | Backend::Postgres(_) | Backend::Redis(_) => ("2s", "500ms"),
         Backend::Embedded => ("4s", "1s"),
     };
-    let proxy = backend.proxy(upstream).defaults(&format!("lease = {lease:?}"));
+    let proxy = backend
+        .proxy(upstream)
+        .defaults(&format!("lease = {lease:?}"));
     proxy.set("store", &format!("timeout = {timeout:?}"))
 }
 
 /// Returns the ID of the only claimed record on the route `name`.
 pub(crate) fn claimed_record_id(proxy: &Proxy, name: &str) -> String {
-    let listed = Req::get(&format!("/records?state=claimed&route={name}")).auth(ADMIN_TOKEN).send(proxy.admin()).json();
+    let listed = Req::get(&format!("/records?state=claimed&route={name}"))
+        .auth(ADMIN_TOKEN)
+        .send(proxy.admin())
+        .json();
     let records = listed["records"].as_array().unwrap();
     assert_eq!(records.len(), 1, "{listed}");
     records[0]["id"].as_str().unwrap().to_owned()
@@ -101,7 +107,9 @@ pub(crate) fn claimed_record_id(proxy: &Proxy, name: &str) -> String {
 /// Builds the admin request that releases a record in any state.
 pub(crate) fn force_release_request(record_id: &str) -> Req {
     let body = "{\"force\": true, \"reason\": \"it hangs\"}";
-    Req::post(&format!("/records/{record_id}/release")).auth(ADMIN_TOKEN).body(body)
+    Req::post(&format!("/records/{record_id}/release"))
+        .auth(ADMIN_TOKEN)
+        .body(body)
 }
 
 /// Waits until the process is killed at the failpoint `point`.
@@ -112,23 +120,37 @@ pub(crate) fn expect_crash(proxy: &mut Proxy, point: &str) {
     // In a comma-separated sequence, only the last failpoint crashes.
     let last = point.rsplit(',').next().unwrap();
     let last = last.split(':').next().unwrap();
-    assert_eq!(proxy.log_count(&format!("failpoint: crashing at {last}")), 1, "{}", proxy.log_text());
+    assert_eq!(
+        proxy.log_count(&format!("failpoint: crashing at {last}")),
+        1,
+        "{}",
+        proxy.log_text()
+    );
 }
 
 #[track_caller]
 pub(crate) fn expect(response: &Response, expected: ExpectedResponse, context: &str) {
     let (status, problem_type, idempotency_status) = response.summary();
-    assert_eq!((status, problem_type.as_str(), idempotency_status.as_str()), expected, "{context}: {response:#?}");
+    assert_eq!(
+        (status, problem_type.as_str(), idempotency_status.as_str()),
+        expected,
+        "{context}: {response:#?}"
+    );
 }
 
-/// Retries `request` until it is no longer in progress, that is, until a crashed instance's lease has expired.
+/// Retries `request` until it is no longer in progress, that is, until a crashed instance's lease
+/// has expired.
 pub(crate) fn retry(proxy: &Proxy, request: &Req) -> Response {
     proxy.send_until_not(request, "in-progress")
 }
 
 /// Returns the response expected for the retry that follows one that got `expected`.
 pub(crate) fn next_expected(expected: ExpectedResponse) -> ExpectedResponse {
-    if expected == EXECUTED { REPLAYED } else { expected }
+    if expected == EXECUTED {
+        REPLAYED
+    } else {
+        expected
+    }
 }
 
 const FOUND: ExpectedResponse = (200, "", "replayed");
@@ -147,9 +169,9 @@ pub(crate) const PROBE_CASES: [(&str, bool, ExpectedResponse); 9] = [
     ("after-takeover", false, EXECUTED),
 ];
 
-/// The failpoint, whether the operator resolves the record as executed, the expected response to the retry, and the
-/// total number of executions. The first attempt always executes, so resolving it as not executed allows a second
-/// execution.
+/// The failpoint, whether the operator resolves the record as executed, the expected response to
+/// the retry, and the total number of executions. The first attempt always executes, so resolving
+/// it as not executed allows a second execution.
 pub(crate) const RESOLUTION_CASES: [(&str, bool, ExpectedResponse, usize); 6] = [
     ("before-resolution", false, UNKNOWN, 1),
     ("resolution-sent", false, EXECUTED, 2),

@@ -1,15 +1,17 @@
-//! Kills the proxy at each failpoint, on each durable store, then checks the response to a retry and the number of
-//! executions.
+//! Kills the proxy at each failpoint, on each durable store, then checks the response to a retry
+//! and the number of executions.
 //!
-//! After a crash before the claim is stored, the retry executes. After a crash once the response is stored, the retry
-//! is replayed. In between, the outcome is unknown. A crash never causes a second execution.
+//! After a crash before the claim is stored, the retry executes. After a crash once the response is
+//! stored, the retry is replayed. In between, the outcome is unknown. A crash never causes a second
+//! execution.
 //!
-//! On Redis, the retry goes first to a second instance. On the embedded store, it goes to the restarted process.
+//! On Redis, the retry goes first to a second instance. On the embedded store, it goes to the
+//! restarted process.
 
 use crate::{
     fixtures::{
-        self, EXECUTED, ExpectedResponse, LOST, REPLAYED, UNKNOWN, UpstreamBehavior, builder, expect, expect_crash,
-        next_expected, retry,
+        self, EXECUTED, ExpectedResponse, LOST, REPLAYED, UNKNOWN, UpstreamBehavior, builder,
+        expect, expect_crash, next_expected, retry,
     },
     support::{
         backend::{Backend, each_durable_store},
@@ -64,14 +66,22 @@ fn execution(backend: &Backend) {
 }
 
 fn release(backend: &Backend) {
-    // The upstream rejects the first request without executing it, so the retry executes once the key is released.
-    let cases = [("before-release", UNKNOWN, 0), ("release-sent", EXECUTED, 1), ("after-release", EXECUTED, 1)];
+    // The upstream rejects the first request without executing it, so the retry executes once the
+    // key is released.
+    let cases = [
+        ("before-release", UNKNOWN, 0),
+        ("release-sent", EXECUTED, 1),
+        ("after-release", EXECUTED, 1),
+    ];
     run_cases(backend, UpstreamBehavior::Rejects, &cases);
 }
 
 fn unknown_outcome(backend: &Backend) {
-    let cases =
-        [("before-mark-unknown", UNKNOWN, 1), ("mark-unknown-sent", UNKNOWN, 1), ("after-mark-unknown", UNKNOWN, 1)];
+    let cases = [
+        ("before-mark-unknown", UNKNOWN, 1),
+        ("mark-unknown-sent", UNKNOWN, 1),
+        ("after-mark-unknown", UNKNOWN, 1),
+    ];
     run_cases(backend, UpstreamBehavior::Disconnects, &cases);
 }
 
@@ -86,7 +96,9 @@ fn renewal(backend: &Backend) {
 }
 
 fn run_cases(backend: &Backend, behavior: UpstreamBehavior, cases: &[Case]) {
-    parallel(cases.len(), |index| run_case(backend, behavior, cases[index]));
+    parallel(cases.len(), |index| {
+        run_case(backend, behavior, cases[index])
+    });
 }
 
 fn run_case(backend: &Backend, behavior: UpstreamBehavior, (point, expected, executions): Case) {
@@ -94,7 +106,9 @@ fn run_case(backend: &Backend, behavior: UpstreamBehavior, (point, expected, exe
     let key = point.replace(':', "-");
     let request = Req::pay(&key);
     let other = start_second_instance(backend, &upstream);
-    let mut proxy = builder(backend, &upstream).env("ONCEGATE_CRASH_AT", point).start();
+    let mut proxy = builder(backend, &upstream)
+        .env("ONCEGATE_CRASH_AT", point)
+        .start();
     let first_response = request.begin(proxy.address()).try_response_to("POST");
     expect_crash(&mut proxy, point);
     match first_response {
@@ -105,7 +119,13 @@ fn run_case(backend: &Backend, behavior: UpstreamBehavior, (point, expected, exe
         }
         None => assert_ne!(point, "response-sent"),
     }
-    check_retries(proxy, other.as_ref(), &upstream, &request, (point, expected, executions));
+    check_retries(
+        proxy,
+        other.as_ref(),
+        &upstream,
+        &request,
+        (point, expected, executions),
+    );
 }
 
 /// Starts a second instance if the store can be shared.
@@ -114,26 +134,45 @@ fn start_second_instance(backend: &Backend, upstream: &Upstream) -> Option<Proxy
 }
 
 /// Checks retries on the surviving instance, if there is one, and then on the restarted instance.
-fn check_retries(mut proxy: Proxy, other: Option<&Proxy>, upstream: &Upstream, request: &Req, case: Case) {
+fn check_retries(
+    mut proxy: Proxy,
+    other: Option<&Proxy>,
+    upstream: &Upstream,
+    request: &Req,
+    case: Case,
+) {
     let (point, mut expected, executions) = case;
     if let Some(other) = other {
-        expect(&retry(other, request), expected, &format!("second instance, after a crash at {point}"));
+        expect(
+            &retry(other, request),
+            expected,
+            &format!("second instance, after a crash at {point}"),
+        );
         expected = next_expected(expected);
     }
     proxy.config.environment.clear();
     proxy.restart();
     for _ in 0..2 {
-        expect(&retry(&proxy, request), expected, &format!("restarted instance, after a crash at {point}"));
+        expect(
+            &retry(&proxy, request),
+            expected,
+            &format!("restarted instance, after a crash at {point}"),
+        );
         expected = next_expected(expected);
     }
     // The upstream may execute the request after the crash.
     upstream.wait_executions(executions);
-    assert_eq!(upstream.executions_total(), executions, "executions after a crash at {point}");
+    assert_eq!(
+        upstream.executions_total(),
+        executions,
+        "executions after a crash at {point}"
+    );
     let unrelated = proxy.send(&Req::pay(&format!("unrelated-{point}").replace(':', "-")));
     expect(&unrelated, EXECUTED, "another key");
 }
 
-/// With `unknown = "retry"`, a takeover adds one execution. A crash during the takeover does not add another.
+/// With `unknown = "retry"`, a takeover adds one execution. A crash during the takeover does not
+/// add another.
 fn takeover(backend: &Backend) {
     let cases = ["before-takeover", "takeover-sent", "after-takeover"];
     parallel(cases.len(), |index| {
@@ -144,39 +183,68 @@ fn takeover(backend: &Backend) {
         let other = matches!(backend, Backend::Redis(_)).then(|| retrying().start());
         let mut proxy = retrying().env("ONCEGATE_CRASH_AT", point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
-        assert!(request.begin(proxy.address()).try_response_to("POST").is_none());
+        assert!(
+            request
+                .begin(proxy.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut proxy, point);
-        check_retries(proxy, other.as_ref(), &upstream, &request, (point, EXECUTED, 2));
+        check_retries(
+            proxy,
+            other.as_ref(),
+            &upstream,
+            &request,
+            (point, EXECUTED, 2),
+        );
     });
 }
 
-/// The upstream rejects the takeover, and the proxy crashes while restoring the previous record. The key stays bound to
-/// its request throughout.
+/// The upstream rejects the takeover, and the proxy crashes while restoring the previous record.
+/// The key stays bound to its request throughout.
 fn undone_takeover(backend: &Backend) {
     let cases = ["before-restore", "restore-sent", "after-restore"];
     parallel(cases.len(), |index| {
         let point = cases[index];
-        let upstream = fixtures::upstream_with_sequence(&[UpstreamBehavior::Disconnects, UpstreamBehavior::Rejects]);
+        let upstream = fixtures::upstream_with_sequence(&[
+            UpstreamBehavior::Disconnects,
+            UpstreamBehavior::Rejects,
+        ]);
         let request = Req::pay(point);
         let retrying = || builder(backend, &upstream).defaults("unknown = \"retry\"");
         let other = matches!(backend, Backend::Redis(_)).then(|| retrying().start());
         let mut proxy = retrying().env("ONCEGATE_CRASH_AT", point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
-        assert!(request.begin(proxy.address()).try_response_to("POST").is_none());
+        assert!(
+            request
+                .begin(proxy.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut proxy, point);
         proxy.config.environment.clear();
         proxy.restart();
         for proxy in other.iter().chain([&proxy]) {
-            expect(&proxy.send(&request.clone().body("another")), (422, "key-reused", "mismatch"), point);
+            expect(
+                &proxy.send(&request.clone().body("another")),
+                (422, "key-reused", "mismatch"),
+                point,
+            );
         }
         assert_eq!(upstream.executions_total(), 1);
         proxy.kill_9();
-        check_retries(proxy, other.as_ref(), &upstream, &request, (point, EXECUTED, 2));
+        check_retries(
+            proxy,
+            other.as_ref(),
+            &upstream,
+            &request,
+            (point, EXECUTED, 2),
+        );
     });
 }
 
-/// With `unknown = "probe"`, the proxy crashes while probing or applying the result. The next instance repeats the
-/// probe and gets the same result.
+/// With `unknown = "probe"`, the proxy crashes while probing or applying the result. The next
+/// instance repeats the probe and gets the same result.
 fn probe(backend: &Backend) {
     parallel(fixtures::PROBE_CASES.len(), |index| {
         let (point, executed, expected) = fixtures::PROBE_CASES[index];
@@ -185,7 +253,9 @@ fn probe(backend: &Backend) {
         let request = Req::pay(&key);
         let probing = || {
             let proxy = builder(backend, &upstream).defaults("unknown = \"probe\"");
-            proxy.defaults("probe = { path = \"/payments/{key}\", settle = \"100ms\", verify = false }")
+            proxy.defaults(
+                "probe = { path = \"/payments/{key}\", settle = \"100ms\", verify = false }",
+            )
         };
         let other = matches!(backend, Backend::Redis(_)).then(|| probing().start());
         let mut proxy = probing().env("ONCEGATE_CRASH_AT", point).start();
@@ -210,7 +280,11 @@ fn probe(backend: &Backend) {
             expect(&retry_until_resolved(&proxy, &request), expected, point);
             expected = next_expected(expected);
         }
-        assert_eq!(upstream.executions(&key), 1, "executions after a crash at {point}");
+        assert_eq!(
+            upstream.executions(&key),
+            1,
+            "executions after a crash at {point}"
+        );
     });
 }
 
@@ -221,13 +295,23 @@ fn manual_resolution(backend: &Backend) {
         let upstream = fixtures::upstream(UpstreamBehavior::Disconnects);
         let request = Req::pay(&format!("{point}-{executed}"));
         let other = start_second_instance(backend, &upstream);
-        let mut proxy = builder(backend, &upstream).env("ONCEGATE_CRASH_AT", point).start();
+        let mut proxy = builder(backend, &upstream)
+            .env("ONCEGATE_CRASH_AT", point)
+            .start();
         expect(&proxy.send(&request), LOST, "first attempt");
         let access_log = proxy.wait_log("the request", |event| event["outcome"] == "unknown");
         let record_id = access_log["record_id"].as_str().unwrap();
-        let resolution = format!("{{\"executed\": {executed}, \"reason\": \"checked the ledger\"}}");
-        let admin_request = Req::post(&format!("/records/{record_id}/resolve")).auth(ADMIN_TOKEN).body(resolution);
-        assert!(admin_request.begin(proxy.admin()).try_response_to("POST").is_none());
+        let resolution =
+            format!("{{\"executed\": {executed}, \"reason\": \"checked the ledger\"}}");
+        let admin_request = Req::post(&format!("/records/{record_id}/resolve"))
+            .auth(ADMIN_TOKEN)
+            .body(resolution);
+        assert!(
+            admin_request
+                .begin(proxy.admin())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut proxy, point);
         check_retries(
             proxy,
@@ -252,15 +336,26 @@ fn forced_release(backend: &Backend) {
     parallel(cases.len(), |index| {
         let case = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Hangs);
-        let request = Req::post(&format!("/{}", case.0)).auth("a").key(&format!("forced-{}", case.0));
+        let request = Req::post(&format!("/{}", case.0))
+            .auth("a")
+            .key(&format!("forced-{}", case.0));
         let other = start_second_instance(backend, &upstream);
         // The cases share a store, so each uses its own route name to find its record.
         let route = format!("name = \"{0}\"\npath = \"/{0}\"", case.0);
-        let mut proxy = builder(backend, &upstream).route(&route).env("ONCEGATE_CRASH_AT", case.0).start();
+        let mut proxy = builder(backend, &upstream)
+            .route(&route)
+            .env("ONCEGATE_CRASH_AT", case.0)
+            .start();
         let _first = request.begin(proxy.address());
         upstream.wait_executions(1);
-        let admin_request = fixtures::force_release_request(&fixtures::claimed_record_id(&proxy, case.0));
-        assert!(admin_request.begin(proxy.admin()).try_response_to("POST").is_none());
+        let admin_request =
+            fixtures::force_release_request(&fixtures::claimed_record_id(&proxy, case.0));
+        assert!(
+            admin_request
+                .begin(proxy.admin())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut proxy, case.0);
         check_retries(proxy, other.as_ref(), &upstream, &request, case);
     });
@@ -283,16 +378,30 @@ fn retry_until_resolved(proxy: &Proxy, request: &Req) -> Response {
 #[test]
 fn crash_while_recording_lease_expiry() {
     let backend = Backend::redis();
-    let cases = ["before-mark-expired", "mark-expired-sent", "after-mark-expired"];
+    let cases = [
+        "before-mark-expired",
+        "mark-expired-sent",
+        "after-mark-expired",
+    ];
     parallel(cases.len(), |index| {
         let point = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
         let request = Req::pay(point);
-        let mut second = builder(&backend, &upstream).env("ONCEGATE_CRASH_AT", point).start();
-        let mut first = builder(&backend, &upstream).env("ONCEGATE_CRASH_AT", "response-read").start();
-        assert!(request.begin(first.address()).try_response_to("POST").is_none());
+        let mut second = builder(&backend, &upstream)
+            .env("ONCEGATE_CRASH_AT", point)
+            .start();
+        let mut first = builder(&backend, &upstream)
+            .env("ONCEGATE_CRASH_AT", "response-read")
+            .start();
+        assert!(
+            request
+                .begin(first.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut first, "response-read");
-        // The second instance returns `in-progress` until the lease expires, then crashes while recording the expiry.
+        // The second instance returns `in-progress` until the lease expires, then crashes while
+        // recording the expiry.
         while let Some(response) = request.begin(second.address()).try_response_to("POST") {
             expect(&response, (409, "in-progress", "in-progress"), point);
             if !second.is_running() {
@@ -305,22 +414,28 @@ fn crash_while_recording_lease_expiry() {
     });
 }
 
-/// If the reply to a claim is lost, the client gets 503 and the claim is released in the background. The proxy crashes
-/// during that release.
+/// If the reply to a claim is lost, the client gets 503 and the claim is released in the
+/// background. The proxy crashes during that release.
 #[test]
 fn crash_while_releasing_unacknowledged_claim() {
     let redis = RedisServer::start();
     let address = redis.address();
     let backend = Backend::Redis(redis);
-    let cases: [Case; 3] =
-        [("before-release", UNKNOWN, 0), ("release-sent", EXECUTED, 1), ("after-release", EXECUTED, 1)];
+    let cases: [Case; 3] = [
+        ("before-release", UNKNOWN, 0),
+        ("release-sent", EXECUTED, 1),
+        ("after-release", EXECUTED, 1),
+    ];
     parallel(cases.len(), |index| {
         let (point, expected, executions) = cases[index];
         let relay = FaultRelay::start(address.clone());
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
         let other = builder(&backend, &upstream).start();
         let url = format!("redis://{}/0", relay.address());
-        let mut proxy = builder(&backend, &upstream).store(&url).env("ONCEGATE_CRASH_AT", point).start();
+        let mut proxy = builder(&backend, &upstream)
+            .store(&url)
+            .env("ONCEGATE_CRASH_AT", point)
+            .start();
         let request = Req::pay(point);
         // Redis applies the claim, but its reply does not reach the proxy.
         relay.stall_replies();
@@ -331,21 +446,38 @@ fn crash_while_releasing_unacknowledged_claim() {
         relay.restore();
         expect_crash(&mut proxy, point);
         proxy.config.environment.clear();
-        check_retries(proxy, Some(&other), &upstream, &request, (point, expected, executions));
+        check_retries(
+            proxy,
+            Some(&other),
+            &upstream,
+            &request,
+            (point, expected, executions),
+        );
     });
 }
 
-/// A response that could not be stored is sent as `unrecorded` and written in the background. The proxy crashes during
-/// that write.
+/// A response that could not be stored is sent as `unrecorded` and written in the background. The
+/// proxy crashes during that write.
 #[test]
 fn crash_during_background_outcome_write() {
     let redis = RedisServer::start();
     let address = redis.address();
     let backend = Backend::Redis(redis);
-    // The first failpoint in each sequence skips the write attempts made before the response is sent.
+    // The first failpoint in each sequence skips the write attempts made before the response is
+    // sent.
     let cases: [(&str, &str, ExpectedResponse, usize); 2] = [
-        ("response-sent,before-completion", "before-completion", UNKNOWN, 1),
-        ("response-sent,after-completion", "after-completion", REPLAYED, 1),
+        (
+            "response-sent,before-completion",
+            "before-completion",
+            UNKNOWN,
+            1,
+        ),
+        (
+            "response-sent,after-completion",
+            "after-completion",
+            REPLAYED,
+            1,
+        ),
     ];
     parallel(cases.len(), |index| {
         let (point, last, expected, executions) = cases[index];
@@ -353,7 +485,10 @@ fn crash_during_background_outcome_write() {
         let (upstream, latch) = Upstream::with_latch();
         let other = builder(&backend, &upstream).start();
         let url = format!("redis://{}/0", relay.address());
-        let mut proxy = builder(&backend, &upstream).store(&url).env("ONCEGATE_CRASH_AT", point).start();
+        let mut proxy = builder(&backend, &upstream)
+            .store(&url)
+            .env("ONCEGATE_CRASH_AT", point)
+            .start();
         let request = Req::pay(last);
         let mut client = request.begin(proxy.address());
         upstream.wait_requests(1);
@@ -363,7 +498,13 @@ fn crash_during_background_outcome_write() {
         relay.restore();
         expect_crash(&mut proxy, point);
         proxy.config.environment.clear();
-        check_retries(proxy, Some(&other), &upstream, &request, (last, expected, executions));
+        check_retries(
+            proxy,
+            Some(&other),
+            &upstream,
+            &request,
+            (last, expected, executions),
+        );
     });
 }
 
@@ -378,10 +519,18 @@ fn delayed_claim_from_crashed_instance_is_at_worst_unknown() {
     let url = format!("redis://{}/0", relay.address());
     for (key, retried_first) in [("late", true), ("orphan", false)] {
         relay.restore();
-        let mut proxy = builder(&backend, &upstream).store(&url).env("ONCEGATE_CRASH_AT", "claim-sent").start();
+        let mut proxy = builder(&backend, &upstream)
+            .store(&url)
+            .env("ONCEGATE_CRASH_AT", "claim-sent")
+            .start();
         relay.stall_requests();
         let request = Req::pay(key);
-        assert!(request.begin(proxy.address()).try_response_to("POST").is_none());
+        assert!(
+            request
+                .begin(proxy.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect_crash(&mut proxy, "claim-sent");
         if retried_first {
             // The retry arrives first, so the delayed claim has no effect.
@@ -391,8 +540,12 @@ fn delayed_claim_from_crashed_instance_is_at_worst_unknown() {
             assert_eq!(upstream.executions(key), 1);
         } else {
             relay.restore();
-            let Backend::Redis(redis) = &backend else { unreachable!("the backend is Redis") };
-            other.wait_until("Redis has applied the delayed claim", || redis.record_keys().len() == 2);
+            let Backend::Redis(redis) = &backend else {
+                unreachable!("the backend is Redis")
+            };
+            other.wait_until("Redis has applied the delayed claim", || {
+                redis.record_keys().len() == 2
+            });
             expect(&retry(&other, &request), UNKNOWN, "after the late claim");
             assert_eq!(upstream.executions(key), 0);
         }

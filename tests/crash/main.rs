@@ -1,8 +1,13 @@
-//! Crash tests: check the at-most-once guarantee when the proxy is killed or panics at each step of a request.
+//! Crash tests: check the at-most-once guarantee when the proxy is killed or panics at each step of
+//! a request.
 //!
-//! These tests need Redis and a binary built with the `failpoints` feature. `tests/run` provides both.
+//! These tests need Redis and a binary built with the `failpoints` feature. `tests/run` provides
+//! both.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 
@@ -13,7 +18,11 @@ macro_rules! tier_stores {
 }
 
 #[path = "../soak/simulation/mod.rs"]
-#[expect(dead_code, unused_imports, reason = "the crash tests use only part of the simulation")]
+#[expect(
+    dead_code,
+    unused_imports,
+    reason = "the crash tests use only part of the simulation"
+)]
 mod simulation;
 
 mod failpoint_setup;

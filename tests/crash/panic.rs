@@ -1,10 +1,10 @@
-//! Injects a panic at each failpoint, on each store. The process must survive, execute nothing twice, release the claim
-//! or record its outcome, and keep serving other requests.
+//! Injects a panic at each failpoint, on each store. The process must survive, execute nothing
+//! twice, release the claim or record its outcome, and keep serving other requests.
 
 use crate::{
     fixtures::{
-        self, EXECUTED, ExpectedResponse, LOST, REPLAYED, UNKNOWN, UpstreamBehavior, builder, expect, next_expected,
-        retry,
+        self, EXECUTED, ExpectedResponse, LOST, REPLAYED, UNKNOWN, UpstreamBehavior, builder,
+        expect, next_expected, retry,
     },
     support::{
         backend::{Backend, each_store},
@@ -27,9 +27,14 @@ each_store! {
     panic_during_forced_release => forced_release;
 }
 
-/// The failpoint, the expected first response (if any), the expected response to the retry, and the expected total
-/// number of executions.
-type Case = (&'static str, Option<ExpectedResponse>, ExpectedResponse, usize);
+/// The failpoint, the expected first response (if any), the expected response to the retry, and the
+/// expected total number of executions.
+type Case = (
+    &'static str,
+    Option<ExpectedResponse>,
+    ExpectedResponse,
+    usize,
+);
 
 fn execution(backend: &Backend) {
     let cases: [Case; 11] = [
@@ -52,8 +57,13 @@ fn execution(backend: &Backend) {
 }
 
 fn release(backend: &Backend) {
-    run_cases(backend, UpstreamBehavior::Rejects, &[("before-release", Some(LOST), UNKNOWN, 0)]);
-    // The key is already free, so the retry races with the panic handler, which records an unknown outcome.
+    run_cases(
+        backend,
+        UpstreamBehavior::Rejects,
+        &[("before-release", Some(LOST), UNKNOWN, 0)],
+    );
+    // The key is already free, so the retry races with the panic handler, which records an unknown
+    // outcome.
     let cases = ["release-sent", "after-release"];
     parallel(cases.len(), |index| {
         let point = cases[index];
@@ -65,10 +75,18 @@ fn release(backend: &Backend) {
         if response.status == 201 {
             expect(&response, EXECUTED, point);
             expect(&retry(&proxy, &request), REPLAYED, point);
-            assert_eq!(upstream.executions_total(), 1, "executions after a panic at {point}");
+            assert_eq!(
+                upstream.executions_total(),
+                1,
+                "executions after a panic at {point}"
+            );
         } else {
             expect(&response, UNKNOWN, point);
-            assert_eq!(upstream.executions_total(), 0, "executions after a panic at {point}");
+            assert_eq!(
+                upstream.executions_total(),
+                0,
+                "executions after a panic at {point}"
+            );
         }
     });
 }
@@ -94,7 +112,9 @@ fn renewal(backend: &Backend) {
 fn panic_at(mut builder: ProxyBuilder, point: &str) -> ProxyBuilder {
     builder.may_panic = true;
     // On a busy machine, symbolizing a backtrace takes longer than the lease used here.
-    builder.env("ONCEGATE_PANIC_AT", point).env("RUST_BACKTRACE", "0")
+    builder
+        .env("ONCEGATE_PANIC_AT", point)
+        .env("RUST_BACKTRACE", "0")
 }
 
 fn run_cases(backend: &Backend, behavior: UpstreamBehavior, cases: &[Case]) {
@@ -104,21 +124,48 @@ fn run_cases(backend: &Backend, behavior: UpstreamBehavior, cases: &[Case]) {
         let request = Req::pay(&point.replace(':', "-"));
         let proxy = panic_at(builder(backend, &upstream), point).start();
         let mut other_client = proxy.connect();
-        match (request.begin(proxy.address()).try_response_to("POST"), expected_first) {
+        match (
+            request.begin(proxy.address()).try_response_to("POST"),
+            expected_first,
+        ) {
             (Some(response), Some(expected_first)) => expect(&response, expected_first, point),
             (None, None) => {}
-            (received, expected_first) => panic!("panic at {point}: expected {expected_first:?}, got {received:?}"),
+            (received, expected_first) => {
+                panic!("panic at {point}: expected {expected_first:?}, got {received:?}")
+            }
         }
         proxy.wait_event("a task panicked");
-        assert_eq!(proxy.log_count("failpoint: panicking at"), 1, "{}", proxy.log_text());
+        assert_eq!(
+            proxy.log_count("failpoint: panicking at"),
+            1,
+            "{}",
+            proxy.log_text()
+        );
         expect(&retry(&proxy, &request), expected_retry, point);
-        expect(&retry(&proxy, &request), next_expected(expected_retry), point);
+        expect(
+            &retry(&proxy, &request),
+            next_expected(expected_retry),
+            point,
+        );
         // The upstream may execute the request after the panic.
         upstream.wait_executions(executions);
-        assert_eq!(upstream.executions_total(), executions, "executions after a panic at {point}");
+        assert_eq!(
+            upstream.executions_total(),
+            executions,
+            "executions after a panic at {point}"
+        );
         // A connection opened before the panic still works.
-        expect(&other_client.expect_usable(&Req::pay(&format!("unrelated-{point}"))), EXECUTED, "another key");
-        assert_eq!(proxy.log_count("may have run twice"), 0, "a false alarm: {}", proxy.log_text());
+        expect(
+            &other_client.expect_usable(&Req::pay(&format!("unrelated-{point}"))),
+            EXECUTED,
+            "another key",
+        );
+        assert_eq!(
+            proxy.log_count("may have run twice"),
+            0,
+            "a false alarm: {}",
+            proxy.log_text()
+        );
     });
 }
 
@@ -132,29 +179,54 @@ fn takeover(backend: &Backend) {
         let retrying = builder(backend, &upstream).defaults("unknown = \"retry\"");
         let proxy = panic_at(retrying, point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
-        assert!(request.begin(proxy.address()).try_response_to("POST").is_none());
+        assert!(
+            request
+                .begin(proxy.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         expect(&retry(&proxy, &request), EXECUTED, point);
         expect(&retry(&proxy, &request), REPLAYED, point);
-        assert_eq!(upstream.executions_total(), 2, "executions after a panic at {point}");
+        assert_eq!(
+            upstream.executions_total(),
+            2,
+            "executions after a panic at {point}"
+        );
     });
 }
 
-/// The upstream rejects the takeover, and the task restoring the previous record panics. The outcome stays unknown.
+/// The upstream rejects the takeover, and the task restoring the previous record panics. The
+/// outcome stays unknown.
 fn undone_takeover(backend: &Backend) {
     let cases = ["before-restore", "restore-sent", "after-restore"];
     parallel(cases.len(), |index| {
         let point = cases[index];
-        let upstream = fixtures::upstream_with_sequence(&[UpstreamBehavior::Disconnects, UpstreamBehavior::Rejects]);
+        let upstream = fixtures::upstream_with_sequence(&[
+            UpstreamBehavior::Disconnects,
+            UpstreamBehavior::Rejects,
+        ]);
         let request = Req::pay(point);
-        let proxy = panic_at(builder(backend, &upstream).defaults("unknown = \"retry\""), point).start();
+        let proxy = panic_at(
+            builder(backend, &upstream).defaults("unknown = \"retry\""),
+            point,
+        )
+        .start();
         expect(&proxy.send(&request), LOST, "first attempt");
         expect(&proxy.send(&request), LOST, point);
         proxy.wait_event("a task panicked");
-        expect(&proxy.send(&request.clone().body("another")), (422, "key-reused", "mismatch"), point);
+        expect(
+            &proxy.send(&request.clone().body("another")),
+            (422, "key-reused", "mismatch"),
+            point,
+        );
         assert_eq!(upstream.executions_total(), 1, "{point}");
         expect(&retry(&proxy, &request), EXECUTED, point);
         expect(&retry(&proxy, &request), REPLAYED, point);
-        assert_eq!(upstream.executions_total(), 2, "executions after a panic at {point}");
+        assert_eq!(
+            upstream.executions_total(),
+            2,
+            "executions after a panic at {point}"
+        );
     });
 }
 
@@ -166,15 +238,34 @@ fn probe(backend: &Backend) {
         let key = format!("{point}-{executed}");
         let request = Req::pay(&key);
         let probing = builder(backend, &upstream).defaults("unknown = \"probe\"");
-        let probing = probing.defaults("probe = { path = \"/payments/{key}\", settle = \"0s\", verify = false }");
+        let probing = probing
+            .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\", verify = false }");
         let proxy = panic_at(probing, point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
-        assert!(request.begin(proxy.address()).try_response_to("POST").is_none());
+        assert!(
+            request
+                .begin(proxy.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         proxy.wait_event("a task panicked");
         expect(&retry(&proxy, &request), expected_retry, point);
-        expect(&retry(&proxy, &request), next_expected(expected_retry), point);
-        assert_eq!(upstream.executions(&key), 1, "executions after a panic at {point}");
-        assert_eq!(proxy.log_count("may have run twice"), 0, "a false alarm: {}", proxy.log_text());
+        expect(
+            &retry(&proxy, &request),
+            next_expected(expected_retry),
+            point,
+        );
+        assert_eq!(
+            upstream.executions(&key),
+            1,
+            "executions after a panic at {point}"
+        );
+        assert_eq!(
+            proxy.log_count("may have run twice"),
+            0,
+            "a false alarm: {}",
+            proxy.log_text()
+        );
     });
 }
 
@@ -187,19 +278,39 @@ fn manual_resolution(backend: &Backend) {
         let proxy = panic_at(builder(backend, &upstream), point).start();
         expect(&proxy.send(&request), LOST, "first attempt");
         let access_log = proxy.wait_log("the request", |event| event["outcome"] == "unknown");
-        let resolution = format!("{{\"executed\": {executed}, \"reason\": \"checked the ledger\"}}");
-        let admin_request = Req::post(&format!("/records/{}/resolve", access_log["record_id"].as_str().unwrap()));
-        assert_eq!(admin_request.auth(ADMIN_TOKEN).body(resolution).send(proxy.admin()).status, 500);
+        let resolution =
+            format!("{{\"executed\": {executed}, \"reason\": \"checked the ledger\"}}");
+        let admin_request = Req::post(&format!(
+            "/records/{}/resolve",
+            access_log["record_id"].as_str().unwrap()
+        ));
+        assert_eq!(
+            admin_request
+                .auth(ADMIN_TOKEN)
+                .body(resolution)
+                .send(proxy.admin())
+                .status,
+            500
+        );
         proxy.wait_event("a task panicked");
         expect(&retry(&proxy, &request), expected_retry, point);
-        expect(&retry(&proxy, &request), next_expected(expected_retry), point);
-        assert_eq!(upstream.executions_total(), executions, "executions after a panic at {point}");
+        expect(
+            &retry(&proxy, &request),
+            next_expected(expected_retry),
+            point,
+        );
+        assert_eq!(
+            upstream.executions_total(),
+            executions,
+            "executions after a panic at {point}"
+        );
         // The admin listener survives.
         assert_eq!(proxy.admin_get("/livez").status, 200);
     });
 }
 
-/// The original request keeps executing. Depending on the failpoint, its key is in progress, unknown or free.
+/// The original request keeps executing. Depending on the failpoint, its key is in progress,
+/// unknown or free.
 fn forced_release(backend: &Backend) {
     const RUNNING: ExpectedResponse = (409, "in-progress", "in-progress");
     let cases: [(&str, ExpectedResponse, ExpectedResponse); 6] = [
@@ -220,12 +331,15 @@ fn forced_release(backend: &Backend) {
             }
             exchange.respond(201, &[], b"paid");
         }));
-        let request = Req::post(&format!("/{point}")).auth("a").key(&format!("forced-{point}"));
+        let request = Req::post(&format!("/{point}"))
+            .auth("a")
+            .key(&format!("forced-{point}"));
         let route = format!("name = \"{point}\"\npath = \"/{point}\"");
         let proxy = panic_at(builder(backend, &upstream).route(&route), point).start();
         let mut first = request.begin(proxy.address());
         upstream.wait_executions(1);
-        let admin_request = fixtures::force_release_request(&fixtures::claimed_record_id(&proxy, point));
+        let admin_request =
+            fixtures::force_release_request(&fixtures::claimed_record_id(&proxy, point));
         assert_eq!(admin_request.send(proxy.admin()).status, 500);
         proxy.wait_event("a task panicked");
         expect(&proxy.send(&request), expected_retry, point);
@@ -233,22 +347,38 @@ fn forced_release(backend: &Backend) {
         expect(&first.response(), expected_first, point);
         expect(&retry(&proxy, &request), REPLAYED, point);
         let executions = if expected_retry == EXECUTED { 2 } else { 1 };
-        assert_eq!(upstream.executions_total(), executions, "executions after a panic at {point}");
+        assert_eq!(
+            upstream.executions_total(),
+            executions,
+            "executions after a panic at {point}"
+        );
     });
 }
 
-/// Redis only: a lease expires only when another instance has crashed. The instance that records the expiry panics.
+/// Redis only: a lease expires only when another instance has crashed. The instance that records
+/// the expiry panics.
 #[test]
 fn panic_while_recording_lease_expiry() {
     let backend = Backend::redis();
-    let cases = ["before-mark-expired", "mark-expired-sent", "after-mark-expired"];
+    let cases = [
+        "before-mark-expired",
+        "mark-expired-sent",
+        "after-mark-expired",
+    ];
     parallel(cases.len(), |index| {
         let point = cases[index];
         let upstream = fixtures::upstream(UpstreamBehavior::Succeeds);
         let request = Req::pay(point);
         let proxy = panic_at(builder(&backend, &upstream), point).start();
-        let mut crashed = builder(&backend, &upstream).env("ONCEGATE_CRASH_AT", "response-read").start();
-        assert!(request.begin(crashed.address()).try_response_to("POST").is_none());
+        let mut crashed = builder(&backend, &upstream)
+            .env("ONCEGATE_CRASH_AT", "response-read")
+            .start();
+        assert!(
+            request
+                .begin(crashed.address())
+                .try_response_to("POST")
+                .is_none()
+        );
         fixtures::expect_crash(&mut crashed, "response-read");
         while let Some(response) = request.begin(proxy.address()).try_response_to("POST") {
             expect(&response, (409, "in-progress", "in-progress"), point);
@@ -258,19 +388,24 @@ fn panic_while_recording_lease_expiry() {
         for _ in 0..2 {
             expect(&retry(&proxy, &request), UNKNOWN, point);
         }
-        assert_eq!(upstream.executions_total(), 1, "executions after a panic at {point}");
+        assert_eq!(
+            upstream.executions_total(),
+            1,
+            "executions after a panic at {point}"
+        );
     });
 }
 
-/// The embedded store has a single writer. If it panics, writes fail and the proxy reports not ready. A restart
-/// recovers from the data on disk.
+/// The embedded store has a single writer. If it panics, writes fail and the proxy reports not
+/// ready. A restart recovers from the data on disk.
 #[test]
 fn embedded_writer_panic_stops_writes_until_restart() {
     const REFUSED: ExpectedResponse = (503, "store-unavailable", "not-executed");
     const UNRECORDED: ExpectedResponse = (201, "", "unrecorded");
     let cases = [
         ("before-commit", REFUSED, EXECUTED, 1),
-        // After the commit only the reply is lost. The proxy repeats the write and finds that it is durable.
+        // After the commit only the reply is lost. The proxy repeats the write and finds that it is
+        // durable.
         ("after-commit", UNRECORDED, UNKNOWN, 1),
         ("before-commit:2", UNRECORDED, UNKNOWN, 1),
         ("after-commit:2", EXECUTED, REPLAYED, 1),
@@ -281,14 +416,30 @@ fn embedded_writer_panic_stops_writes_until_restart() {
         let request = Req::pay("k1");
         let mut proxy = panic_at(builder(&Backend::Embedded, &upstream), point).start();
         expect(&proxy.send(&request), expected_first, point);
-        expect(&proxy.send(&Req::pay("other")), REFUSED, "new key after the panic");
+        expect(
+            &proxy.send(&Req::pay("other")),
+            REFUSED,
+            "new key after the panic",
+        );
         proxy.wait_not_ready();
         proxy.kill_9();
         proxy.config.environment.clear();
         proxy.restart();
         expect(&retry(&proxy, &request), expected_retry, point);
-        expect(&retry(&proxy, &request), next_expected(expected_retry), point);
-        expect(&proxy.send(&Req::pay("other")), EXECUTED, "after the restart");
-        assert_eq!(upstream.executions("k1"), executions, "executions after a panic at {point}");
+        expect(
+            &retry(&proxy, &request),
+            next_expected(expected_retry),
+            point,
+        );
+        expect(
+            &proxy.send(&Req::pay("other")),
+            EXECUTED,
+            "after the restart",
+        );
+        assert_eq!(
+            upstream.executions("k1"),
+            executions,
+            "executions after a panic at {point}"
+        );
     });
 }

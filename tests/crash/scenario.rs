@@ -1,5 +1,5 @@
-//! Runs a scripted scenario on the soak simulation's proxies, client and upstream, then checks the history with the
-//! soak checker.
+//! Runs a scripted scenario on the soak simulation's proxies, client and upstream, then checks the
+//! history with the soak checker.
 
 use std::{
     any::Any,
@@ -48,7 +48,11 @@ pub(crate) fn run_scenario(plan: &Plan, script: impl FnOnce(&mut Scenario<'_>)) 
         extra_servers: Vec::new(),
     };
     script(&mut scenario);
-    let Scenario { client, extra_servers, .. } = scenario;
+    let Scenario {
+        client,
+        extra_servers,
+        ..
+    } = scenario;
     let report = recover_and_check(plan, &deployment, client.attempts, Vec::new());
     drop(extra_servers);
     report
@@ -61,14 +65,22 @@ impl Scenario<'_> {
     }
 
     pub(crate) fn upstream_address(&self) -> SocketAddr {
-        self.deployment.upstream.url().trim_start_matches("http://").parse().unwrap()
+        self.deployment
+            .upstream
+            .url()
+            .trim_start_matches("http://")
+            .parse()
+            .unwrap()
     }
 
-    /// Restarts an instance with a relay that withholds the upstream's responses until [`FaultRelay::restore`].
+    /// Restarts an instance with a relay that withholds the upstream's responses until
+    /// [`FaultRelay::restore`].
     pub(crate) fn withhold_responses(&mut self, proxy: usize) -> Rc<FaultRelay> {
         let relay = Rc::new(FaultRelay::start(Address::Tcp(self.upstream_address())));
         relay.stall_replies();
-        self.reconfigure(proxy, |config| config.set("upstream", &format!("url = \"http://{}\"", relay.address())));
+        self.reconfigure(proxy, |config| {
+            config.set("upstream", &format!("url = \"http://{}\"", relay.address()))
+        });
         self.keep(Rc::clone(&relay));
         relay
     }
@@ -80,16 +92,28 @@ impl Scenario<'_> {
 
     /// Makes the upstream respond normally again.
     pub(crate) fn restore_upstream(&self) {
-        self.deployment.upstream.set_behaviors(BehaviorMix::healthy());
+        self.deployment
+            .upstream
+            .set_behaviors(BehaviorMix::healthy());
     }
 
-    /// Finds an operation for which the upstream's reactions to the first two requests satisfy `predicate`.
-    pub(crate) fn find_operation(&self, behavior: Behavior, predicate: fn(&Reaction) -> bool) -> Operation {
+    /// Finds an operation for which the upstream's reactions to the first two requests satisfy
+    /// `predicate`.
+    pub(crate) fn find_operation(
+        &self,
+        behavior: Behavior,
+        predicate: fn(&Reaction) -> bool,
+    ) -> Operation {
         let operations = (0..).map(|key| Operation { caller: 1, key });
         let is_match = |operation: &Operation| {
-            (1..=2).all(|nth| predicate(&always(behavior).reaction(self.plan.seed, *operation, 0, nth)))
+            (1..=2).all(|nth| {
+                predicate(&always(behavior).reaction(self.plan.seed, *operation, 0, nth))
+            })
         };
-        operations.take(1000).find(is_match).expect("one of the first 1,000 operations matches")
+        operations
+            .take(1000)
+            .find(is_match)
+            .expect("one of the first 1,000 operations matches")
     }
 
     /// Calls `action` with the standalone Redis server.
@@ -107,7 +131,11 @@ impl Scenario<'_> {
     }
 
     /// Kills an instance and restarts it with a changed configuration.
-    pub(crate) fn reconfigure(&self, proxy: usize, change: impl FnOnce(ProxyBuilder) -> ProxyBuilder) {
+    pub(crate) fn reconfigure(
+        &self,
+        proxy: usize,
+        change: impl FnOnce(ProxyBuilder) -> ProxyBuilder,
+    ) {
         let mut running = self.deployment.proxy(proxy);
         running.config = change(running.config.clone());
         running.config.write();
@@ -121,7 +149,12 @@ impl Scenario<'_> {
         self.finish(pending);
     }
 
-    pub(crate) fn send(&mut self, operation: Operation, variant: u8, proxy: usize) -> PendingAttempt {
+    pub(crate) fn send(
+        &mut self,
+        operation: Operation,
+        variant: u8,
+        proxy: usize,
+    ) -> PendingAttempt {
         self.client.send(operation, variant, proxy, DEADLINE)
     }
 
@@ -130,16 +163,28 @@ impl Scenario<'_> {
     }
 
     /// Retries for as long as the response has the given `Idempotency-Status`.
-    pub(crate) fn retry_while(&mut self, operation: Operation, proxy: usize, idempotency_status: IdempotencyStatus) {
+    pub(crate) fn retry_while(
+        &mut self,
+        operation: Operation,
+        proxy: usize,
+        idempotency_status: IdempotencyStatus,
+    ) {
         let deadline = Instant::now() + DEADLINE;
         loop {
             self.send_and_wait(operation, 0, proxy);
-            let last = self.client.attempts.last().expect("an attempt was just made");
+            let last = self
+                .client
+                .attempts
+                .last()
+                .expect("an attempt was just made");
             if !matches!(&last.result, AttemptResult::Response(response) if response.idempotency_status == idempotency_status)
             {
                 return;
             }
-            assert!(Instant::now() < deadline, "timed out: {operation} still gets {idempotency_status:?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out: {operation} still gets {idempotency_status:?}"
+            );
             thread::sleep(Duration::from_millis(50));
         }
     }
@@ -148,12 +193,18 @@ impl Scenario<'_> {
     pub(crate) fn wait_upstream_requests(&self, n: usize) {
         let deadline = Instant::now() + DEADLINE;
         while self.deployment.upstream.requests().len() < n {
-            assert!(Instant::now() < deadline, "timed out waiting for upstream requests");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for upstream requests"
+            );
             thread::sleep(Duration::from_millis(1));
         }
     }
 }
 
 fn always(behavior: Behavior) -> BehaviorMix {
-    BehaviorMix { weights: vec![(behavior, 1000)], ..BehaviorMix::healthy() }
+    BehaviorMix {
+        weights: vec![(behavior, 1000)],
+        ..BehaviorMix::healthy()
+    }
 }

@@ -1,4 +1,5 @@
-//! Idempotency keys, replays and unknown outcomes. Tests that run on every store are in `tests/all_stores`.
+//! Idempotency keys, replays and unknown outcomes. Tests that run on every store are in
+//! `tests/all_stores`.
 
 mod client_disconnect;
 mod content_coding;

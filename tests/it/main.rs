@@ -1,8 +1,13 @@
-//! End-to-end tests that run the oncegate binary in front of a scripted upstream. They need only the Rust toolchain.
+//! End-to-end tests that run the oncegate binary in front of a scripted upstream. They need only
+//! the Rust toolchain.
 //!
-//! The tests are black-box: they check responses, logs and metrics, and count executions at the upstream.
+//! The tests are black-box: they check responses, logs and metrics, and count executions at the
+//! upstream.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 

@@ -1,11 +1,12 @@
-//! Drives the real `Acquire` state machine, and simulates the I/O that the proxy performs for each of its steps.
+//! Drives the real `Acquire` state machine, and simulates the I/O that the proxy performs for each
+//! of its steps.
 
 use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
 use oncegate::internal::idempotency::{
-    Claim, ClaimRequest, Disposition, Expect, OnUnknown, Outcome, Policy, ProbePlan, Rejection, RequestHead,
-    StoreFailure, StoredResponse, SwapResult,
+    Claim, ClaimRequest, Disposition, Expect, OnUnknown, Outcome, Policy, ProbePlan, Rejection,
+    RequestHead, StoreFailure, StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, ProbeOutcome},
     decide::{self, LocalExecution},
 };
@@ -13,8 +14,8 @@ use oncegate::internal::idempotency::{
 use super::{
     Mutant, Protocol, RequestKind,
     state::{
-        Age, Command, EXPIRED, Event, Invariant, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Precondition, RequestPhase,
-        SETTLE, StoreOp, Token, UpstreamState, World,
+        Age, Command, EXPIRED, Event, Invariant, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, Precondition,
+        RequestPhase, SETTLE, StoreOp, Token, UpstreamState, World,
     },
     store::{response_for, response_token, seconds},
 };
@@ -33,15 +34,31 @@ impl Protocol {
         self.report(world, attempt, acquire::Event::Start);
     }
 
-    /// Reports the result of a step whose duration does not matter. Omitting it reduces the state space.
+    /// Reports the result of a step whose duration does not matter. Omitting it reduces the state
+    /// space.
     pub(super) fn report(&self, world: &mut World, attempt: u8, event: acquire::Event) {
         self.report_after(world, attempt, event, Duration::ZERO);
     }
 
     /// Passes `event` to the attempt's state machine and begins the step that it returns.
-    pub(super) fn report_after(&self, world: &mut World, attempt: u8, event: acquire::Event, elapsed: Duration) {
+    pub(super) fn report_after(
+        &self,
+        world: &mut World,
+        attempt: u8,
+        event: acquire::Event,
+        elapsed: Duration,
+    ) {
         let token = world.token(attempt);
-        let Claim { id, mut fingerprint, caller, route, started_at, lease, retention, .. } = self.claim(token).clone();
+        let Claim {
+            id,
+            mut fingerprint,
+            caller,
+            route,
+            started_at,
+            lease,
+            retention,
+            ..
+        } = self.claim(token).clone();
         let mut holder = None;
         if let acquire::Event::Found(Some(current)) = &event {
             holder = Some(current.record.token.0[0]);
@@ -78,17 +95,25 @@ impl Protocol {
         let token = world.token(attempt);
         match step {
             acquire::Step::Claim { expect, previous } => {
-                Self::send_claim(world, attempt, to_precondition(expect), previous.map(|record| record.token.0[0]));
+                Self::send_claim(
+                    world,
+                    attempt,
+                    to_precondition(expect),
+                    previous.map(|record| record.token.0[0]),
+                );
             }
             acquire::Step::Read => world.set_phase(attempt, RequestPhase::Reading),
-            // No scenario has both local executions and data loss, so there is no record to recreate.
+            // No scenario has both local executions and data loss, so there is no record to
+            // recreate.
             acquire::Step::Renew => self.report(world, attempt, acquire::Event::Done),
             acquire::Step::Wait(_) => world.set_phase(attempt, RequestPhase::Waiting),
             acquire::Step::MarkExpired(record) => {
                 world.set_phase(attempt, RequestPhase::MarkingUnknown);
                 world.send(Command {
                     token,
-                    op: StoreOp::MarkLeaseExpired { holder: record.token.0[0] },
+                    op: StoreOp::MarkLeaseExpired {
+                        holder: record.token.0[0],
+                    },
                     awaited: true,
                 });
             }
@@ -98,18 +123,35 @@ impl Protocol {
             }
             acquire::Step::Resolve(record, response) => {
                 let holder = record.token.0[0];
-                assert_eq!(response, response_for(holder), "the stored response must be the probe's");
+                assert_eq!(
+                    response,
+                    response_for(holder),
+                    "the stored response must be the probe's"
+                );
                 world.set_phase(attempt, RequestPhase::Resolving);
-                world.send(Command { token, op: StoreOp::Resolve { holder }, awaited: true });
+                world.send(Command {
+                    token,
+                    op: StoreOp::Resolve { holder },
+                    awaited: true,
+                });
             }
             acquire::Step::Execute => {
-                // If the state machine executes without having claimed, proceed so that the properties detect it.
-                let age = if let RequestPhase::Claiming { age } = world.phase(attempt) { age } else { 0 };
+                // If the state machine executes without having claimed, proceed so that the
+                // properties detect it.
+                let age = if let RequestPhase::Claiming { age } = world.phase(attempt) {
+                    age
+                } else {
+                    0
+                };
                 world.set_phase(attempt, RequestPhase::Claimed { age });
             }
             // The release may be delayed, and is then repeated in the background.
             acquire::Step::Release => {
-                world.send(Command { token, op: StoreOp::Release, awaited: false });
+                world.send(Command {
+                    token,
+                    op: StoreOp::Release,
+                    awaited: false,
+                });
                 self.report(world, attempt, acquire::Event::Done);
                 world.event = Event::UnsafeClaimReleased;
             }
@@ -118,7 +160,11 @@ impl Protocol {
                 let is_correct = world.responses[usize::from(world.period)] == Some(response)
                     && world.upstream_state(response).may_have_executed()
                     && self.kind(response) == self.kind(token);
-                world.event = if is_correct { Event::Replayed } else { Event::Violated(Invariant::CorrectReplay) };
+                world.event = if is_correct {
+                    Event::Replayed
+                } else {
+                    Event::Violated(Invariant::CorrectReplay)
+                };
                 world.set_phase(attempt, RequestPhase::Done);
             }
             acquire::Step::Reject(_) => world.set_phase(attempt, RequestPhase::Done),
@@ -131,14 +177,21 @@ impl Protocol {
         if !self.tracks_local_executions {
             return None;
         }
-        let is_local = |other: &u8| *other != attempt && self.instance_of(*other) == self.instance_of(attempt);
-        self.attempts().filter(is_local).map(|other| world.phase(other)).find_map(|phase| {
-            if matches!(phase, RequestPhase::Claimed { .. } | RequestPhase::Executing { .. }) {
-                Some(LocalExecution::Executing)
-            } else {
-                (phase == RequestPhase::Finishing).then_some(LocalExecution::Persisting)
-            }
-        })
+        let is_local =
+            |other: &u8| *other != attempt && self.instance_of(*other) == self.instance_of(attempt);
+        self.attempts()
+            .filter(is_local)
+            .map(|other| world.phase(other))
+            .find_map(|phase| {
+                if matches!(
+                    phase,
+                    RequestPhase::Claimed { .. } | RequestPhase::Executing { .. }
+                ) {
+                    Some(LocalExecution::Executing)
+                } else {
+                    (phase == RequestPhase::Finishing).then_some(LocalExecution::Persisting)
+                }
+            })
     }
 
     /// Sends a claim with the attempt's next token.
@@ -154,7 +207,11 @@ impl Protocol {
         world.set_phase(attempt, RequestPhase::Claiming { age: 0 });
         let token = world.token(attempt);
         world.previous[usize::from(token)] = previous;
-        world.send(Command { token, op: StoreOp::Claim { expect }, awaited: true });
+        world.send(Command {
+            token,
+            op: StoreOp::Claim { expect },
+            awaited: true,
+        });
     }
 
     /// Handles the store's reply to an awaited command.
@@ -166,14 +223,17 @@ impl Protocol {
             StoreOp::Claim { .. } if self.mutant == Some(Mutant::LoserRuns) => acquire::Event::Done,
             StoreOp::Claim { .. } => {
                 let event = acquire::Event::from_claim(self.claim(command.token), result);
-                let is_unsafe = world.suspension.is_some() && self.mutant != Some(Mutant::RunsUnsafeClaim);
+                let is_unsafe =
+                    world.suspension.is_some() && self.mutant != Some(Mutant::RunsUnsafeClaim);
                 if is_unsafe && matches!(event, acquire::Event::Done) {
                     acquire::Event::StoreFailed(StoreFailure::UnsafeClaim)
                 } else {
                     event
                 }
             }
-            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => acquire::Event::Conflict,
+            StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } if is_conflict => {
+                acquire::Event::Conflict
+            }
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
             StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {
                 return world.set_phase(attempt, RequestPhase::Done);
@@ -196,23 +256,34 @@ impl Protocol {
         if owner == mine {
             return;
         }
-        let (expected, event) = if owner == RequestKind::OtherCredential || mine == RequestKind::OtherCredential {
-            (Rejection::CallerChanged, Event::OtherCredentialRejected)
+        let (expected, event) =
+            if owner == RequestKind::OtherCredential || mine == RequestKind::OtherCredential {
+                (Rejection::CallerChanged, Event::OtherCredentialRejected)
+            } else {
+                (Rejection::KeyReused, Event::MismatchRejected)
+            };
+        world.event = if *step == acquire::Step::Reject(expected) {
+            event
         } else {
-            (Rejection::KeyReused, Event::MismatchRejected)
+            Event::Violated(Invariant::Mismatch)
         };
-        world.event =
-            if *step == acquire::Step::Reject(expected) { event } else { Event::Violated(Invariant::Mismatch) };
     }
 
-    /// Times out `command`, which remains in the network. Delivering it immediately afterwards models a lost reply.
+    /// Times out `command`, which remains in the network. Delivering it immediately afterwards
+    /// models a lost reply.
     pub(super) fn delay(&self, world: &mut World, command: Command) {
         world.take(command);
-        world.send(Command { awaited: false, ..command });
+        world.send(Command {
+            awaited: false,
+            ..command
+        });
         match command.op {
             StoreOp::Claim { expect } => {
                 if let RequestPhase::Claiming { age } = world.phase(command.token / MAX_CLAIMS) {
-                    world.set_phase(command.token / MAX_CLAIMS, RequestPhase::ClaimTimedOut { expect, age });
+                    world.set_phase(
+                        command.token / MAX_CLAIMS,
+                        RequestPhase::ClaimTimedOut { expect, age },
+                    );
                 }
             }
             // Outcome writes are retried for as long as the process runs.
@@ -226,15 +297,29 @@ impl Protocol {
 
     /// Resends a timed-out claim with the same token.
     pub(super) fn resend_claim(&self, world: &mut World, attempt: u8) {
-        let RequestPhase::ClaimTimedOut { expect, age } = world.phase(attempt) else { return };
-        let age = if self.mutant == Some(Mutant::ResendResetsLeaseAge) { 0 } else { age };
+        let RequestPhase::ClaimTimedOut { expect, age } = world.phase(attempt) else {
+            return;
+        };
+        let age = if self.mutant == Some(Mutant::ResendResetsLeaseAge) {
+            0
+        } else {
+            age
+        };
         world.set_phase(attempt, RequestPhase::Claiming { age });
-        world.send(Command { token: world.token(attempt), op: StoreOp::Claim { expect }, awaited: true });
+        world.send(Command {
+            token: world.token(attempt),
+            op: StoreOp::Claim { expect },
+            awaited: true,
+        });
     }
 
     /// Stops resending a claim, and releases it in the background in case it was written.
     pub(super) fn give_up(&self, world: &mut World, attempt: u8) {
-        world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: false });
+        world.send(Command {
+            token: world.token(attempt),
+            op: StoreOp::Release,
+            awaited: false,
+        });
         self.report(world, attempt, STORE_TIMEOUT);
     }
 
@@ -246,32 +331,57 @@ impl Protocol {
     /// Releases a claim that failed the dispatch guard, and claims again with a new token.
     pub(super) fn reclaim(&self, world: &mut World, attempt: u8) {
         world.event = Event::DispatchBlocked;
-        world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: false });
+        world.send(Command {
+            token: world.token(attempt),
+            op: StoreOp::Release,
+            awaited: false,
+        });
         self.start(world, attempt);
     }
 
     pub(super) fn probe_executed(&self, world: &mut World, attempt: u8) {
-        let RequestPhase::Probing { holder, .. } = world.phase(attempt) else { return };
+        let RequestPhase::Probing { holder, .. } = world.phase(attempt) else {
+            return;
+        };
         if let Some(period) = world.upstream_state(holder).period() {
             world.set_upstream_state(holder, UpstreamState::Executed { period });
         }
-        self.report(world, attempt, acquire::Event::Probed(ProbeOutcome::Executed(response_for(holder))));
+        self.report(
+            world,
+            attempt,
+            acquire::Event::Probed(ProbeOutcome::Executed(response_for(holder))),
+        );
     }
 
-    /// Handles a "not executed" result. It is true now, but final only once the request is older than `SETTLE`.
+    /// Handles a "not executed" result. It is true now, but final only once the request is older
+    /// than `SETTLE`.
     pub(super) fn probe_not_executed(&self, world: &mut World, attempt: u8) {
-        let RequestPhase::Probing { holder, age } = world.phase(attempt) else { return };
+        let RequestPhase::Probing { holder, age } = world.phase(attempt) else {
+            return;
+        };
         match world.upstream_state(holder) {
-            UpstreamState::Sent { age, .. } if age >= SETTLE => world.set_upstream_state(holder, UpstreamState::Unsent),
-            UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {}
+            UpstreamState::Sent { age, .. } if age >= SETTLE => {
+                world.set_upstream_state(holder, UpstreamState::Unsent)
+            }
+            UpstreamState::Unsent | UpstreamState::Sent { .. } | UpstreamState::Executed { .. } => {
+            }
         }
-        self.report_after(world, attempt, acquire::Event::Probed(ProbeOutcome::NotExecuted), seconds(age));
+        self.report_after(
+            world,
+            attempt,
+            acquire::Event::Probed(ProbeOutcome::NotExecuted),
+            seconds(age),
+        );
     }
 
     pub(super) fn response_timeout(&self, world: &mut World, attempt: u8) {
         world.budget.response_timeouts -= 1;
         if self.mutant == Some(Mutant::ReleaseOnTimeout) {
-            world.send(Command { token: world.token(attempt), op: StoreOp::Release, awaited: true });
+            world.send(Command {
+                token: world.token(attempt),
+                op: StoreOp::Release,
+                awaited: true,
+            });
             world.set_phase(attempt, RequestPhase::Finishing);
         } else {
             world.set_phase(attempt, RequestPhase::Executing { timed_out: true });
@@ -279,18 +389,36 @@ impl Protocol {
     }
 
     pub(super) fn send_request(&self, world: &mut World, attempt: u8) {
-        // Only probes depend on the request's age. Using a constant otherwise reduces the state space.
-        let age = if matches!(self.unknown, OnUnknown::Probe(_)) { 0 } else { EXPIRED };
-        world.set_upstream_state(world.token(attempt), UpstreamState::Sent { period: world.period, age });
+        // Only probes depend on the request's age. Using a constant otherwise reduces the state
+        // space.
+        let age = if matches!(self.unknown, OnUnknown::Probe(_)) {
+            0
+        } else {
+            EXPIRED
+        };
+        world.set_upstream_state(
+            world.token(attempt),
+            UpstreamState::Sent {
+                period: world.period,
+                age,
+            },
+        );
         world.set_phase(attempt, RequestPhase::Executing { timed_out: false });
     }
 
     /// Sends the write that stores the outcome of an upstream call.
     pub(super) fn finish(&self, world: &mut World, attempt: u8, outcome: Outcome<'_>) {
         let lost = matches!(outcome, Outcome::Lost(_));
-        let request = RequestHead { method: &Method::POST, authority: "", target: "/", headers: &NO_HEADERS };
+        let request = RequestHead {
+            method: &Method::POST,
+            authority: "",
+            target: "/",
+            headers: &NO_HEADERS,
+        };
         let op = match decide::on_outcome(&self.policy, &request, outcome) {
-            Disposition::Unknown { .. } if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) => {
+            Disposition::Unknown { .. }
+                if lost && self.mutant == Some(Mutant::ReleaseOnLostResponse) =>
+            {
                 StoreOp::Release
             }
             Disposition::Complete(response) => {
@@ -305,18 +433,32 @@ impl Protocol {
             Disposition::Unknown { .. } => StoreOp::MarkUnknown,
         };
         world.set_phase(attempt, RequestPhase::Finishing);
-        world.send(Command { token: world.token(attempt), op, awaited: true });
+        world.send(Command {
+            token: world.token(attempt),
+            op,
+            awaited: true,
+        });
     }
 
     pub(super) fn response_outcome(token: Token, status: StatusCode) -> Outcome<'static> {
-        let response = StoredResponse { status: Some(status), ..response_for(token) };
-        Outcome::Responded { status, headers: &NO_HEADERS, content: None, response }
+        let response = StoredResponse {
+            status: Some(status),
+            ..response_for(token)
+        };
+        Outcome::Responded {
+            status,
+            headers: &NO_HEADERS,
+            content: None,
+            response,
+        }
     }
 
     /// An acknowledged renewal restarts the lease from the time the renewal was sent.
     pub(super) fn handle_renewal(world: &mut World, command: Command, result: &SwapResult) {
         let attempt = command.token / MAX_CLAIMS;
-        let (StoreOp::Renew { age: sent }, SwapResult::Applied | SwapResult::Recreated) = (command.op, result) else {
+        let (StoreOp::Renew { age: sent }, SwapResult::Applied | SwapResult::Recreated) =
+            (command.op, result)
+        else {
             return;
         };
         if let RequestPhase::Claimed { age } = world.phase(attempt)
@@ -333,18 +475,30 @@ fn to_precondition(expect: Expect) -> Precondition {
         Expect::OutcomeUnknown(holder) => Precondition::OutcomeUnknown(holder.0[0]),
         Expect::UnknownFor(holder, min_age) => {
             // Model ages are whole seconds, so rounding up does not change which records match.
-            let min_age = Age::try_from(min_age.as_millis().div_ceil(1000)).expect("ages are small");
+            let min_age =
+                Age::try_from(min_age.as_millis().div_ceil(1000)).expect("ages are small");
             Precondition::UnknownFor(holder.0[0], min_age)
         }
-        Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable => panic!("a claim cannot expect {expect:?}"),
+        Expect::HeldBy(_) | Expect::AnyState(_) | Expect::Unreadable => {
+            panic!("a claim cannot expect {expect:?}")
+        }
     }
 }
 
 pub(super) fn mutate_policy(policy: Policy, mutant: Option<Mutant>) -> Policy {
     match mutant {
-        Some(Mutant::TakeoverOnHold) => Policy { unknown: OnUnknown::Retry, ..policy },
+        Some(Mutant::TakeoverOnHold) => Policy {
+            unknown: OnUnknown::Retry,
+            ..policy
+        },
         Some(Mutant::ProbeWithoutSettle) if let OnUnknown::Probe(plan) = &policy.unknown => {
-            Policy { unknown: OnUnknown::Probe(ProbePlan { settle: Some(Duration::ZERO), ..plan.clone() }), ..policy }
+            Policy {
+                unknown: OnUnknown::Probe(ProbePlan {
+                    settle: Some(Duration::ZERO),
+                    ..plan.clone()
+                }),
+                ..policy
+            }
         }
         Some(_) | None => policy,
     }

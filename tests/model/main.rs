@@ -1,14 +1,16 @@
 //! Exhaustive model check of the claim protocol, using stateright.
 //!
-//! The model has several proxy instances, several client attempts and one record. It runs the real `Acquire` state
-//! machine, `RecordSlot::swap`, `finish` and `Claim` writes through every interleaving of lost and delayed store
-//! commands, crashes, lease expiry, late and lost responses, timeouts, takeovers, operator actions and record expiry.
-//! Process pauses need no step of their own, because any step can be delayed.
+//! The model has several proxy instances, several client attempts and one record. It runs the real
+//! `Acquire` state machine, `RecordSlot::swap`, `finish` and `Claim` writes through every
+//! interleaving of lost and delayed store commands, crashes, lease expiry, late and lost responses,
+//! timeouts, takeovers, operator actions and record expiry. Process pauses need no step of their
+//! own, because any step can be delayed.
 //!
-//! It assumes that a store which loses an acknowledged write reports every later claim as unsafe, and that the upstream
-//! executes each request it receives at most once.
+//! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
+//! and that the upstream executes each request it receives at most once.
 //!
-//! Run it with `cargo test --test model`. Add `-- --nocapture` to see state counts and counterexamples.
+//! Run it with `cargo test --test model`. Add `-- --nocapture` to see state counts and
+//! counterexamples.
 
 mod driver;
 mod mutants;
@@ -23,8 +25,8 @@ use http::StatusCode;
 use oncegate::internal::{
     config,
     idempotency::{
-        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, OnUnknown, Outcome, Policy, RecordId, RouteName,
-        UnknownReason, WallMillis,
+        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, OnUnknown, Outcome, Policy, RecordId,
+        RouteName, UnknownReason, WallMillis,
         acquire::{self, Acquire, ProbeOutcome},
     },
 };
@@ -33,8 +35,8 @@ use stateright::{Model, Property};
 use self::{
     mutants::Mutant,
     state::{
-        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, RETENTION, RequestPhase, SETTLE,
-        StoreOp, Suspension, Token, UpstreamState, World,
+        Attempt, Budget, Command, EXPIRED, Event, LEASE, MAX_CLAIMS, OVER_HALF_LEASE, RETENTION,
+        RequestPhase, SETTLE, StoreOp, Suspension, Token, UpstreamState, World,
     },
 };
 
@@ -63,8 +65,8 @@ struct Protocol {
     clients: Vec<Client>,
     budget: Budget,
     mutant: Option<Mutant>,
-    /// Whether attempts on one instance see each other's executions, as in the proxy. Most scenarios disable this, so
-    /// that every attempt competes in the store.
+    /// Whether attempts on one instance see each other's executions, as in the proxy. Most
+    /// scenarios disable this, so that every attempt competes in the store.
     tracks_local_executions: bool,
     /// Indexed by token.
     claims: Vec<Claim>,
@@ -81,7 +83,8 @@ impl Protocol {
             retention: seconds(RETENTION),
             ..default_policy()
         };
-        let tokens = 0..MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
+        let tokens =
+            0..MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
         let claims = tokens
             .map(|token| {
                 let kind = clients[usize::from(token / MAX_CLAIMS)].kind;
@@ -112,7 +115,11 @@ impl Protocol {
     }
 
     fn mutated(self, mutant: Mutant) -> Self {
-        Self { policy: driver::mutate_policy(self.policy, Some(mutant)), mutant: Some(mutant), ..self }
+        Self {
+            policy: driver::mutate_policy(self.policy, Some(mutant)),
+            mutant: Some(mutant),
+            ..self
+        }
     }
 
     fn attempts(&self) -> impl Iterator<Item = u8> + use<> {
@@ -122,14 +129,19 @@ impl Protocol {
     /// Symmetry reduction: identical attempts are interchangeable, so they arrive in index order.
     fn may_arrive(&self, world: &World, attempt: u8) -> bool {
         let this_client = self.clients[usize::from(attempt)];
-        let mut earlier = self.clients.iter().zip(&world.attempts).take(usize::from(attempt));
+        let mut earlier = self
+            .clients
+            .iter()
+            .zip(&world.attempts)
+            .take(usize::from(attempt));
         !earlier.any(|(client, other)| *client == this_client && other.phase == RequestPhase::Idle)
     }
 }
 
 fn default_policy() -> Policy {
     let text = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
-    let loaded = config::parse(text, "model.toml", Path::new("."), &|_| None).expect("valid configuration");
+    let loaded =
+        config::parse(text, "model.toml", Path::new("."), &|_| None).expect("valid configuration");
     loaded.settings.routes.defaults.policy.clone()
 }
 
@@ -168,8 +180,8 @@ enum Step {
     HalfLeaseElapses,
     LeaseExpires,
     RetentionEnds,
-    /// An operator confirms that a request with an unknown outcome was not and will not be executed. This is impossible
-    /// while an instance is still waiting for the response.
+    /// An operator confirms that a request with an unknown outcome was not and will not be
+    /// executed. This is impossible while an instance is still waiting for the response.
     OperatorInspects,
     OperatorReleases(Token),
 }
@@ -184,7 +196,11 @@ impl Model for Protocol {
             tombstones: 0,
             suspension: None,
             attempts: vec![
-                Attempt { claim_index: 0, phase: RequestPhase::Idle, machine: Acquire::default() };
+                Attempt {
+                    claim_index: 0,
+                    phase: RequestPhase::Idle,
+                    machine: Acquire::default()
+                };
                 self.clients.len()
             ],
             network: Vec::new(),
@@ -208,12 +224,17 @@ impl Model for Protocol {
     }
 
     fn next_state(&self, last: &World, step: Step) -> Option<World> {
-        let mut world = World { event: Event::Nothing, ..last.clone() };
+        let mut world = World {
+            event: Event::Nothing,
+            ..last.clone()
+        };
         match step {
             Step::Arrive(attempt) => self.arrive(&mut world, attempt),
-            Step::Read(attempt) => {
-                self.report(&mut world, attempt, acquire::Event::Found(self.current(last).map(Box::new)))
-            }
+            Step::Read(attempt) => self.report(
+                &mut world,
+                attempt,
+                acquire::Event::Found(self.current(last).map(Box::new)),
+            ),
             Step::Deliver(command) => {
                 world.take(command);
                 let result = self.deliver(&mut world, command);
@@ -233,17 +254,36 @@ impl Model for Protocol {
             Step::Reclaim(attempt) => self.reclaim(&mut world, attempt),
             Step::Renew(attempt) => {
                 world.budget.renewals -= 1;
-                world.send(Command { token: world.token(attempt), op: StoreOp::Renew { age: 0 }, awaited: false });
+                world.send(Command {
+                    token: world.token(attempt),
+                    op: StoreOp::Renew { age: 0 },
+                    awaited: false,
+                });
             }
             Step::Respond(attempt) => {
                 if let Some(period) = world.upstream_state(world.token(attempt)).period() {
-                    world.set_upstream_state(world.token(attempt), UpstreamState::Executed { period });
+                    world.set_upstream_state(
+                        world.token(attempt),
+                        UpstreamState::Executed { period },
+                    );
                 }
-                self.finish(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::CREATED));
+                self.finish(
+                    &mut world,
+                    attempt,
+                    Self::response_outcome(last.token(attempt), StatusCode::CREATED),
+                );
             }
-            Step::LoseResponse(attempt) => self.finish(&mut world, attempt, Outcome::Lost(UnknownReason::ResponseLost)),
+            Step::LoseResponse(attempt) => self.finish(
+                &mut world,
+                attempt,
+                Outcome::Lost(UnknownReason::ResponseLost),
+            ),
             Step::BadGateway(attempt) => {
-                self.finish(&mut world, attempt, Self::response_outcome(last.token(attempt), StatusCode::BAD_GATEWAY));
+                self.finish(
+                    &mut world,
+                    attempt,
+                    Self::response_outcome(last.token(attempt), StatusCode::BAD_GATEWAY),
+                );
             }
             Step::ProveUnsent(attempt) => {
                 world.set_upstream_state(world.token(attempt), UpstreamState::Unsent);
@@ -264,18 +304,24 @@ impl Model for Protocol {
             }
             Step::ProbeExecuted(attempt) => self.probe_executed(&mut world, attempt),
             Step::ProbeNotExecuted(attempt) => self.probe_not_executed(&mut world, attempt),
-            Step::ProbeFails(attempt) => {
-                self.report(&mut world, attempt, acquire::Event::Probed(ProbeOutcome::Inconclusive))
-            }
-            Step::WaitTimeout(attempt) => {
-                self.report_after(&mut world, attempt, acquire::Event::Done, self.policy.in_flight.wait_timeout())
-            }
+            Step::ProbeFails(attempt) => self.report(
+                &mut world,
+                attempt,
+                acquire::Event::Probed(ProbeOutcome::Inconclusive),
+            ),
+            Step::WaitTimeout(attempt) => self.report_after(
+                &mut world,
+                attempt,
+                acquire::Event::Done,
+                self.policy.in_flight.wait_timeout(),
+            ),
             Step::Crash(instance) => self.crash(&mut world, instance),
             Step::Suspend(suspension) => {
                 world.budget.suspensions -= 1;
                 world.suspension = Some(suspension);
                 if suspension == Suspension::ThisRecordLost {
-                    // After a takeover, the other execution's response may then be stored in place of the lost one.
+                    // After a takeover, the other execution's response may then be stored in place
+                    // of the lost one.
                     (world.record, world.responses[usize::from(world.period)]) = (None, None);
                 }
             }
@@ -318,8 +364,12 @@ impl Protocol {
     fn attempt_steps(&self, world: &World, attempt: u8, steps: &mut Vec<Step>) {
         let renewable = world.budget.renewals > 0;
         match world.phase(attempt) {
-            RequestPhase::Idle if self.may_arrive(world, attempt) => steps.push(Step::Arrive(attempt)),
-            RequestPhase::ClaimTimedOut { .. } => steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)]),
+            RequestPhase::Idle if self.may_arrive(world, attempt) => {
+                steps.push(Step::Arrive(attempt))
+            }
+            RequestPhase::ClaimTimedOut { .. } => {
+                steps.extend([Step::ResendClaim(attempt), Step::GiveUp(attempt)])
+            }
             RequestPhase::Reading => steps.push(Step::Read(attempt)),
             RequestPhase::Waiting => {
                 if world.budget.wakes > 0 {
@@ -339,7 +389,11 @@ impl Protocol {
                 }
             }
             RequestPhase::Claimed { age } => {
-                steps.push(if self.may_send(age) { Step::Send(attempt) } else { Step::Reclaim(attempt) });
+                steps.push(if self.may_send(age) {
+                    Step::Send(attempt)
+                } else {
+                    Step::Reclaim(attempt)
+                });
                 if renewable {
                     steps.push(Step::Renew(attempt));
                 }
@@ -349,7 +403,9 @@ impl Protocol {
                 // The response must be consistent with earlier probe results.
                 match world.upstream_state(world.token(attempt)) {
                     UpstreamState::Unsent => {}
-                    UpstreamState::Executed { .. } => steps.extend([Step::Respond(attempt), Step::BadGateway(attempt)]),
+                    UpstreamState::Executed { .. } => {
+                        steps.extend([Step::Respond(attempt), Step::BadGateway(attempt)])
+                    }
                     UpstreamState::Sent { .. } => {
                         steps.extend([Step::Respond(attempt), Step::BadGateway(attempt)]);
                         steps.extend([Step::ProveUnsent(attempt), Step::RateLimit(attempt)]);
@@ -396,7 +452,9 @@ impl Protocol {
             steps.push(Step::RetentionEnds);
         }
         if world.record.is_some() && world.budget.suspensions > 0 {
-            steps.extend([Suspension::OtherRecordLost, Suspension::ThisRecordLost].map(Step::Suspend));
+            steps.extend(
+                [Suspension::OtherRecordLost, Suspension::ThisRecordLost].map(Step::Suspend),
+            );
         }
         if world.budget.crashes > 0 {
             let instances: BTreeSet<u8> = self
@@ -421,24 +479,34 @@ impl Protocol {
         self.clients[usize::from(attempt)].instance
     }
 
-    /// Returns whether the request of `token` can still turn out not to have executed: no response has arrived, and no
-    /// instance is waiting for one.
+    /// Returns whether the request of `token` can still turn out not to have executed: no response
+    /// has arrived, and no instance is waiting for one.
     fn may_be_proved_unsent(&self, world: &World, token: Token) -> bool {
         let attempt = token / MAX_CLAIMS;
-        let is_executing =
-            matches!(world.phase(attempt), RequestPhase::Executing { .. }) && world.token(attempt) == token;
-        let has_response = world.network.iter().any(|other| other.token == token && other.op == StoreOp::Complete);
+        let is_executing = matches!(world.phase(attempt), RequestPhase::Executing { .. })
+            && world.token(attempt) == token;
+        let has_response = world
+            .network
+            .iter()
+            .any(|other| other.token == token && other.op == StoreOp::Complete);
         !is_executing && !has_response
     }
 
     fn is_active(world: &World, attempt: u8) -> bool {
-        !matches!(world.phase(attempt), RequestPhase::Idle | RequestPhase::Done)
+        !matches!(
+            world.phase(attempt),
+            RequestPhase::Idle | RequestPhase::Done
+        )
     }
 
-    /// Ends all attempts on `instance`. Its store commands may still be applied, and its requests may still execute.
+    /// Ends all attempts on `instance`. Its store commands may still be applied, and its requests
+    /// may still execute.
     fn crash(&self, world: &mut World, instance: u8) {
         world.budget.crashes -= 1;
-        for attempt in self.attempts().filter(|attempt| self.instance_of(*attempt) == instance) {
+        for attempt in self
+            .attempts()
+            .filter(|attempt| self.instance_of(*attempt) == instance)
+        {
             if Self::is_active(world, attempt) {
                 if matches!(world.phase(attempt), RequestPhase::Executing { .. }) {
                     world.event = Event::CrashedInFlight;

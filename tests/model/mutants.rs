@@ -1,6 +1,9 @@
-//! Deliberate protocol bugs. Each must violate a property, which shows that the model can detect that kind of bug.
+//! Deliberate protocol bugs. Each must violate a property, which shows that the model can detect
+//! that kind of bug.
 
-use oncegate::internal::idempotency::{Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write};
+use oncegate::internal::idempotency::{
+    Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write,
+};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mutant {
@@ -22,7 +25,8 @@ pub(super) enum Mutant {
     RenewalRevives,
     /// A request is sent however much of its lease has elapsed.
     NoDispatchGuard,
-    /// The lease age is measured from the last resend of a claim, although the first write may have been applied.
+    /// The lease age is measured from the last resend of a claim, although the first write may have
+    /// been applied.
     ResendResetsLeaseAge,
     /// A release deletes the record without checking the token.
     UnfencedRelease,
@@ -32,7 +36,8 @@ pub(super) enum Mutant {
     NoFingerprint,
     /// An expired claim is marked unknown even if it has been completed in the meantime.
     UnfencedMarkUnknown,
-    /// A "not executed" probe result is trusted immediately, although the request may still execute.
+    /// A "not executed" probe result is trusted immediately, although the request may still
+    /// execute.
     ProbeWithoutSettle,
     /// An aborted takeover deletes the record instead of restoring the previous one.
     NoRestore,
@@ -46,12 +51,23 @@ pub(super) enum Mutant {
 
 impl Mutant {
     /// Runs `RecordSlot::swap` with this bug.
-    pub(super) fn swap(self, slot: &mut RecordSlot, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
+    pub(super) fn swap(
+        self,
+        slot: &mut RecordSlot,
+        expect: Expect,
+        write: &Write,
+        now: StoreTime,
+    ) -> SwapResult {
         if self == Self::IgnoresTombstones {
             slot.tombstones.clear();
         }
         let correct = slot.swap(expect, write, now);
-        let SwapResult::Conflict { current: Some(current) } = &correct else { return correct };
+        let SwapResult::Conflict {
+            current: Some(current),
+        } = &correct
+        else {
+            return correct;
+        };
         let held_by = |expect| match expect {
             Expect::HeldBy(token)
             | Expect::OutcomeUnknown(token)
@@ -62,13 +78,24 @@ impl Mutant {
         };
         let force = match self {
             Self::UnfencedCompletion => matches!(write, Write::Complete(_)),
-            Self::RenewalRevives => matches!(write, Write::Renew(_)) && held_by(expect) && current.is_outcome_unknown(),
+            Self::RenewalRevives => {
+                matches!(write, Write::Renew(_)) && held_by(expect) && current.is_outcome_unknown()
+            }
             Self::UnfencedRelease => matches!((expect, write), (Expect::HeldBy(_), Write::Delete)),
             Self::UnfencedTakeover => {
-                matches!((expect, write), (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)))
+                matches!(
+                    (expect, write),
+                    (
+                        Expect::OutcomeUnknown(_) | Expect::UnknownFor(..),
+                        Write::Claim(_)
+                    )
+                )
             }
             Self::UnfencedMarkUnknown => {
-                matches!((expect, write), (Expect::OutcomeUnknown(_), Write::MarkUnknown(_))) && held_by(expect)
+                matches!(
+                    (expect, write),
+                    (Expect::OutcomeUnknown(_), Write::MarkUnknown(_))
+                ) && held_by(expect)
             }
             Self::LeaseIsTimeToLive
             | Self::ReleaseOnTimeout
@@ -95,7 +122,10 @@ impl Mutant {
     /// Applies this bug to a record that is about to be written.
     pub(super) fn mutate_record(self, record: Record) -> Record {
         if self == Self::LeaseIsTimeToLive && record.state == State::Claimed {
-            Record { retention: record.lease, ..record }
+            Record {
+                retention: record.lease,
+                ..record
+            }
         } else {
             record
         }

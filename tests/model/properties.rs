@@ -1,4 +1,5 @@
-//! The checked properties: safety (`always`), liveness (`eventually`) and reachability (`sometimes`).
+//! The checked properties: safety (`always`), liveness (`eventually`) and reachability
+//! (`sometimes`).
 //!
 //! The reachability properties ensure that the others do not hold vacuously.
 
@@ -12,13 +13,16 @@ use super::{
 
 pub(super) const AT_MOST_ONCE: &str = "hold, probe: at most one execution per retention period";
 pub(super) const TAKEOVERS_ONLY: &str = "retry: every additional execution requires a takeover";
-pub(super) const ONE_RESPONSE: &str = "one upstream response is stored per retention period and never replaced";
+pub(super) const ONE_RESPONSE: &str =
+    "one upstream response is stored per retention period and never replaced";
 pub(super) const CORRECT_REPLAY: &str = "a replay is the stored response to the same request";
 pub(super) const FENCED: &str = "a token never changes another token's record";
 pub(super) const NO_DEADLOCK: &str = "every attempt can make progress";
 pub(super) const ALL_ATTEMPTS_FINISH: &str = "every attempt finishes";
-pub(super) const NEVER_REVIVED: &str = "a renewal never revives an unknown outcome or a released claim";
-pub(super) const RELEASED_ONLY_UNSENT: &str = "a claim is released only if its request was not executed";
+pub(super) const NEVER_REVIVED: &str =
+    "a renewal never revives an unknown outcome or a released claim";
+pub(super) const RELEASED_ONLY_UNSENT: &str =
+    "a claim is released only if its request was not executed";
 pub(super) const EXECUTION_HAS_RECORD: &str = "an execution has a record until its retention ends";
 pub(super) const MISMATCH: &str = "a different request or credential is rejected in every state";
 
@@ -26,26 +30,45 @@ fn violates(world: &World, invariant: Invariant) -> bool {
     world.event == Event::Violated(invariant)
 }
 
-/// Returns the properties to check, including each `sometimes` property that this configuration can reach.
+/// Returns the properties to check, including each `sometimes` property that this configuration can
+/// reach.
 pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut all = vec![
-        Property::always(ONE_RESPONSE, |_, world: &World| !violates(world, Invariant::OneResponse)),
-        Property::always(CORRECT_REPLAY, |_, world: &World| !violates(world, Invariant::CorrectReplay)),
-        Property::always(FENCED, |_, world: &World| !violates(world, Invariant::Fenced)),
-        Property::always(NEVER_REVIVED, |_, world: &World| !violates(world, Invariant::NeverRevived)),
-        Property::always(RELEASED_ONLY_UNSENT, |_, world: &World| !violates(world, Invariant::ReleasedOnlyWhenUnsent)),
+        Property::always(ONE_RESPONSE, |_, world: &World| {
+            !violates(world, Invariant::OneResponse)
+        }),
+        Property::always(CORRECT_REPLAY, |_, world: &World| {
+            !violates(world, Invariant::CorrectReplay)
+        }),
+        Property::always(FENCED, |_, world: &World| {
+            !violates(world, Invariant::Fenced)
+        }),
+        Property::always(NEVER_REVIVED, |_, world: &World| {
+            !violates(world, Invariant::NeverRevived)
+        }),
+        Property::always(RELEASED_ONLY_UNSENT, |_, world: &World| {
+            !violates(world, Invariant::ReleasedOnlyWhenUnsent)
+        }),
         Property::always(EXECUTION_HAS_RECORD, execution_has_record),
-        Property::always(MISMATCH, |_, world: &World| !violates(world, Invariant::Mismatch)),
+        Property::always(MISMATCH, |_, world: &World| {
+            !violates(world, Invariant::Mismatch)
+        }),
         Property::always(NO_DEADLOCK, no_deadlock),
         Property::eventually(ALL_ATTEMPTS_FINISH, |_, world: &World| {
-            world.attempts.iter().all(|attempt| attempt.phase == RequestPhase::Done)
+            world
+                .attempts
+                .iter()
+                .all(|attempt| attempt.phase == RequestPhase::Done)
         }),
-        Property::sometimes("a client gets a replay", |_, world: &World| world.event == Event::Replayed),
+        Property::sometimes("a client gets a replay", |_, world: &World| {
+            world.event == Event::Replayed
+        }),
     ];
     match &protocol.unknown {
-        OnUnknown::Hold | OnUnknown::Probe(_) => all.extend([Property::always(AT_MOST_ONCE, |_, world: &World| {
-            (0..2).all(|period| world.executions(period) <= 1)
-        })]),
+        OnUnknown::Hold | OnUnknown::Probe(_) => all
+            .extend([Property::always(AT_MOST_ONCE, |_, world: &World| {
+                (0..2).all(|period| world.executions(period) <= 1)
+            })]),
         OnUnknown::Retry => all.push(Property::always(TAKEOVERS_ONLY, |_, world: &World| {
             (0_u8..)
                 .zip(world.takeovers)
@@ -65,52 +88,62 @@ fn reachable_with_faults(protocol: &Protocol) -> Vec<Property<Protocol>> {
             Property::sometimes("the dispatch guard stops a request", |_, world: &World| {
                 world.event == Event::DispatchBlocked
             }),
-            Property::sometimes("a late response completes an expired claim", |_, world: &World| {
-                world.event == Event::LateResponseCompletesExpiredClaim
-            }),
+            Property::sometimes(
+                "a late response completes an expired claim",
+                |_, world: &World| world.event == Event::LateResponseCompletesExpiredClaim,
+            ),
         ]);
         match &protocol.unknown {
             OnUnknown::Hold => all.extend([
                 Property::sometimes("an expired claim is marked unknown", |_, world: &World| {
                     world.event == Event::LeaseMarkedExpired
                 }),
-                Property::sometimes("a late response completes an unknown record", |_, world: &World| {
-                    world.event == Event::LateResponseCompletesUnknown
-                }),
+                Property::sometimes(
+                    "a late response completes an unknown record",
+                    |_, world: &World| world.event == Event::LateResponseCompletesUnknown,
+                ),
             ]),
             OnUnknown::Probe(_) => all.extend([
                 Property::sometimes("a probe's response is stored", |_, world: &World| {
                     world.event == Event::ResolvedByProbe
                 }),
-                Property::sometimes("a takeover follows a not-executed probe result", |_, world: &World| {
-                    world.event == Event::TakenOver
-                }),
+                Property::sometimes(
+                    "a takeover follows a not-executed probe result",
+                    |_, world: &World| world.event == Event::TakenOver,
+                ),
             ]),
             OnUnknown::Retry => all.extend([
                 Property::sometimes("an unknown record is taken over", |_, world: &World| {
                     world.event == Event::TakenOver
                 }),
-                Property::sometimes("an aborted takeover restores the previous record", |_, world: &World| {
-                    world.event == Event::PreviousRestored
+                Property::sometimes(
+                    "an aborted takeover restores the previous record",
+                    |_, world: &World| world.event == Event::PreviousRestored,
+                ),
+                Property::sometimes(
+                    "the response of a superseded token is rejected",
+                    |_, world: &World| world.event == Event::LateResponseFenced,
+                ),
+                Property::sometimes("a takeover executes again", |_, world: &World| {
+                    world.executions(world.period) > 1
                 }),
-                Property::sometimes("the response of a superseded token is rejected", |_, world: &World| {
-                    world.event == Event::LateResponseFenced
-                }),
-                Property::sometimes("a takeover executes again", |_, world: &World| world.executions(world.period) > 1),
             ]),
         }
     }
     if budget.store_faults > 0 {
         all.extend([
-            Property::sometimes("a claim is recovered after a lost reply", |_, world: &World| {
-                world.event == Event::ClaimRecovered
-            }),
-            Property::sometimes("a background release deletes the record", |_, world: &World| {
-                world.event == Event::ReleasedInBackground
-            }),
-            Property::sometimes("a delayed claim is applied after its release", |_, world: &World| {
-                world.event == Event::ClaimAppliedAfterRelease
-            }),
+            Property::sometimes(
+                "a claim is recovered after a lost reply",
+                |_, world: &World| world.event == Event::ClaimRecovered,
+            ),
+            Property::sometimes(
+                "a background release deletes the record",
+                |_, world: &World| world.event == Event::ReleasedInBackground,
+            ),
+            Property::sometimes(
+                "a delayed claim is applied after its release",
+                |_, world: &World| world.event == Event::ClaimAppliedAfterRelease,
+            ),
         ]);
     }
     if budget.retentions > 0 {
@@ -118,25 +151,29 @@ fn reachable_with_faults(protocol: &Protocol) -> Vec<Property<Protocol>> {
             Property::sometimes("an expired key is a new operation", |_, world: &World| {
                 world.executions(0) == 1 && world.executions(1) == 1
             }),
-            Property::sometimes("a claim holder recreates a missing record", |_, world: &World| {
-                world.event == Event::Recreated
-            }),
+            Property::sometimes(
+                "a claim holder recreates a missing record",
+                |_, world: &World| world.event == Event::Recreated,
+            ),
         ]);
     }
     if budget.retentions > 0 && budget.lease_expiries > 0 {
-        all.push(Property::sometimes("a record disappears between two store operations", |_, world: &World| {
-            world.event == Event::RecordDisappeared
-        }));
+        all.push(Property::sometimes(
+            "a record disappears between two store operations",
+            |_, world: &World| world.event == Event::RecordDisappeared,
+        ));
     }
     if budget.crashes > 0 {
-        all.push(Property::sometimes("an instance crashes during an execution", |_, world: &World| {
-            world.event == Event::CrashedInFlight
-        }));
+        all.push(Property::sometimes(
+            "an instance crashes during an execution",
+            |_, world: &World| world.event == Event::CrashedInFlight,
+        ));
     }
     if budget.operators > 0 && budget.lease_expiries > 0 {
-        all.push(Property::sometimes("an operator releases a key", |_, world: &World| {
-            world.event == Event::OperatorReleased
-        }));
+        all.push(Property::sometimes(
+            "an operator releases a key",
+            |_, world: &World| world.event == Event::OperatorReleased,
+        ));
     }
     all
 }
@@ -144,31 +181,53 @@ fn reachable_with_faults(protocol: &Protocol) -> Vec<Property<Protocol>> {
 fn reachable_with_clients(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut all = Vec::new();
     if protocol.budget.suspensions > 0 {
-        all.push(Property::sometimes("a client's unsafe claim is released", |_, world: &World| {
-            world.event == Event::UnsafeClaimReleased
-        }));
+        all.push(Property::sometimes(
+            "a client's unsafe claim is released",
+            |_, world: &World| world.event == Event::UnsafeClaimReleased,
+        ));
     }
-    if protocol.clients.iter().any(|client| client.kind == RequestKind::OtherRequest) {
-        all.push(Property::sometimes("a different request is rejected", |_, world: &World| {
-            world.event == Event::MismatchRejected
-        }));
+    if protocol
+        .clients
+        .iter()
+        .any(|client| client.kind == RequestKind::OtherRequest)
+    {
+        all.push(Property::sometimes(
+            "a different request is rejected",
+            |_, world: &World| world.event == Event::MismatchRejected,
+        ));
     }
-    if protocol.clients.iter().any(|client| client.kind == RequestKind::OtherCredential) {
-        all.push(Property::sometimes("a different credential is rejected", |_, world: &World| {
-            world.event == Event::OtherCredentialRejected
-        }));
+    if protocol
+        .clients
+        .iter()
+        .any(|client| client.kind == RequestKind::OtherCredential)
+    {
+        all.push(Property::sometimes(
+            "a different credential is rejected",
+            |_, world: &World| world.event == Event::OtherCredentialRejected,
+        ));
     }
     if protocol.tracks_local_executions {
         all.push(Property::sometimes(
             "a duplicate of a local execution reads instead of claiming",
-            |_, world: &World| world.attempts.iter().any(|attempt| attempt.phase == RequestPhase::Reading),
+            |_, world: &World| {
+                world
+                    .attempts
+                    .iter()
+                    .any(|attempt| attempt.phase == RequestPhase::Reading)
+            },
         ));
     }
     match protocol.policy.in_flight {
         InFlight::Reject => {}
-        InFlight::Wait { .. } => all.push(Property::sometimes("a duplicate waits", |_, world: &World| {
-            world.attempts.iter().any(|attempt| attempt.phase == RequestPhase::Waiting)
-        })),
+        InFlight::Wait { .. } => all.push(Property::sometimes(
+            "a duplicate waits",
+            |_, world: &World| {
+                world
+                    .attempts
+                    .iter()
+                    .any(|attempt| attempt.phase == RequestPhase::Waiting)
+            },
+        )),
     }
     all
 }
@@ -182,37 +241,40 @@ fn execution_has_record(protocol: &Protocol, world: &World) -> bool {
 /// Returns whether every unfinished attempt has an enabled step that advances it.
 fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
     let mut steps = Vec::new();
-    protocol.attempts().all(|attempt| match world.phase(attempt) {
-        RequestPhase::Done => true,
-        RequestPhase::Idle => protocol
-            .attempts()
-            .any(|other| world.phase(other) == RequestPhase::Idle && protocol.may_arrive(world, other)),
-        RequestPhase::Claiming { .. }
-        | RequestPhase::MarkingUnknown
-        | RequestPhase::Resolving
-        | RequestPhase::Finishing => {
-            world.network.iter().any(|command| command.awaited && command.token == world.token(attempt))
-        }
-        RequestPhase::ClaimTimedOut { .. }
-        | RequestPhase::Reading
-        | RequestPhase::Probing { .. }
-        | RequestPhase::Claimed { .. }
-        | RequestPhase::Executing { .. }
-        | RequestPhase::Waiting => {
-            steps.clear();
-            protocol.attempt_steps(world, attempt, &mut steps);
-            steps.iter().any(|step| {
-                let progress = [
-                    Step::Read(attempt),
-                    Step::GiveUp(attempt),
-                    Step::Send(attempt),
-                    Step::Reclaim(attempt),
-                    Step::LoseResponse(attempt),
-                    Step::WaitTimeout(attempt),
-                    Step::ProbeFails(attempt),
-                ];
-                progress.contains(step)
-            })
-        }
-    })
+    protocol
+        .attempts()
+        .all(|attempt| match world.phase(attempt) {
+            RequestPhase::Done => true,
+            RequestPhase::Idle => protocol.attempts().any(|other| {
+                world.phase(other) == RequestPhase::Idle && protocol.may_arrive(world, other)
+            }),
+            RequestPhase::Claiming { .. }
+            | RequestPhase::MarkingUnknown
+            | RequestPhase::Resolving
+            | RequestPhase::Finishing => world
+                .network
+                .iter()
+                .any(|command| command.awaited && command.token == world.token(attempt)),
+            RequestPhase::ClaimTimedOut { .. }
+            | RequestPhase::Reading
+            | RequestPhase::Probing { .. }
+            | RequestPhase::Claimed { .. }
+            | RequestPhase::Executing { .. }
+            | RequestPhase::Waiting => {
+                steps.clear();
+                protocol.attempt_steps(world, attempt, &mut steps);
+                steps.iter().any(|step| {
+                    let progress = [
+                        Step::Read(attempt),
+                        Step::GiveUp(attempt),
+                        Step::Send(attempt),
+                        Step::Reclaim(attempt),
+                        Step::LoseResponse(attempt),
+                        Step::WaitTimeout(attempt),
+                        Step::ProbeFails(attempt),
+                    ];
+                    progress.contains(step)
+                })
+            }
+        })
 }

@@ -5,14 +5,16 @@ use stateright::{Checker, HasDiscoveries};
 
 use super::{
     properties::{
-        ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CORRECT_REPLAY, EXECUTION_HAS_RECORD, FENCED, MISMATCH, NEVER_REVIVED,
-        NO_DEADLOCK, ONE_RESPONSE, RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
+        ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CORRECT_REPLAY, EXECUTION_HAS_RECORD, FENCED, MISMATCH,
+        NEVER_REVIVED, NO_DEADLOCK, ONE_RESPONSE, RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
     },
     *,
 };
 
 const REJECT: InFlight = InFlight::Reject;
-const WAIT: InFlight = InFlight::Wait { timeout: Duration::from_secs(10) };
+const WAIT: InFlight = InFlight::Wait {
+    timeout: Duration::from_secs(10),
+};
 
 const fn client(instance: u8, kind: RequestKind) -> Client {
     Client { instance, kind }
@@ -21,14 +23,23 @@ const fn client(instance: u8, kind: RequestKind) -> Client {
 /// Two attempts through two instances.
 const TWO: [Client; 2] = [client(0, RequestKind::Retry), client(1, RequestKind::Retry)];
 /// Three attempts through two instances.
-const THREE: [Client; 3] =
-    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(0, RequestKind::Retry)];
+const THREE: [Client; 3] = [
+    client(0, RequestKind::Retry),
+    client(1, RequestKind::Retry),
+    client(0, RequestKind::Retry),
+];
 /// Two attempts, and a different request with the same key.
-const WITH_OTHER_REQUEST: [Client; 3] =
-    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(1, RequestKind::OtherRequest)];
+const WITH_OTHER_REQUEST: [Client; 3] = [
+    client(0, RequestKind::Retry),
+    client(1, RequestKind::Retry),
+    client(1, RequestKind::OtherRequest),
+];
 /// Two attempts, and a different credential for the same subject.
-const WITH_OTHER_CREDENTIAL: [Client; 3] =
-    [client(0, RequestKind::Retry), client(1, RequestKind::Retry), client(1, RequestKind::OtherCredential)];
+const WITH_OTHER_CREDENTIAL: [Client; 3] = [
+    client(0, RequestKind::Retry),
+    client(1, RequestKind::Retry),
+    client(1, RequestKind::OtherCredential),
+];
 
 fn probe() -> OnUnknown {
     OnUnknown::Probe(ProbePlan {
@@ -66,16 +77,27 @@ fn assert_holds(name: &str, protocol: Protocol) {
         checker.max_depth()
     );
     checker.assert_properties();
-    assert!(checker.unique_state_count() > 1_000, "{name}: too few states for a meaningful check");
+    assert!(
+        checker.unique_state_count() > 1_000,
+        "{name}: too few states for a meaningful check"
+    );
 }
 
 /// Asserts that the checker finds a counterexample to `property`.
 fn assert_violates(protocol: Protocol, property: &'static str) {
     let mutant = protocol.mutant.expect("a mutant");
     let found = HasDiscoveries::AnyOf(BTreeSet::from([property]));
-    let checker = protocol.checker().threads(2).finish_when(found).spawn_bfs().join();
+    let checker = protocol
+        .checker()
+        .threads(2)
+        .finish_when(found)
+        .spawn_bfs()
+        .join();
     let Some(path) = checker.discovery(property) else {
-        panic!("the mutant {mutant:?} passes \"{property}\" in {} states", checker.unique_state_count());
+        panic!(
+            "the mutant {mutant:?} passes \"{property}\" in {} states",
+            checker.unique_state_count()
+        );
     };
     let steps: Vec<_> = path.into_actions();
     println!(
@@ -89,94 +111,254 @@ fn assert_violates(protocol: Protocol, property: &'static str) {
 
 #[test]
 fn hold_with_crash_lost_reply_and_lease_expiry() {
-    let budget = Budget { store_faults: 1, crashes: 1, lease_expiries: 1, ..NO_FAULTS };
-    assert_holds("hold: crash, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &THREE, budget));
+    let budget = Budget {
+        store_faults: 1,
+        crashes: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "hold: crash, lost reply, lease expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &THREE, budget),
+    );
 }
 
 #[test]
 fn unsafe_claims_after_data_loss() {
-    let budget = Budget { suspensions: 1, store_faults: 1, lease_expiries: 1, ..NO_FAULTS };
-    assert_holds("hold: data loss, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, budget));
-    assert_holds("retry: data loss, lost reply, lease expiry", Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget));
+    let budget = Budget {
+        suspensions: 1,
+        store_faults: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "hold: data loss, lost reply, lease expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, budget),
+    );
+    assert_holds(
+        "retry: data loss, lost reply, lease expiry",
+        Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget),
+    );
 }
 
 #[test]
 fn retry_with_crash_and_lost_reply() {
-    let budget = Budget { store_faults: 1, crashes: 1, ..NO_FAULTS };
-    assert_holds("retry: crash, lost reply", Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget));
+    let budget = Budget {
+        store_faults: 1,
+        crashes: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "retry: crash, lost reply",
+        Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget),
+    );
 }
 
 #[test]
 fn retry_with_crash_and_lease_expiry() {
-    let budget = Budget { crashes: 1, lease_expiries: 1, ..NO_FAULTS };
-    assert_holds("retry: crash, lease expiry", Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget));
+    let budget = Budget {
+        crashes: 1,
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "retry: crash, lease expiry",
+        Protocol::new(OnUnknown::Retry, REJECT, &THREE, budget),
+    );
 }
 
 #[test]
 fn probe_with_crash_lost_reply_and_lease_expiry() {
-    let crash = Budget { crashes: 1, lease_expiries: 2, ..NO_FAULTS };
-    let faulty = Budget { store_faults: 1, lease_expiries: 2, ..NO_FAULTS };
-    let renewed = Budget { renewals: 1, half_leases: 1, ..crash };
-    let expiring = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
-    assert_holds("probe: crash, two lease expiries", Protocol::new(probe(), REJECT, &TWO, crash));
-    assert_holds("probe: lost reply, two lease expiries", Protocol::new(probe(), REJECT, &TWO, faulty));
-    assert_holds("probe: crash, renewal, pauses", Protocol::new(probe(), REJECT, &TWO, renewed));
-    assert_holds("probe: lease and record expiry", Protocol::new(probe(), REJECT, &TWO, expiring));
-    let three = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_holds("probe: three attempts, lease expiry", Protocol::new(probe(), REJECT, &THREE, three));
+    let crash = Budget {
+        crashes: 1,
+        lease_expiries: 2,
+        ..NO_FAULTS
+    };
+    let faulty = Budget {
+        store_faults: 1,
+        lease_expiries: 2,
+        ..NO_FAULTS
+    };
+    let renewed = Budget {
+        renewals: 1,
+        half_leases: 1,
+        ..crash
+    };
+    let expiring = Budget {
+        lease_expiries: 1,
+        retentions: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "probe: crash, two lease expiries",
+        Protocol::new(probe(), REJECT, &TWO, crash),
+    );
+    assert_holds(
+        "probe: lost reply, two lease expiries",
+        Protocol::new(probe(), REJECT, &TWO, faulty),
+    );
+    assert_holds(
+        "probe: crash, renewal, pauses",
+        Protocol::new(probe(), REJECT, &TWO, renewed),
+    );
+    assert_holds(
+        "probe: lease and record expiry",
+        Protocol::new(probe(), REJECT, &TWO, expiring),
+    );
+    let three = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "probe: three attempts, lease expiry",
+        Protocol::new(probe(), REJECT, &THREE, three),
+    );
 }
 
 #[test]
 fn hold_and_retry_with_record_expiry() {
-    let budget = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
-    let with_fault = Budget { store_faults: 1, ..budget };
-    let with_crash = Budget { crashes: 1, response_timeouts: 1, ..budget };
-    assert_holds("hold: lost reply, lease and record expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_fault));
-    assert_holds("hold: crash, lease and record expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_crash));
-    assert_holds("retry: lease and record expiry", Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget));
-    let three = Budget { retentions: 1, ..NO_FAULTS };
-    assert_holds("hold: three attempts, record expiry", Protocol::new(OnUnknown::Hold, REJECT, &THREE, three));
+    let budget = Budget {
+        lease_expiries: 1,
+        retentions: 1,
+        ..NO_FAULTS
+    };
+    let with_fault = Budget {
+        store_faults: 1,
+        ..budget
+    };
+    let with_crash = Budget {
+        crashes: 1,
+        response_timeouts: 1,
+        ..budget
+    };
+    assert_holds(
+        "hold: lost reply, lease and record expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_fault),
+    );
+    assert_holds(
+        "hold: crash, lease and record expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_crash),
+    );
+    assert_holds(
+        "retry: lease and record expiry",
+        Protocol::new(OnUnknown::Retry, REJECT, &TWO, budget),
+    );
+    let three = Budget {
+        retentions: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "hold: three attempts, record expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &THREE, three),
+    );
 }
 
 #[test]
 fn renewals_pauses_and_operator_actions() {
-    let budget = Budget { lease_expiries: 1, renewals: 1, ..NO_FAULTS };
-    let paused = Budget { half_leases: 1, operators: 1, ..budget };
-    let faulty = Budget { store_faults: 1, ..budget };
-    let with_operator = Budget { lease_expiries: 1, operators: 1, store_faults: 1, ..NO_FAULTS };
-    assert_holds("hold: renewal, pauses, operator", Protocol::new(OnUnknown::Hold, REJECT, &TWO, paused));
-    assert_holds("hold: renewal, lost reply, lease expiry", Protocol::new(OnUnknown::Hold, REJECT, &TWO, faulty));
+    let budget = Budget {
+        lease_expiries: 1,
+        renewals: 1,
+        ..NO_FAULTS
+    };
+    let paused = Budget {
+        half_leases: 1,
+        operators: 1,
+        ..budget
+    };
+    let faulty = Budget {
+        store_faults: 1,
+        ..budget
+    };
+    let with_operator = Budget {
+        lease_expiries: 1,
+        operators: 1,
+        store_faults: 1,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "hold: renewal, pauses, operator",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, paused),
+    );
+    assert_holds(
+        "hold: renewal, lost reply, lease expiry",
+        Protocol::new(OnUnknown::Hold, REJECT, &TWO, faulty),
+    );
     assert_holds(
         "hold: operator, lost reply, lease expiry",
         Protocol::new(OnUnknown::Hold, REJECT, &TWO, with_operator),
     );
-    let two_expiries = Budget { lease_expiries: 2, ..budget };
-    assert_holds("retry: renewal, two lease expiries", Protocol::new(OnUnknown::Retry, REJECT, &TWO, two_expiries));
+    let two_expiries = Budget {
+        lease_expiries: 2,
+        ..budget
+    };
+    assert_holds(
+        "retry: renewal, two lease expiries",
+        Protocol::new(OnUnknown::Retry, REJECT, &TWO, two_expiries),
+    );
 }
 
 #[test]
 fn different_request_or_credential_is_rejected() {
-    let expiry = Budget { lease_expiries: 1, ..NO_FAULTS };
-    let fault = Budget { store_faults: 1, ..NO_FAULTS };
-    for (name, clients) in [("request", WITH_OTHER_REQUEST), ("credential", WITH_OTHER_CREDENTIAL)] {
-        assert_holds(&format!("hold: other {name}"), Protocol::new(OnUnknown::Hold, REJECT, &clients, expiry));
-        assert_holds(&format!("retry: other {name}"), Protocol::new(OnUnknown::Retry, REJECT, &clients, fault));
+    let expiry = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    let fault = Budget {
+        store_faults: 1,
+        ..NO_FAULTS
+    };
+    for (name, clients) in [
+        ("request", WITH_OTHER_REQUEST),
+        ("credential", WITH_OTHER_CREDENTIAL),
+    ] {
+        assert_holds(
+            &format!("hold: other {name}"),
+            Protocol::new(OnUnknown::Hold, REJECT, &clients, expiry),
+        );
+        assert_holds(
+            &format!("retry: other {name}"),
+            Protocol::new(OnUnknown::Retry, REJECT, &clients, fault),
+        );
     }
 }
 
 #[test]
 fn waiting_duplicate_finishes() {
-    let expiry = Budget { lease_expiries: 1, wakes: 1, ..NO_FAULTS };
-    let crash = Budget { crashes: 1, wakes: 2, ..NO_FAULTS };
-    assert_holds("hold: waiting", Protocol::new(OnUnknown::Hold, WAIT, &THREE, expiry));
-    assert_holds("retry: waiting", Protocol::new(OnUnknown::Retry, WAIT, &THREE, crash));
+    let expiry = Budget {
+        lease_expiries: 1,
+        wakes: 1,
+        ..NO_FAULTS
+    };
+    let crash = Budget {
+        crashes: 1,
+        wakes: 2,
+        ..NO_FAULTS
+    };
+    assert_holds(
+        "hold: waiting",
+        Protocol::new(OnUnknown::Hold, WAIT, &THREE, expiry),
+    );
+    assert_holds(
+        "retry: waiting",
+        Protocol::new(OnUnknown::Retry, WAIT, &THREE, crash),
+    );
 }
 
 #[test]
 fn duplicates_of_local_execution() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    for (name, unknown) in [("hold", OnUnknown::Hold), ("retry", OnUnknown::Retry), ("probe", probe())] {
-        let protocol = Protocol { tracks_local_executions: true, ..Protocol::new(unknown, REJECT, &THREE, budget) };
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    for (name, unknown) in [
+        ("hold", OnUnknown::Hold),
+        ("retry", OnUnknown::Retry),
+        ("probe", probe()),
+    ] {
+        let protocol = Protocol {
+            tracks_local_executions: true,
+            ..Protocol::new(unknown, REJECT, &THREE, budget)
+        };
         assert_holds(&format!("{name}: local executions, lease expiry"), protocol);
     }
 }
@@ -189,137 +371,309 @@ fn mutant_on(unknown: OnUnknown, clients: &[Client], budget: Budget, mutant: Mut
 
 #[test]
 fn detects_lease_used_as_ttl() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive), AT_MOST_ONCE);
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive), EXECUTION_HAS_RECORD);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::LeaseIsTimeToLive), TAKEOVERS_ONLY);
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive),
+        AT_MOST_ONCE,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::LeaseIsTimeToLive),
+        EXECUTION_HAS_RECORD,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::LeaseIsTimeToLive),
+        TAKEOVERS_ONLY,
+    );
 }
 
 #[test]
 fn detects_release_on_timeout() {
-    let budget = Budget { response_timeouts: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ReleaseOnTimeout), AT_MOST_ONCE);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::ReleaseOnTimeout), RELEASED_ONLY_UNSENT);
+    let budget = Budget {
+        response_timeouts: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ReleaseOnTimeout),
+        AT_MOST_ONCE,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::ReleaseOnTimeout),
+        RELEASED_ONLY_UNSENT,
+    );
 }
 
 #[test]
 fn detects_release_on_lost_response() {
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::ReleaseOnLostResponse), AT_MOST_ONCE);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::ReleaseOnLostResponse), RELEASED_ONLY_UNSENT);
+    assert_violates(
+        mutant_on(
+            OnUnknown::Hold,
+            &TWO,
+            NO_FAULTS,
+            Mutant::ReleaseOnLostResponse,
+        ),
+        AT_MOST_ONCE,
+    );
+    assert_violates(
+        mutant_on(
+            OnUnknown::Retry,
+            &TWO,
+            NO_FAULTS,
+            Mutant::ReleaseOnLostResponse,
+        ),
+        RELEASED_ONLY_UNSENT,
+    );
 }
 
 #[test]
 fn detects_takeover_on_hold_route() {
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::TakeoverOnHold), AT_MOST_ONCE);
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::TakeoverOnHold),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_unfenced_completion() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion), FENCED);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion), ONE_RESPONSE);
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion),
+        FENCED,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedCompletion),
+        ONE_RESPONSE,
+    );
 }
 
 #[test]
 fn detects_execution_after_claim_conflict() {
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::LoserRuns), AT_MOST_ONCE);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::LoserRuns), TAKEOVERS_ONLY);
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, NO_FAULTS, Mutant::LoserRuns),
+        AT_MOST_ONCE,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::LoserRuns),
+        TAKEOVERS_ONLY,
+    );
 }
 
 #[test]
 fn detects_execution_without_claim() {
-    let budget = Budget { lease_expiries: 1, retentions: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::RunsUnclaimed), AT_MOST_ONCE);
+    let budget = Budget {
+        lease_expiries: 1,
+        retentions: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::RunsUnclaimed),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_renewal_reviving_unknown_outcome() {
-    let budget = Budget { lease_expiries: 1, renewals: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives), NEVER_REVIVED);
-    // This can execute twice: between an operator's inspection and release, the claim is revived, its request is sent,
-    // and its lease expires again.
-    let budget = Budget { lease_expiries: 2, renewals: 1, operators: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives), AT_MOST_ONCE);
+    let budget = Budget {
+        lease_expiries: 1,
+        renewals: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives),
+        NEVER_REVIVED,
+    );
+    // This can execute twice: between an operator's inspection and release, the claim is revived,
+    // its request is sent, and its lease expires again.
+    let budget = Budget {
+        lease_expiries: 2,
+        renewals: 1,
+        operators: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RenewalRevives),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_missing_dispatch_guard() {
-    let budget = Budget { lease_expiries: 1, operators: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard), AT_MOST_ONCE);
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard), EXECUTION_HAS_RECORD);
+    let budget = Budget {
+        lease_expiries: 1,
+        operators: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard),
+        AT_MOST_ONCE,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::NoDispatchGuard),
+        EXECUTION_HAS_RECORD,
+    );
 }
 
 #[test]
 fn detects_missing_dispatch_guard_with_probe() {
-    // The probe correctly reports "not executed", and then the paused claim holder sends its request.
-    let budget = Budget { lease_expiries: 2, ..NO_FAULTS };
-    assert_violates(mutant_on(probe(), &TWO, budget, Mutant::NoDispatchGuard), AT_MOST_ONCE);
+    // The probe correctly reports "not executed", and then the paused claim holder sends its
+    // request.
+    let budget = Budget {
+        lease_expiries: 2,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(probe(), &TWO, budget, Mutant::NoDispatchGuard),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_probe_without_settle_period() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(probe(), &TWO, budget, Mutant::ProbeWithoutSettle), AT_MOST_ONCE);
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(probe(), &TWO, budget, Mutant::ProbeWithoutSettle),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_unfenced_takeover_after_probe() {
-    let budget = Budget { lease_expiries: 2, ..NO_FAULTS };
-    assert_violates(mutant_on(probe(), &THREE, budget, Mutant::UnfencedTakeover), FENCED);
+    let budget = Budget {
+        lease_expiries: 2,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(probe(), &THREE, budget, Mutant::UnfencedTakeover),
+        FENCED,
+    );
 }
 
 #[test]
 fn detects_resend_resetting_lease_age() {
-    let budget = Budget { lease_expiries: 1, operators: 1, store_faults: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ResendResetsLeaseAge), AT_MOST_ONCE);
+    let budget = Budget {
+        lease_expiries: 1,
+        operators: 1,
+        store_faults: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::ResendResetsLeaseAge),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_unfenced_release() {
-    let budget = Budget { store_faults: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedRelease), FENCED);
-    assert_violates(mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::UnfencedRelease), AT_MOST_ONCE);
+    let budget = Budget {
+        store_faults: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedRelease),
+        FENCED,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &THREE, budget, Mutant::UnfencedRelease),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_unfenced_takeover() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover), FENCED);
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover), ONE_RESPONSE);
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover),
+        FENCED,
+    );
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, budget, Mutant::UnfencedTakeover),
+        ONE_RESPONSE,
+    );
 }
 
 #[test]
 fn detects_unfenced_mark_unknown() {
-    let budget = Budget { lease_expiries: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedMarkUnknown), ONE_RESPONSE);
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::UnfencedMarkUnknown),
+        ONE_RESPONSE,
+    );
 }
 
 #[test]
 fn detects_execution_of_an_unsafe_claim() {
-    let budget = Budget { suspensions: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RunsUnsafeClaim), AT_MOST_ONCE);
+    let budget = Budget {
+        suspensions: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::RunsUnsafeClaim),
+        AT_MOST_ONCE,
+    );
 }
 
 #[test]
 fn detects_renewal_recreating_a_released_claim() {
-    let budget = Budget { lease_expiries: 1, renewals: 1, operators: 1, ..NO_FAULTS };
-    assert_violates(mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::IgnoresTombstones), NEVER_REVIVED);
+    let budget = Budget {
+        lease_expiries: 1,
+        renewals: 1,
+        operators: 1,
+        ..NO_FAULTS
+    };
+    assert_violates(
+        mutant_on(OnUnknown::Hold, &TWO, budget, Mutant::IgnoresTombstones),
+        NEVER_REVIVED,
+    );
 }
 
 #[test]
 fn detects_missing_fingerprint_check() {
-    assert_violates(mutant_on(OnUnknown::Hold, &WITH_OTHER_REQUEST, NO_FAULTS, Mutant::NoFingerprint), MISMATCH);
-    assert_violates(mutant_on(OnUnknown::Hold, &WITH_OTHER_REQUEST, NO_FAULTS, Mutant::NoFingerprint), CORRECT_REPLAY);
+    assert_violates(
+        mutant_on(
+            OnUnknown::Hold,
+            &WITH_OTHER_REQUEST,
+            NO_FAULTS,
+            Mutant::NoFingerprint,
+        ),
+        MISMATCH,
+    );
+    assert_violates(
+        mutant_on(
+            OnUnknown::Hold,
+            &WITH_OTHER_REQUEST,
+            NO_FAULTS,
+            Mutant::NoFingerprint,
+        ),
+        CORRECT_REPLAY,
+    );
 }
 
 #[test]
 fn detects_aborted_takeover_without_restore() {
-    assert_violates(mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::NoRestore), EXECUTION_HAS_RECORD);
+    assert_violates(
+        mutant_on(OnUnknown::Retry, &TWO, NO_FAULTS, Mutant::NoRestore),
+        EXECUTION_HAS_RECORD,
+    );
 }
 
 #[test]
 fn detects_wait_without_timeout() {
-    let protocol = Protocol::new(OnUnknown::Hold, WAIT, &TWO, NO_FAULTS).mutated(Mutant::WaitsForever);
+    let protocol =
+        Protocol::new(OnUnknown::Hold, WAIT, &TWO, NO_FAULTS).mutated(Mutant::WaitsForever);
     assert_violates(protocol.clone(), NO_DEADLOCK);
     assert_violates(protocol, ALL_ATTEMPTS_FINISH);
 }

@@ -1,7 +1,8 @@
-//! The model's state: one record, the client attempts, pending store commands and upstream executions.
+//! The model's state: one record, the client attempts, pending store commands and upstream
+//! executions.
 //!
-//! The types are minimal so that every reachable state can be explored. The driver converts them to the real types for
-//! each decision.
+//! The types are minimal so that every reachable state can be explored. The driver converts them to
+//! the real types for each decision.
 
 use oncegate::internal::idempotency::acquire::Acquire;
 
@@ -11,7 +12,8 @@ pub(super) type Token = u8;
 /// The number of claims, each with its own token, that an attempt may make before it is rejected.
 pub(super) const MAX_CLAIMS: u8 = 3;
 
-/// Elapsed model time in seconds. Only the steps `HalfLeaseElapses`, `LeaseExpires` and `RetentionEnds` advance it.
+/// Elapsed model time in seconds. Only the steps `HalfLeaseElapses`, `LeaseExpires` and
+/// `RetentionEnds` advance it.
 pub(super) type Age = u8;
 
 pub(super) const LEASE: Age = 4;
@@ -22,15 +24,21 @@ pub(super) const OVER_HALF_LEASE: Age = 3;
 /// More than a lease. Greater ages behave the same until the retention ends.
 pub(super) const EXPIRED: Age = 5;
 
-/// `probe.settle`. A claim needs two `LeaseExpires` steps before a "not executed" probe result is trusted.
+/// `probe.settle`. A claim needs two `LeaseExpires` steps before a "not executed" probe result is
+/// trusted.
 pub(super) const SETTLE: Age = 5;
 /// The age at which a claim has outlasted both its lease and `SETTLE`.
 const SETTLED: Age = 2 * EXPIRED;
 
-/// Adds `elapsed` to `age`. Ages between `cap` and `RETENTION` are equivalent, and are merged to limit the state space.
+/// Adds `elapsed` to `age`. Ages between `cap` and `RETENTION` are equivalent, and are merged to
+/// limit the state space.
 fn add_age(age: Age, elapsed: Age, cap: Age) -> Age {
     let sum = age.saturating_add(elapsed);
-    if sum >= RETENTION { RETENTION } else { sum.min(cap) }
+    if sum >= RETENTION {
+        RETENTION
+    } else {
+        sum.min(cap)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -40,7 +48,8 @@ pub(super) struct World {
     pub(super) tombstones: u16,
     pub(super) suspension: Option<Suspension>,
     pub(super) attempts: Vec<Attempt>,
-    /// Pending store commands, as a sorted multiset. They may be delivered in any order, even after the sender crashes.
+    /// Pending store commands, as a sorted multiset. They may be delivered in any order, even after
+    /// the sender crashes.
     pub(super) network: Vec<Command>,
     /// For each token, the token of the record that it takes over.
     pub(super) previous: Vec<Option<Token>>,
@@ -125,8 +134,9 @@ pub(super) enum RequestPhase {
 pub(super) enum UpstreamState {
     /// The request has not been sent, or is known never to execute.
     Unsent,
-    /// The request was sent `age` ago. It counts as executed unless proven otherwise, because no invariant depends on
-    /// when it executes. The model assumes that a request not executed within `SETTLE` never will be.
+    /// The request was sent `age` ago. It counts as executed unless proven otherwise, because no
+    /// invariant depends on when it executes. The model assumes that a request not executed within
+    /// `SETTLE` never will be.
     Sent { period: u8, age: Age },
     /// The upstream confirmed the execution.
     Executed { period: u8 },
@@ -235,7 +245,10 @@ impl World {
 
     /// Removes one copy of `command` from the network.
     pub(super) fn take(&mut self, command: Command) {
-        let index = self.network.binary_search(&command).expect("the command is pending");
+        let index = self
+            .network
+            .binary_search(&command)
+            .expect("the command is pending");
         self.network.remove(index);
     }
 
@@ -243,7 +256,11 @@ impl World {
     pub(super) fn drop_noop_releases(&mut self) {
         let held = self.record.map(|record| record.token);
         let network = std::mem::take(&mut self.network);
-        let writes = |token| network.iter().any(|other| other.token == token && other.op != StoreOp::Release);
+        let writes = |token| {
+            network
+                .iter()
+                .any(|other| other.token == token && other.op != StoreOp::Release)
+        };
         self.network = network
             .iter()
             .filter(|command| {
@@ -294,7 +311,10 @@ impl World {
 
     /// Returns the number of requests that were or may have been executed in `period`.
     pub(super) fn executions(&self, period: u8) -> usize {
-        self.upstream.iter().filter(|upstream_state| upstream_state.period() == Some(period)).count()
+        self.upstream
+            .iter()
+            .filter(|upstream_state| upstream_state.period() == Some(period))
+            .count()
     }
 
     pub(super) fn phase(&self, attempt: u8) -> RequestPhase {
@@ -306,7 +326,8 @@ impl World {
         if phase == RequestPhase::Done {
             self.attempts[usize::from(attempt)].claim_index = 0;
         }
-        // The state machine is not used again. Resetting it merges states that differ only in its history.
+        // The state machine is not used again. Resetting it merges states that differ only in its
+        // history.
         if matches!(phase, RequestPhase::Executing { .. } | RequestPhase::Done) {
             *self.machine(attempt) = Acquire::default();
         }

@@ -1,19 +1,20 @@
-//! The model's store. It applies commands with the real `RecordSlot::swap` and checks each against the invariants.
+//! The model's store. It applies commands with the real `RecordSlot::swap` and checks each against
+//! the invariants.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
 use oncegate::internal::idempotency::{
-    Claim, Disposition, Expect, Record, RecordSlot, State, StoreTime, StoredBody, StoredRecord, StoredResponse,
-    SwapResult, UnknownReason, Write,
+    Claim, Disposition, Expect, Record, RecordSlot, State, StoreTime, StoredBody, StoredRecord,
+    StoredResponse, SwapResult, UnknownReason, Write,
 };
 
 use super::{
     Mutant, Protocol, RequestKind,
     state::{
-        Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Precondition, RecordState, RequestPhase, StoreOp,
-        Token, World,
+        Age, Command, Event, Invariant, MAX_CLAIMS, ModelRecord, Precondition, RecordState,
+        RequestPhase, StoreOp, Token, World,
     },
 };
 
@@ -36,7 +37,10 @@ impl Protocol {
         let drops_previous = self.mutant == Some(Mutant::NoRestore);
         let previous = world.previous[usize::from(token)].filter(|_| !drops_previous);
         let previous = previous.map(|holder| Box::new(self.claim(holder).record(State::Claimed)));
-        Claim { previous, ..self.claim(token).clone() }
+        Claim {
+            previous,
+            ..self.claim(token).clone()
+        }
     }
 
     fn record_slot(&self, world: &World) -> RecordSlot {
@@ -44,10 +48,16 @@ impl Protocol {
             let state = match stored.state {
                 RecordState::Claimed => State::Claimed,
                 RecordState::Completed(response) => State::Completed(response_for(response)),
-                RecordState::Unknown => State::Unknown { reason: UnknownReason::ResponseLost, response: None },
+                RecordState::Unknown => State::Unknown {
+                    reason: UnknownReason::ResponseLost,
+                    response: None,
+                },
             };
             let record = self.mutate_record(self.claim(stored.token).record(state));
-            RecordSlot::new(record, StoreTime(NOW.0 - Duration::from_secs(stored.idle.into())))
+            RecordSlot::new(
+                record,
+                StoreTime(NOW.0 - Duration::from_secs(stored.idle.into())),
+            )
         })
     }
 
@@ -69,22 +79,43 @@ impl Protocol {
         let claim = &self.claim_with_previous(world, command.token);
         let mine = Expect::HeldBy(claim.token);
         let (expect, write) = match command.op {
-            StoreOp::Claim { expect: Precondition::Absent } => (Expect::Absent, claim.acquire()),
-            StoreOp::Claim { expect: Precondition::OutcomeUnknown(holder) } => {
-                (Expect::OutcomeUnknown(self.claim(holder).token), claim.acquire())
-            }
-            StoreOp::Claim { expect: Precondition::UnknownFor(holder, min_age) } => {
-                (Expect::UnknownFor(self.claim(holder).token, seconds(min_age)), claim.acquire())
-            }
+            StoreOp::Claim {
+                expect: Precondition::Absent,
+            } => (Expect::Absent, claim.acquire()),
+            StoreOp::Claim {
+                expect: Precondition::OutcomeUnknown(holder),
+            } => (
+                Expect::OutcomeUnknown(self.claim(holder).token),
+                claim.acquire(),
+            ),
+            StoreOp::Claim {
+                expect: Precondition::UnknownFor(holder, min_age),
+            } => (
+                Expect::UnknownFor(self.claim(holder).token, seconds(min_age)),
+                claim.acquire(),
+            ),
             StoreOp::Renew { .. } => (mine, claim.renew()),
-            StoreOp::Complete => (mine, claim.finish(Disposition::Complete(response_for(command.token)))),
-            StoreOp::MarkUnknown => {
-                (mine, claim.finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None }))
-            }
+            StoreOp::Complete => (
+                mine,
+                claim.finish(Disposition::Complete(response_for(command.token))),
+            ),
+            StoreOp::MarkUnknown => (
+                mine,
+                claim.finish(Disposition::Unknown {
+                    reason: UnknownReason::ResponseLost,
+                    response: None,
+                }),
+            ),
             StoreOp::Release => (mine, claim.finish(Disposition::Release)),
             StoreOp::MarkLeaseExpired { holder } => {
-                let expired = self.claim(holder).record(State::Claimed).with_lease_expired();
-                (Expect::OutcomeUnknown(expired.token), Write::MarkUnknown(expired))
+                let expired = self
+                    .claim(holder)
+                    .record(State::Claimed)
+                    .with_lease_expired();
+                (
+                    Expect::OutcomeUnknown(expired.token),
+                    Write::MarkUnknown(expired),
+                )
             }
             StoreOp::Resolve { holder } => {
                 let unknown = self.claim(holder).record(State::Claimed);
@@ -99,7 +130,10 @@ impl Protocol {
         self.record_event(world, command, before.as_ref(), &result);
         self.check_invariants(world, expect, before.as_ref());
         let is_released = world.tombstones & (1 << command.token) != 0;
-        if is_released && result == SwapResult::Recreated && matches!(command.op, StoreOp::Renew { .. }) {
+        if is_released
+            && result == SwapResult::Recreated
+            && matches!(command.op, StoreOp::Renew { .. })
+        {
             world.event = Event::Violated(Invariant::NeverRevived);
         }
         result
@@ -117,18 +151,32 @@ impl Protocol {
 
     fn swap(&self, world: &mut World, expect: Expect, write: Write) -> SwapResult {
         let has_tombstone = |claim: &&Claim| world.tombstones & (1 << claim.token.0[0]) != 0;
-        let tombstones = self.claims.iter().filter(has_tombstone).map(|claim| claim.token).collect();
-        let mut slot = RecordSlot { tombstones, ..self.record_slot(world) };
+        let tombstones = self
+            .claims
+            .iter()
+            .filter(has_tombstone)
+            .map(|claim| claim.token)
+            .collect();
+        let mut slot = RecordSlot {
+            tombstones,
+            ..self.record_slot(world)
+        };
         let write = match write {
             Write::Claim(record) => Write::Claim(self.mutate_record(record)),
             Write::Renew(record) => Write::Renew(self.mutate_record(record)),
-            write @ (Write::Complete(_) | Write::MarkUnknown(_) | Write::Delete | Write::Restore(_)) => write,
+            write @ (Write::Complete(_)
+            | Write::MarkUnknown(_)
+            | Write::Delete
+            | Write::Restore(_)) => write,
         };
         let result = match self.mutant {
             Some(mutant) => mutant.swap(&mut slot, expect, &write, NOW),
             None => slot.swap(expect, &write, NOW),
         };
-        world.tombstones = slot.tombstones.iter().fold(world.tombstones, |bits, token| bits | 1 << token.0[0]);
+        world.tombstones = slot
+            .tombstones
+            .iter()
+            .fold(world.tombstones, |bits, token| bits | 1 << token.0[0]);
         world.record = slot.entry.as_ref().map(|(record, written_at)| ModelRecord {
             token: record.token.0[0],
             state: match &record.state {
@@ -144,7 +192,15 @@ impl Protocol {
     /// Checks a write that has been applied to `world`. `before` is the record prior to the write.
     fn check_invariants(&self, world: &mut World, expect: Expect, before: Option<&StoredRecord>) {
         let after = self.current(world);
-        if let Some(StoredRecord { record: Record { state: State::Completed(response), .. }, .. }) = &after {
+        if let Some(StoredRecord {
+            record:
+                Record {
+                    state: State::Completed(response),
+                    ..
+                },
+            ..
+        }) = &after
+        {
             let response = response_token(response);
             let executed = world.upstream_state(response).may_have_executed();
             let first = *world.responses[usize::from(world.period)].get_or_insert(response);
@@ -155,7 +211,10 @@ impl Protocol {
         let Some(before) = before else { return };
         let outcome_unknown = before.is_outcome_unknown();
         let old_record = &before.record;
-        if after.as_ref().is_some_and(|after| after.record == *old_record) {
+        if after
+            .as_ref()
+            .is_some_and(|after| after.record == *old_record)
+        {
             return;
         }
         let allowed = match expect {
@@ -172,7 +231,10 @@ impl Protocol {
             world.event = Event::Violated(Invariant::OneResponse);
         }
         match &after {
-            None if world.upstream_state(old_record.token.0[0]).may_have_executed() => {
+            None if world
+                .upstream_state(old_record.token.0[0])
+                .may_have_executed() =>
+            {
                 world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent)
             }
             None => {}
@@ -180,11 +242,17 @@ impl Protocol {
                 if matches!(expect, Expect::HeldBy(_))
                     && after.is_outcome_unknown()
                     && after.record.token != old_record.token
-                    && world.upstream_state(old_record.token.0[0]).may_have_executed() =>
+                    && world
+                        .upstream_state(old_record.token.0[0])
+                        .may_have_executed() =>
             {
                 world.event = Event::Violated(Invariant::ReleasedOnlyWhenUnsent);
             }
-            Some(after) if outcome_unknown && !after.is_outcome_unknown() && after.record.token == old_record.token => {
+            Some(after)
+                if outcome_unknown
+                    && !after.is_outcome_unknown()
+                    && after.record.token == old_record.token =>
+            {
                 match after.record.state {
                     State::Claimed => world.event = Event::Violated(Invariant::NeverRevived),
                     State::Completed(_) | State::Unknown { .. } => {}
@@ -195,35 +263,53 @@ impl Protocol {
     }
 
     /// Records the events that `sometimes` properties check for.
-    fn record_event(&self, world: &mut World, command: Command, before: Option<&StoredRecord>, result: &SwapResult) {
-        let was_marked_unknown = before.is_some_and(|before| matches!(before.record.state, State::Unknown { .. }));
+    fn record_event(
+        &self,
+        world: &mut World,
+        command: Command,
+        before: Option<&StoredRecord>,
+        result: &SwapResult,
+    ) {
+        let was_marked_unknown =
+            before.is_some_and(|before| matches!(before.record.state, State::Unknown { .. }));
         let was_outcome_unknown = before.is_some_and(StoredRecord::is_outcome_unknown);
         let released = !command.awaited
             && world.phase(command.token / MAX_CLAIMS) == RequestPhase::Done
-            && !world.network.iter().any(|other| other.token == command.token && other.op == StoreOp::Release);
+            && !world
+                .network
+                .iter()
+                .any(|other| other.token == command.token && other.op == StoreOp::Release);
         let applied = *result == SwapResult::Applied;
         match command.op {
-            StoreOp::Claim { expect: Precondition::OutcomeUnknown(_) | Precondition::UnknownFor(..) } if applied => {
+            StoreOp::Claim {
+                expect: Precondition::OutcomeUnknown(_) | Precondition::UnknownFor(..),
+            } if applied => {
                 world.takeovers[usize::from(world.period)] += 1;
                 world.event = Event::TakenOver;
             }
-            StoreOp::Claim { expect: Precondition::Absent } if applied && released => {
-                world.event = Event::ClaimAppliedAfterRelease
+            StoreOp::Claim {
+                expect: Precondition::Absent,
+            } if applied && released => world.event = Event::ClaimAppliedAfterRelease,
+            StoreOp::Complete if applied && was_marked_unknown => {
+                world.event = Event::LateResponseCompletesUnknown
             }
-            StoreOp::Complete if applied && was_marked_unknown => world.event = Event::LateResponseCompletesUnknown,
             StoreOp::Complete if applied && was_outcome_unknown => {
                 world.event = Event::LateResponseCompletesExpiredClaim
             }
             StoreOp::Complete if matches!(result, SwapResult::Conflict { .. }) => {
                 world.event = Event::LateResponseFenced;
             }
-            StoreOp::Release if applied && world.record.is_some() => world.event = Event::PreviousRestored,
+            StoreOp::Release if applied && world.record.is_some() => {
+                world.event = Event::PreviousRestored
+            }
             StoreOp::Release if applied && !command.awaited => {
                 world.event = Event::ReleasedInBackground;
             }
             StoreOp::MarkLeaseExpired { .. } if applied => world.event = Event::LeaseMarkedExpired,
             StoreOp::Resolve { .. } if applied => world.event = Event::ResolvedByProbe,
-            StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown if *result == SwapResult::Recreated => {
+            StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown
+                if *result == SwapResult::Recreated =>
+            {
                 world.event = Event::Recreated;
             }
             StoreOp::Claim { .. }
@@ -246,7 +332,10 @@ pub(super) fn response_for(token: Token) -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
         headers: Vec::new(),
-        body: StoredBody::Full { bytes: Bytes::copy_from_slice(&[token]), trailers: Vec::new() },
+        body: StoredBody::Full {
+            bytes: Bytes::copy_from_slice(&[token]),
+            trailers: Vec::new(),
+        },
     }
 }
 

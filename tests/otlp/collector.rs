@@ -1,4 +1,5 @@
-//! A mock OTLP/HTTP collector. It decodes protobuf by hand, independently of the crates that encode it.
+//! A mock OTLP/HTTP collector. It decodes protobuf by hand, independently of the crates that encode
+//! it.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,8 @@ pub(crate) const SERVER: u64 = 2;
 pub(crate) const CLIENT: u64 = 3;
 pub(crate) const INTERNAL: u64 = 1;
 
-pub(crate) const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
+pub(crate) const PAY: &str =
+    "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
 
 /// The collector's HTTP server, which stops on drop.
 pub(crate) struct Collector(pub(crate) Upstream);
@@ -31,11 +33,16 @@ impl Collector {
     }
 
     pub(crate) fn with_status(status: u16) -> Self {
-        Self(Upstream::start(Script::on_request(move |exchange| exchange.respond(status, &[], b""))))
+        Self(Upstream::start(Script::on_request(move |exchange| {
+            exchange.respond(status, &[], b"")
+        })))
     }
 
     pub(crate) fn over_tls(config: Arc<ServerConfig>) -> Self {
-        Self(Upstream::start_tls(config, Script::on_request(|exchange| exchange.respond(200, &[], b""))))
+        Self(Upstream::start_tls(
+            config,
+            Script::on_request(|exchange| exchange.respond(200, &[], b"")),
+        ))
     }
 
     /// Configures a proxy that exports to this collector.
@@ -49,7 +56,10 @@ impl Collector {
 
     /// Returns the spans received so far.
     pub(crate) fn spans(&self) -> Vec<Span> {
-        self.requests().iter().flat_map(|request| read_spans(&request.body.bytes)).collect()
+        self.requests()
+            .iter()
+            .flat_map(|request| read_spans(&request.body.bytes))
+            .collect()
     }
 
     /// Waits until at least `n` spans have been received.
@@ -61,7 +71,10 @@ impl Collector {
             if spans.len() >= n {
                 return spans;
             }
-            assert!(Instant::now() < deadline, "timed out waiting for {n} spans: {spans:#?}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for {n} spans: {spans:#?}"
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }
@@ -105,7 +118,10 @@ pub(crate) struct Span {
 impl Span {
     #[track_caller]
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.attributes.get(name).map(String::as_str).unwrap_or_else(|| panic!("no {name} in {self:#?}"))
+        self.attributes
+            .get(name)
+            .map(String::as_str)
+            .unwrap_or_else(|| panic!("no {name} in {self:#?}"))
     }
 
     /// Formats the span's context as a `traceparent` header.
@@ -156,7 +172,10 @@ impl<'b> Field<'b> {
     }
 
     fn hex(&self) -> String {
-        self.bytes().iter().map(|byte| format!("{byte:02x}")).collect()
+        self.bytes()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect()
     }
 }
 
@@ -201,7 +220,11 @@ fn fields(mut bytes: &[u8]) -> Vec<(u64, Field<'_>)> {
 }
 
 fn fields_numbered(bytes: &[u8], number: u64) -> Vec<Field<'_>> {
-    fields(bytes).into_iter().filter(|(found, _)| *found == number).map(|(_, field)| field).collect()
+    fields(bytes)
+        .into_iter()
+        .filter(|(found, _)| *found == number)
+        .map(|(_, field)| field)
+        .collect()
 }
 
 fn read_spans(request: &[u8]) -> Vec<Span> {
@@ -214,7 +237,10 @@ fn read_spans(request: &[u8]) -> Vec<Span> {
         let resource: BTreeMap<_, _> = resource;
         for scope_spans in fields_numbered(resource_spans.bytes(), 2) {
             for span in fields_numbered(scope_spans.bytes(), 2) {
-                spans.push(Span { resource: resource.clone(), ..read_span(span.bytes()) });
+                spans.push(Span {
+                    resource: resource.clone(),
+                    ..read_span(span.bytes())
+                });
             }
         }
     }
@@ -222,7 +248,10 @@ fn read_spans(request: &[u8]) -> Vec<Span> {
 }
 
 fn read_span(bytes: &[u8]) -> Span {
-    let mut span = Span { attributes: attributes(bytes, 9), ..Span::default() };
+    let mut span = Span {
+        attributes: attributes(bytes, 9),
+        ..Span::default()
+    };
     for (number, field) in fields(bytes) {
         match number {
             1 => span.trace = field.hex(),
@@ -233,10 +262,20 @@ fn read_span(bytes: &[u8]) -> Span {
             7 => span.start = field.number(),
             8 => span.end = field.number(),
             13 => {
-                let link = |number| fields_numbered(field.bytes(), number).iter().map(Field::hex).collect::<String>();
+                let link = |number| {
+                    fields_numbered(field.bytes(), number)
+                        .iter()
+                        .map(Field::hex)
+                        .collect::<String>()
+                };
                 span.links.push((link(1), link(2)));
             }
-            15 => span.status = fields_numbered(field.bytes(), 3).iter().map(Field::number).sum(),
+            15 => {
+                span.status = fields_numbered(field.bytes(), 3)
+                    .iter()
+                    .map(Field::number)
+                    .sum()
+            }
             _ => {}
         }
     }
@@ -247,12 +286,18 @@ fn read_span(bytes: &[u8]) -> Span {
 fn attributes(bytes: &[u8], number: u64) -> BTreeMap<String, String> {
     let attribute = |pair: Field<'_>| {
         let key = fields_numbered(pair.bytes(), 1)[0].text();
-        let value = fields_numbered(pair.bytes(), 2).iter().flat_map(|value| fields(value.bytes())).next();
+        let value = fields_numbered(pair.bytes(), 2)
+            .iter()
+            .flat_map(|value| fields(value.bytes()))
+            .next();
         let value = value.map_or_else(String::new, |(_, field)| match field {
             Field::Number(number) => number.to_string(),
             Field::Bytes(_) => field.text(),
         });
         (key, value)
     };
-    fields_numbered(bytes, number).into_iter().map(attribute).collect()
+    fields_numbered(bytes, number)
+        .into_iter()
+        .map(attribute)
+        .collect()
 }

@@ -18,21 +18,39 @@ const REQUESTS: usize = 40;
 
 fn metric(proxy: &Proxy, series: &str) -> u64 {
     let text = proxy.admin_get("/metrics").text();
-    let line = text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
-    line.unwrap_or_else(|| panic!("no {series} in {text}")).parse::<f64>().unwrap() as u64
+    let line = text
+        .lines()
+        .find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    line.unwrap_or_else(|| panic!("no {series} in {text}"))
+        .parse::<f64>()
+        .unwrap() as u64
 }
 
 /// Returns the numbers of spans exported and not delivered.
 fn counts(proxy: &Proxy) -> [u64; 2] {
-    ["oncegate_spans_exported_total", "oncegate_spans_dropped_total{reason=\"not-delivered\"}"]
-        .map(|series| metric(proxy, series))
+    [
+        "oncegate_spans_exported_total",
+        "oncegate_spans_dropped_total{reason=\"not-delivered\"}",
+    ]
+    .map(|series| metric(proxy, series))
 }
 
 /// Sends `REQUESTS` concurrent requests and asserts that exporting does not delay them.
 fn send_requests(proxy: &Proxy) {
     let started = Instant::now();
-    parallel(REQUESTS, |number| drop(proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed").text()));
-    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+    parallel(REQUESTS, |number| {
+        drop(
+            proxy
+                .send(&Req::pay(&format!("k{number}")))
+                .expect(201, "", "executed")
+                .text(),
+        )
+    });
+    assert!(
+        started.elapsed() < Duration::from_secs(8),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 const TOTAL_SPANS: u64 = SPANS_PER_REQUEST * REQUESTS as u64;
@@ -40,13 +58,23 @@ const TOTAL_SPANS: u64 = SPANS_PER_REQUEST * REQUESTS as u64;
 #[test]
 fn unreachable_collector_drops_spans_and_logs_once() {
     let upstream = Upstream::payments();
-    let mut proxy = proxy_exporting_to(&upstream, &format!("http://127.0.0.1:{}", refused_port())).start();
+    let mut proxy =
+        proxy_exporting_to(&upstream, &format!("http://127.0.0.1:{}", refused_port())).start();
     send_requests(&proxy);
-    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS]);
+    proxy.wait_until("all spans are dropped", || {
+        counts(&proxy) == [0, TOTAL_SPANS]
+    });
     proxy.send(&Req::pay("again")).expect(201, "", "executed");
-    proxy.wait_until("the new spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS + SPANS_PER_REQUEST]);
+    proxy.wait_until("the new spans are dropped", || {
+        counts(&proxy) == [0, TOTAL_SPANS + SPANS_PER_REQUEST]
+    });
     proxy.wait_log_text("spans were dropped");
-    assert_eq!(proxy.log_count("spans were dropped"), 1, "{}", proxy.log_text());
+    assert_eq!(
+        proxy.log_count("spans were dropped"),
+        1,
+        "{}",
+        proxy.log_text()
+    );
     proxy.wait_log_text("cannot connect: Connection refused");
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
@@ -60,13 +88,20 @@ fn unresponsive_collector_delays_neither_requests_nor_shutdown() {
         .env("OTEL_EXPORTER_OTLP_TIMEOUT", "300");
     let mut proxy = proxy.start();
     send_requests(&proxy);
-    proxy.wait_until("an export times out", || matches!(counts(&proxy), [0, undelivered] if undelivered > 0));
+    proxy.wait_until(
+        "an export times out",
+        || matches!(counts(&proxy), [0, undelivered] if undelivered > 0),
+    );
     // Shutdown waits only for the final flush timeout.
     proxy.send(&Req::pay("last")).expect(201, "", "executed");
     let started = Instant::now();
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
-    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(8),
+        "{:?}",
+        started.elapsed()
+    );
 }
 
 #[test]
@@ -77,12 +112,15 @@ fn full_queue_drops_spans() {
         script_latch.wait();
         exchange.respond(200, &[], b"");
     }));
-    let proxy = collector.proxy_for(&upstream).env("OTEL_BSP_MAX_QUEUE_SIZE", "8");
+    let proxy = collector
+        .proxy_for(&upstream)
+        .env("OTEL_BSP_MAX_QUEUE_SIZE", "8");
     let mut proxy = proxy.env("OTEL_EXPORTER_OTLP_TIMEOUT", "600000").start();
     send_requests(&proxy);
     latch.open();
     collector.wait_spans(8);
-    // One batch was in flight and one was queued. A request's own span may end after the client has the response.
+    // One batch was in flight and one was queued. A request's own span may end after the client has
+    // the response.
     assert!(collector.shut_down_and_collect(&mut proxy).len() <= 2 * 8 + REQUESTS);
     assert_eq!(upstream.executions_total(), REQUESTS);
 }
@@ -92,12 +130,22 @@ fn rejected_export_is_not_retried() {
     let (collector, upstream) = (Collector::with_status(400), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
     send_requests(&proxy);
-    proxy.wait_until("all spans are dropped", || counts(&proxy) == [0, TOTAL_SPANS]);
-    assert_eq!(collector.spans().len() as u64, TOTAL_SPANS, "status 400 must not be retried");
+    proxy.wait_until("all spans are dropped", || {
+        counts(&proxy) == [0, TOTAL_SPANS]
+    });
+    assert_eq!(
+        collector.spans().len() as u64,
+        TOTAL_SPANS,
+        "status 400 must not be retried"
+    );
     proxy.wait_log_text("status code: 400");
-    collector.0.set_script(Script::on_request(|exchange| exchange.respond(200, &[], b"")));
+    collector.0.set_script(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"")
+    }));
     proxy.send(&Req::pay("taken")).expect(201, "", "executed");
-    proxy.wait_until("the new spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, TOTAL_SPANS]);
+    proxy.wait_until("the new spans are exported", || {
+        counts(&proxy) == [SPANS_PER_REQUEST, TOTAL_SPANS]
+    });
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -108,8 +156,12 @@ fn export_is_retried_after_503() {
     let mut proxy = collector.proxy_for(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     collector.0.wait_requests(1);
-    collector.0.set_script(Script::on_request(|exchange| exchange.respond(200, &[], b"")));
-    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST, 0]);
+    collector.0.set_script(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"")
+    }));
+    proxy.wait_until("all spans are exported", || {
+        counts(&proxy) == [SPANS_PER_REQUEST, 0]
+    });
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -119,13 +171,19 @@ fn collector_connection_is_reused_and_reopened() {
     let (collector, upstream) = (Collector::start(), Upstream::payments());
     let mut proxy = collector.proxy_for(&upstream).start();
     for number in 1..=3 {
-        proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
-        proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * number, 0]);
+        proxy
+            .send(&Req::pay(&format!("k{number}")))
+            .expect(201, "", "executed");
+        proxy.wait_until("all spans are exported", || {
+            counts(&proxy) == [SPANS_PER_REQUEST * number, 0]
+        });
     }
     assert_eq!(collector.0.connections(), 1);
     collector.0.close_idle();
     proxy.send(&Req::pay("k9")).expect(201, "", "executed");
-    proxy.wait_until("all spans are exported", || counts(&proxy) == [SPANS_PER_REQUEST * 4, 0]);
+    proxy.wait_until("all spans are exported", || {
+        counts(&proxy) == [SPANS_PER_REQUEST * 4, 0]
+    });
     assert_eq!(collector.0.connections(), 2);
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);

@@ -1,4 +1,5 @@
-//! Tests exporter configuration through `telemetry.otlp_endpoint` and the `OTEL_*` variables, which take precedence.
+//! Tests exporter configuration through `telemetry.otlp_endpoint` and the `OTEL_*` variables, which
+//! take precedence.
 
 use crate::{
     collector::{Collector, names, proxy_exporting_to},
@@ -19,9 +20,12 @@ fn proxy_with_unreachable_endpoint(upstream: &Upstream) -> ProxyBuilder {
 
 #[test]
 fn traces_variables_override_general_ones() {
-    let (collector, other, upstream) = (Collector::start(), Collector::start(), Upstream::payments());
+    let (collector, other, upstream) =
+        (Collector::start(), Collector::start(), Upstream::payments());
     let base = format!("{}/base/", collector.0.url());
-    let mut proxy = proxy_with_unreachable_endpoint(&upstream).env("OTEL_EXPORTER_OTLP_ENDPOINT", &base).start();
+    let mut proxy = proxy_with_unreachable_endpoint(&upstream)
+        .env("OTEL_EXPORTER_OTLP_ENDPOINT", &base)
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     collector.shut_down_and_collect(&mut proxy);
     assert_eq!(collector.requests()[0].target, "/base/v1/traces");
@@ -31,7 +35,10 @@ fn traces_variables_override_general_ones() {
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", &base)
         .env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", &endpoint)
         .env("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=general")
-        .env("OTEL_EXPORTER_OTLP_TRACES_HEADERS", "x-tenant=t%201,authorization=Bearer abc");
+        .env(
+            "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
+            "x-tenant=t%201,authorization=Bearer abc",
+        );
     let already = collector.requests().len();
     let mut proxy = proxy.start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -39,9 +46,19 @@ fn traces_variables_override_general_ones() {
     assert_eq!(collector.requests().len(), already);
     let export = &other.requests()[0];
     assert_eq!(export.target, "/just/here?token=t");
-    assert_eq!((export.header("x-tenant"), export.header("authorization")), (Some("t 1"), Some("Bearer abc")));
-    assert_eq!(export.header("host"), Some(other.0.address().to_string().as_str()));
-    assert_eq!(proxy.log_count("token=t"), 0, "the endpoint's path and query may contain secrets");
+    assert_eq!(
+        (export.header("x-tenant"), export.header("authorization")),
+        (Some("t 1"), Some("Bearer abc"))
+    );
+    assert_eq!(
+        export.header("host"),
+        Some(other.0.address().to_string().as_str())
+    );
+    assert_eq!(
+        proxy.log_count("token=t"),
+        0,
+        "the endpoint's path and query may contain secrets"
+    );
 }
 
 #[test]
@@ -51,9 +68,22 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
         .env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.0.url())
         .env("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "")
         .env("OTEL_SERVICE_NAME", "payments-proxy")
-        .env("OTEL_RESOURCE_ATTRIBUTES", "service.name=another,deployment.environment.name=test");
+        .env(
+            "OTEL_RESOURCE_ATTRIBUTES",
+            "service.name=another,deployment.environment.name=test",
+        );
     let url = upstream.url();
-    let args = ["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--store", "memory:"];
+    let args = [
+        "run",
+        "--upstream",
+        &url,
+        "--listen",
+        "127.0.0.1:0",
+        "--admin",
+        "127.0.0.1:0",
+        "--store",
+        "memory:",
+    ];
     let mut proxy = Proxy::spawn_with(&config, &args);
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -66,20 +96,41 @@ fn environment_alone_enables_export_and_empty_values_are_ignored() {
 #[test]
 fn disabled_export_leaves_trace_headers_unchanged() {
     let upstream = Upstream::payments();
-    for (name, value) in [("OTEL_SDK_DISABLED", "TRUE"), ("OTEL_TRACES_EXPORTER", "none"), ("", "")] {
+    for (name, value) in [
+        ("OTEL_SDK_DISABLED", "TRUE"),
+        ("OTEL_TRACES_EXPORTER", "none"),
+        ("", ""),
+    ] {
         let collector = Collector::start();
         let mut proxy = match name {
             "" => Proxy::builder(&upstream),
-            name => {
-                collector.proxy_for(&upstream).env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.0.url()).env(name, value)
-            }
+            name => collector
+                .proxy_for(&upstream)
+                .env("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.0.url())
+                .env(name, value),
         };
-        proxy.environment.push(("OTEL_BSP_SCHEDULE_DELAY".to_owned(), "10".to_owned()));
+        proxy
+            .environment
+            .push(("OTEL_BSP_SCHEDULE_DELAY".to_owned(), "10".to_owned()));
         let mut proxy = proxy.start();
-        proxy.send(&Req::pay("k1").header("traceparent", TRACEPARENT)).expect(201, "", "executed");
-        assert_eq!(upstream.last_request().headers("traceparent"), [TRACEPARENT], "{name}");
-        assert!(!proxy.admin_get("/metrics").text().contains("oncegate_spans"));
-        assert!(collector.shut_down_and_collect(&mut proxy).is_empty(), "{name}");
+        proxy
+            .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
+            .expect(201, "", "executed");
+        assert_eq!(
+            upstream.last_request().headers("traceparent"),
+            [TRACEPARENT],
+            "{name}"
+        );
+        assert!(
+            !proxy
+                .admin_get("/metrics")
+                .text()
+                .contains("oncegate_spans")
+        );
+        assert!(
+            collector.shut_down_and_collect(&mut proxy).is_empty(),
+            "{name}"
+        );
     }
 }
 
@@ -93,14 +144,30 @@ fn sampler_is_read_from_the_environment() {
         ("parentbased_traceidratio", "1", 1, 1),
     ] {
         let collector = Collector::start();
-        let proxy = collector.proxy_for(&upstream).env("OTEL_TRACES_SAMPLER", sampler);
+        let proxy = collector
+            .proxy_for(&upstream)
+            .env("OTEL_TRACES_SAMPLER", sampler);
         let mut proxy = proxy.env("OTEL_TRACES_SAMPLER_ARG", argument).start();
-        proxy.send(&Req::pay("k1").header("traceparent", TRACEPARENT)).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay("k1").header("traceparent", TRACEPARENT))
+            .expect(201, "", "executed");
         proxy.send(&Req::pay("k2")).expect(201, "", "executed");
         let flag = if root == 1 { "-01" } else { "-00" };
-        assert!(upstream.last_request().header("traceparent").unwrap().ends_with(flag), "{sampler}");
+        assert!(
+            upstream
+                .last_request()
+                .header("traceparent")
+                .unwrap()
+                .ends_with(flag),
+            "{sampler}"
+        );
         let spans = collector.shut_down_and_collect(&mut proxy);
-        assert_eq!(spans.len(), 4 * (sampled + root), "{sampler}: {:?}", names(&spans));
+        assert_eq!(
+            spans.len(),
+            4 * (sampled + root),
+            "{sampler}: {:?}",
+            names(&spans)
+        );
     }
 }
 
@@ -111,26 +178,39 @@ fn tls_collector_must_be_trusted() {
     let collector = Collector::over_tls(authority.server_config("server", &["http/1.1"], false));
     let trusting = proxy_exporting_to(&upstream, &collector.0.https_url());
     let ca = authority.path("ca.crt").display().to_string();
-    let mut proxy = trusting.clone().env("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca).start();
+    let mut proxy = trusting
+        .clone()
+        .env("OTEL_EXPORTER_OTLP_CERTIFICATE", &ca)
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(collector.shut_down_and_collect(&mut proxy).len(), 4);
 
     let other = TestCa::new();
     let untrusted_ca = other.path("ca.crt").display().to_string();
     let short_timeout = trusting.env("OTEL_EXPORTER_OTLP_TIMEOUT", "2000");
-    let mut proxy = short_timeout.env("OTEL_EXPORTER_OTLP_CERTIFICATE", &untrusted_ca).start();
+    let mut proxy = short_timeout
+        .env("OTEL_EXPORTER_OTLP_CERTIFICATE", &untrusted_ca)
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.wait_log_text("the TLS handshake failed: invalid peer certificate");
-    assert_eq!(collector.shut_down_and_collect(&mut proxy).len(), 4, "spans were sent to an untrusted collector");
+    assert_eq!(
+        collector.shut_down_and_collect(&mut proxy).len(),
+        4,
+        "spans were sent to an untrusted collector"
+    );
 }
 
 #[test]
 fn reload_switches_endpoint_without_losing_spans() {
     let (one, other, upstream) = (Collector::start(), Collector::start(), Upstream::payments());
-    let config = one.proxy_for(&upstream).env("OTEL_BSP_SCHEDULE_DELAY", "600000");
+    let config = one
+        .proxy_for(&upstream)
+        .env("OTEL_BSP_SCHEDULE_DELAY", "600000");
     let mut proxy = config.start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    config.set("telemetry", &format!("otlp_endpoint = {:?}", other.0.url())).write();
+    config
+        .set("telemetry", &format!("otlp_endpoint = {:?}", other.0.url()))
+        .write();
     proxy.sighup();
     proxy.wait_event("reloaded");
     one.wait_spans(4);
@@ -143,13 +223,41 @@ fn reload_switches_endpoint_without_losing_spans() {
 fn invalid_variables_are_logged_and_not_fatal() {
     let upstream = Upstream::payments();
     for (name, value, message) in [
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317", "the endpoint must be an http or https URL"),
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://u:canary@127.0.0.1:4318", "use OTEL_EXPORTER_OTLP_HEADERS"),
-        ("OTEL_EXPORTER_OTLP_CERTIFICATE", "/nonexistent/ca.crt", "cannot read /nonexistent/ca.crt"),
-        ("OTEL_EXPORTER_OTLP_PROTOCOL", "grpc", "only http/protobuf is supported"),
-        ("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip", "compression is not supported"),
-        ("OTEL_BSP_MAX_QUEUE_SIZE", "99999999999999", "ignoring OTEL_BSP_MAX_QUEUE_SIZE"),
-        ("OTEL_BSP_SCHEDULE_DELAY", "0", "ignoring OTEL_BSP_SCHEDULE_DELAY"),
+        (
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            "collector:4317",
+            "the endpoint must be an http or https URL",
+        ),
+        (
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            "http://u:canary@127.0.0.1:4318",
+            "use OTEL_EXPORTER_OTLP_HEADERS",
+        ),
+        (
+            "OTEL_EXPORTER_OTLP_CERTIFICATE",
+            "/nonexistent/ca.crt",
+            "cannot read /nonexistent/ca.crt",
+        ),
+        (
+            "OTEL_EXPORTER_OTLP_PROTOCOL",
+            "grpc",
+            "only http/protobuf is supported",
+        ),
+        (
+            "OTEL_EXPORTER_OTLP_COMPRESSION",
+            "gzip",
+            "compression is not supported",
+        ),
+        (
+            "OTEL_BSP_MAX_QUEUE_SIZE",
+            "99999999999999",
+            "ignoring OTEL_BSP_MAX_QUEUE_SIZE",
+        ),
+        (
+            "OTEL_BSP_SCHEDULE_DELAY",
+            "0",
+            "ignoring OTEL_BSP_SCHEDULE_DELAY",
+        ),
     ] {
         let collector = Collector::start();
         let mut proxy = collector.proxy_for(&upstream).env(name, value).start();
@@ -158,8 +266,16 @@ fn invalid_variables_are_logged_and_not_fatal() {
         assert_eq!(proxy.log_count("canary"), 0);
         proxy.sigterm();
         assert_eq!(proxy.wait_exit(DEADLINE), 0);
-        let still_exports = !["OTEL_EXPORTER_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_CERTIFICATE"].contains(&name);
-        assert_eq!(collector.spans().len(), if still_exports { 4 } else { 0 }, "{name}");
+        let still_exports = ![
+            "OTEL_EXPORTER_OTLP_ENDPOINT",
+            "OTEL_EXPORTER_OTLP_CERTIFICATE",
+        ]
+        .contains(&name);
+        assert_eq!(
+            collector.spans().len(),
+            if still_exports { 4 } else { 0 },
+            "{name}"
+        );
     }
 }
 
@@ -171,14 +287,30 @@ fn invalid_endpoint_is_reported_with_its_location() {
         ("https://collector.example/otlp", None),
         ("", None),
         ("127.0.0.1:4318", Some("invalid OTLP/HTTP endpoint URL")),
-        ("grpc://127.0.0.1:4317", Some("invalid OTLP/HTTP endpoint URL")),
-        ("http://a:b@127.0.0.1:4318", Some("must not contain a user or password")),
+        (
+            "grpc://127.0.0.1:4317",
+            Some("invalid OTLP/HTTP endpoint URL"),
+        ),
+        (
+            "http://a:b@127.0.0.1:4318",
+            Some("must not contain a user or password"),
+        ),
     ] {
-        let text = format!("[upstream]\nurl = \"http://127.0.0.1:9000\"\n[telemetry]\notlp_endpoint = {endpoint:?}\n");
+        let text = format!(
+            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[telemetry]\n\
+             otlp_endpoint = {endpoint:?}\n"
+        );
         std::fs::write(dir.path().join("c.toml"), text).unwrap();
         let output = run_cli_in(dir.path(), &["check", "c.toml"]);
-        assert_eq!(output.code, if error.is_some() { 78 } else { 0 }, "{endpoint}: {output:?}");
+        assert_eq!(
+            output.code,
+            if error.is_some() { 78 } else { 0 },
+            "{endpoint}: {output:?}"
+        );
         let shown = format!("{}{}", output.stdout, output.stderr);
-        assert!(error.is_none_or(|error| shown.contains(error) && shown.contains("c.toml:4:17")), "{shown}");
+        assert!(
+            error.is_none_or(|error| shown.contains(error) && shown.contains("c.toml:4:17")),
+            "{shown}"
+        );
     }
 }

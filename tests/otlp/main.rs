@@ -2,7 +2,10 @@
 //!
 //! These tests need a binary built with the `otlp` feature. `tests/run` builds one.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 

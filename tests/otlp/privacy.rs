@@ -31,7 +31,10 @@ fn request_and_response_data_is_not_exported() {
         }
         exchange.respond(
             201,
-            &[("Set-Cookie", "canary-response"), ("X-Response", "canary-response")],
+            &[
+                ("Set-Cookie", "canary-response"),
+                ("X-Response", "canary-response"),
+            ],
             b"canary-response",
         );
     }));
@@ -45,21 +48,33 @@ fn request_and_response_data_is_not_exported() {
             .header("User-Agent", "canary-agent")
             .header("X-Request-Id", "canary-agent")
             .header("tracestate", "canary=canary-agent")
-            .header("traceparent", "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")
+            .header(
+                "traceparent",
+                "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
+            )
             .key(&format!("canary-key-{number}"))
             .body("{\"card\":\"canary-body\"}")
     };
     proxy.send(&request("POST", 1)).expect(201, "", "executed");
     proxy.send(&request("POST", 1)).expect(201, "", "replayed");
-    proxy.send(&request("POST", 1).body("canary-body-2")).expect(422, "key-reused", "mismatch");
-    proxy.send(&request("POST", 2)).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request("CANARY-METHOD", 3)).expect(201, "", "executed");
+    proxy
+        .send(&request("POST", 1).body("canary-body-2"))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&request("POST", 2))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request("CANARY-METHOD", 3))
+        .expect(201, "", "executed");
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4 + 2 + 2 + 4 + 4, "{:?}", names(&spans));
     let sent = collector.0.bytes();
     assert!(find(&sent, b"POST items").is_some() && find(&sent, b"HTTP items").is_some());
     for canary in CANARIES.into_iter().chain(["CANARY"]) {
-        assert!(find(&sent, canary.as_bytes()).is_none(), "{canary} is exported");
+        assert!(
+            find(&sent, canary.as_bytes()).is_none(),
+            "{canary} is exported"
+        );
     }
 }
 
@@ -73,6 +88,11 @@ fn trace_id_equal_to_the_idempotency_key_is_replaced() {
         .expect(201, "", "executed");
     let spans = collector.shut_down_and_collect(&mut proxy);
     assert_eq!(spans.len(), 4, "{:?}", names(&spans));
-    assert!(spans.iter().all(|span| span.trace != KEY && span.trace == spans[0].trace), "{spans:#?}");
+    assert!(
+        spans
+            .iter()
+            .all(|span| span.trace != KEY && span.trace == spans[0].trace),
+        "{spans:#?}"
+    );
     assert_eq!(proxy.log_count(KEY), 0, "{}", proxy.log_text());
 }

@@ -1,4 +1,5 @@
-//! A replay's span links to the span of the original execution. The stored trace context is never sent to clients.
+//! A replay's span links to the span of the original execution. The stored trace context is never
+//! sent to clients.
 
 use crate::{
     collector::{Collector, Span, proxy_exporting_to, span_named},
@@ -15,7 +16,11 @@ use crate::{
 fn server_span(spans: &[Span], outcome: &str) -> Span {
     let found: Vec<_> = spans
         .iter()
-        .filter(|span| span.attributes.get("oncegate.outcome").is_some_and(|value| value == outcome))
+        .filter(|span| {
+            span.attributes
+                .get("oncegate.outcome")
+                .is_some_and(|value| value == outcome)
+        })
         .collect();
     assert_eq!(found.len(), 1, "{outcome}: {spans:#?}");
     found[0].clone()
@@ -35,7 +40,10 @@ fn replay_links(backend: &Backend) {
     proxy.restart();
     let again = proxy.send(&Req::pay("k1"));
     again.expect(201, "", "replayed");
-    assert_eq!((again.header("Idempotent-Replayed"), &again.body), (Some("true"), &first.body));
+    assert_eq!(
+        (again.header("Idempotent-Replayed"), &again.body),
+        (Some("true"), &first.body)
+    );
     let spans = collector.shut_down_and_collect(&mut proxy);
     let replayed = server_span(&spans, "replayed");
     assert_ne!(replayed.trace, executed.trace);
@@ -55,7 +63,10 @@ fn encrypted_record_stores_its_trace_context() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     let spans = collector.shut_down_and_collect(&mut proxy);
-    let (executed, replayed) = (server_span(&spans, "executed"), server_span(&spans, "replayed"));
+    let (executed, replayed) = (
+        server_span(&spans, "executed"),
+        server_span(&spans, "replayed"),
+    );
     assert_eq!(replayed.links, [(executed.trace, executed.id)]);
 }
 
@@ -69,14 +80,28 @@ fn records_are_compatible_with_and_without_export() {
         action(&proxy);
         collector.shut_down_and_collect(&mut proxy)
     };
-    run(&tracing, &|proxy| drop(proxy.send(&Req::pay("traced")).expect(201, "", "executed").text()));
+    run(&tracing, &|proxy| {
+        drop(
+            proxy
+                .send(&Req::pay("traced"))
+                .expect(201, "", "executed")
+                .text(),
+        )
+    });
     run(&untraced, &|proxy| {
         let replay = proxy.send(&Req::pay("traced"));
         replay.expect(201, "", "replayed");
         assert_eq!(replay.headers("Idempotent-Replayed"), ["true"]);
         proxy.send(&Req::pay("silent")).expect(201, "", "executed");
     });
-    let spans = run(&tracing, &|proxy| drop(proxy.send(&Req::pay("silent")).expect(201, "", "replayed").text()));
+    let spans = run(&tracing, &|proxy| {
+        drop(
+            proxy
+                .send(&Req::pay("silent"))
+                .expect(201, "", "replayed")
+                .text(),
+        )
+    });
     assert!(server_span(&spans, "replayed").links.is_empty());
 }
 
@@ -87,20 +112,36 @@ fn stored_trace_context_cannot_be_leaked_or_forged() {
         Upstream::start(Script::on_request(|exchange| {
             exchange.execute();
             let forged = "00-aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa-bbbbbbbbbbbbbbbb-01";
-            exchange.respond(201, &[("Idempotent-Replayed", forged), ("traceparent", forged)], b"paid");
+            exchange.respond(
+                201,
+                &[("Idempotent-Replayed", forged), ("traceparent", forged)],
+                b"paid",
+            );
         })),
     );
     let keep = "replay = { keep_headers = [\"traceparent\"] }";
-    let mut proxy = proxy_exporting_to(&upstream, &collector.0.url()).defaults(keep).start();
+    let mut proxy = proxy_exporting_to(&upstream, &collector.0.url())
+        .defaults(keep)
+        .start();
     let first = proxy.send(&Req::pay("k1"));
     first.expect(201, "", "executed");
     assert!(!first.has_header("Idempotent-Replayed"));
     let again = proxy.send(&Req::pay("k1"));
     again.expect(201, "", "replayed");
     assert_eq!(again.headers("Idempotent-Replayed"), ["true"]);
-    assert_eq!(again.headers("traceparent").len(), 1, "only the upstream's header, which keep_headers preserves");
+    assert_eq!(
+        again.headers("traceparent").len(),
+        1,
+        "only the upstream's header, which keep_headers preserves"
+    );
     let spans = collector.shut_down_and_collect(&mut proxy);
     let executed = server_span(&spans, "executed");
-    assert_eq!(server_span(&spans, "replayed").links, [(executed.trace, executed.id)]);
-    assert_eq!(span_named(&spans, "finish").get("oncegate.finish"), "executed");
+    assert_eq!(
+        server_span(&spans, "replayed").links,
+        [(executed.trace, executed.id)]
+    );
+    assert_eq!(
+        span_named(&spans, "finish").get("oncegate.finish"),
+        "executed"
+    );
 }

@@ -1,5 +1,5 @@
-//! Several clients retry the same keys on two instances, while Redis connections break, instances are suspended and the
-//! upstream drops responses. No key may execute twice.
+//! Several clients retry the same keys on two instances, while Redis connections break, instances
+//! are suspended and the upstream drops responses. No key may execute twice.
 
 use std::{
     collections::HashSet,
@@ -26,7 +26,8 @@ struct Random(u64);
 
 impl Random {
     fn new(seed: u64) -> Self {
-        let chosen = std::env::var("ONCEGATE_SOAK_SEED").map_or(0, |seed| seed.parse::<u64>().unwrap());
+        let chosen =
+            std::env::var("ONCEGATE_SOAK_SEED").map_or(0, |seed| seed.parse::<u64>().unwrap());
         Self(seed ^ chosen.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
@@ -52,7 +53,10 @@ fn unreliable_upstream() -> Script {
             7 => exchange.respond(429, &[("Retry-After", "1")], b""),
             _ => {
                 exchange.execute();
-                let body = format!("{} was request {number}", exchange.request.header("idempotency-key").unwrap());
+                let body = format!(
+                    "{} was request {number}",
+                    exchange.request.header("idempotency-key").unwrap()
+                );
                 exchange.respond(201, &[], body.as_bytes());
             }
         }
@@ -62,8 +66,12 @@ fn unreliable_upstream() -> Script {
 /// Injects and clears random faults until `stop` is set.
 fn inject_faults(relay: &[FaultRelay; 2], proxies: &[Proxy; 2], stop: &Watched<bool>) {
     let mut random = Random::new(0x2545_f491_4f6c_dd1d);
-    let pause =
-        |millis: usize| stop.wait_for(Duration::from_millis(millis as u64), |stop| stop.then_some(())).is_some();
+    let pause = |millis: usize| {
+        stop.wait_for(Duration::from_millis(millis as u64), |stop| {
+            stop.then_some(())
+        })
+        .is_some()
+    };
     loop {
         let target = random.below(2);
         let network = &relay[target];
@@ -114,7 +122,11 @@ fn retry_until_final(proxies: &[Proxy; 2], key: &str, random: &mut Random) -> Op
     let deadline = Instant::now() + DEADLINE;
     loop {
         let response = proxies[random.below(2)].send(&request);
-        match (response.status, response.problem_type().as_str(), response.idempotency_status()) {
+        match (
+            response.status,
+            response.problem_type().as_str(),
+            response.idempotency_status(),
+        ) {
             (201, "", "executed" | "replayed" | "unrecorded") => return Some(response.text()),
             // The owner may still store a late response.
             (409 | 502, "outcome-unknown", "unknown") => return None,
@@ -122,7 +134,11 @@ fn retry_until_final(proxies: &[Proxy; 2], key: &str, random: &mut Random) -> Op
             (503, "store-unavailable", "not-executed") => {}
             other => panic!("{key}: {other:?}"),
         }
-        assert!(Instant::now() < deadline, "timed out retrying {key}; last response: {:?}", response.summary());
+        assert!(
+            Instant::now() < deadline,
+            "timed out retrying {key}; last response: {:?}",
+            response.summary()
+        );
         thread::sleep(Duration::from_millis(5 + random.below(20) as u64));
     }
 }
@@ -144,7 +160,9 @@ fn contended_keys_execute_once_under_faults() {
         let injector = scope.spawn(|| inject_faults(&relay, &proxies, &stop));
         let results = parallel(CLIENTS, |client| {
             let mut random = Random::new(0x5851_f42d_4c95_7f2d ^ (client as u64 + 1));
-            (0..KEYS).map(|key| retry_until_final(&proxies, &format!("k{key}"), &mut random)).collect()
+            (0..KEYS)
+                .map(|key| retry_until_final(&proxies, &format!("k{key}"), &mut random))
+                .collect()
         });
         stop.update(|stop| *stop = true);
         injector.join().unwrap();
@@ -153,17 +171,33 @@ fn contended_keys_execute_once_under_faults() {
     let mut known = 0;
     for key in 0..KEYS {
         let name = format!("k{key}");
-        assert!(upstream.executions(&name) <= 1, "{name} was executed {} times", upstream.executions(&name));
-        let responses: HashSet<&String> = results.iter().filter_map(|client| client[key].as_ref()).collect();
-        assert!(responses.len() <= 1, "{name} has differing responses: {responses:?}");
+        assert!(
+            upstream.executions(&name) <= 1,
+            "{name} was executed {} times",
+            upstream.executions(&name)
+        );
+        let responses: HashSet<&String> = results
+            .iter()
+            .filter_map(|client| client[key].as_ref())
+            .collect();
+        assert!(
+            responses.len() <= 1,
+            "{name} has differing responses: {responses:?}"
+        );
         known += responses.len();
         assert!(responses.is_empty() || upstream.executions(&name) == 1);
-        // After the faults, both instances replay the response, even if it was first sent as `unrecorded`.
+        // After the faults, both instances replay the response, even if it was first sent as
+        // `unrecorded`.
         if let Some(response) = responses.iter().next() {
             for proxy in &proxies {
-                proxy.wait_until(&format!("{name} is replayed"), || proxy.send(&Req::pay(&name)).text() == **response);
+                proxy.wait_until(&format!("{name} is replayed"), || {
+                    proxy.send(&Req::pay(&name)).text() == **response
+                });
             }
         }
     }
-    assert!(known >= KEYS / 2, "insufficient coverage: only {known} of {KEYS} operations have a known outcome");
+    assert!(
+        known >= KEYS / 2,
+        "insufficient coverage: only {known} of {KEYS} operations have a known outcome"
+    );
 }

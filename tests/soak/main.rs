@@ -1,8 +1,12 @@
-//! Soak tests: check the at-most-once guarantee under sustained load and random faults. They need Redis.
+//! Soak tests: check the at-most-once guarantee under sustained load and random faults. They need
+//! Redis.
 //!
 //! `tests/run soak` runs a short version, and `tests/soak/run` runs them at full scale.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 

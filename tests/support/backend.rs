@@ -34,7 +34,8 @@ impl Backend {
         Self::Redis(RedisServer::start())
     }
 
-    /// Returns the value for `store.url`. The embedded store's path is relative to the config directory.
+    /// Returns the value for `store.url`. The embedded store's path is relative to the config
+    /// directory.
     pub fn url(&self) -> String {
         match self {
             Self::Memory => "memory:".to_owned(),
@@ -49,8 +50,8 @@ impl Backend {
         Proxy::builder(upstream).store(&self.url())
     }
 
-    /// Like `proxy`, but the claims of a killed process end soon. Only a server needs a short lease for that, and with
-    /// it a short store timeout. On the other stores, a restart ends all claims.
+    /// Like `proxy`, but the claims of a killed process end soon. Only a server needs a short lease
+    /// for that, and with it a short store timeout. On the other stores, a restart ends all claims.
     pub fn proxy_to_kill(&self, upstream: &Upstream) -> ProxyBuilder {
         match self {
             Self::Memory | Self::Embedded => self.proxy(upstream),
@@ -78,12 +79,19 @@ impl Backend {
 
     /// Returns the value for `store.url` that connects through a relay to [`Self::address`].
     pub fn url_through(&self, relay: &FaultRelay) -> String {
-        self.url().replace(&format!(":{}/", on_server!(self.port())), &format!(":{}/", relay.address().port()))
+        self.url().replace(
+            &format!(":{}/", on_server!(self.port())),
+            &format!(":{}/", relay.address().port()),
+        )
     }
 
     /// Returns bytes that match the write of a claim on the default route, for a [`FaultRelay`].
     pub fn claim_pattern(&self) -> &'static [u8] {
-        if matches!(self, Self::Postgres(_)) { postgres::CLAIM } else { b"_defaults" }
+        if matches!(self, Self::Postgres(_)) {
+            postgres::CLAIM
+        } else {
+            b"_defaults"
+        }
     }
 
     pub fn pause(&self) {
@@ -103,8 +111,8 @@ impl Backend {
     }
 }
 
-/// Defines one test per store. `each_store!(name => function;)` expands to tests such as `name::memory`, each of which
-/// calls `fn function(backend: &Backend)`.
+/// Defines one test per store. `each_store!(name => function;)` expands to tests such as
+/// `name::memory`, each of which calls `fn function(backend: &Backend)`.
 ///
 /// The `tier_stores!` macro in the test binary's `main.rs` selects the stores.
 #[macro_export]
@@ -122,7 +130,8 @@ macro_rules! each_durable_store {
     )+};
 }
 
-/// Like `each_store!`, for an explicit list of stores: `on_stores!([embedded, redis], name => function)`.
+/// Like `each_store!`, for an explicit list of stores:
+/// `on_stores!([embedded, redis], name => function)`.
 #[macro_export]
 macro_rules! on_stores {
     ([$($store:ident),+], $name:ident => $body:ident) => {

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use super::http1::{Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket, values};
+use super::http1::{
+    Address, DEADLINE, Framing, Head, Headers, MessageReader, ReadBody, Socket, values,
+};
 
 /// The default `Host` of test requests.
 pub const HOST: &str = "api.test";
@@ -40,10 +42,13 @@ impl Req {
 
     /// Builds a POST with a small JSON body.
     pub fn post(target: &str) -> Self {
-        Self::new("POST", target).header("Content-Type", "application/json").body(r#"{"amount":1}"#)
+        Self::new("POST", target)
+            .header("Content-Type", "application/json")
+            .body(r#"{"amount":1}"#)
     }
 
-    /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency key.
+    /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency
+    /// key.
     pub fn pay(key: &str) -> Self {
         Self::post("/pay").auth("a").key(key)
     }
@@ -68,7 +73,8 @@ impl Req {
     }
 
     pub fn auth(self, token: &str) -> Self {
-        self.without("authorization").header("Authorization", &format!("Bearer {token}"))
+        self.without("authorization")
+            .header("Authorization", &format!("Bearer {token}"))
     }
 
     pub fn body(mut self, body: impl Into<Vec<u8>>) -> Self {
@@ -82,7 +88,8 @@ impl Req {
         self
     }
 
-    /// Serializes the request line and headers, adding `Content-Length` or `Transfer-Encoding` as needed.
+    /// Serializes the request line and headers, adding `Content-Length` or `Transfer-Encoding` as
+    /// needed.
     pub fn head_bytes(&self) -> Vec<u8> {
         let mut head = format!("{} {} HTTP/1.1\r\n", self.method, self.target).into_bytes();
         for (name, value) in &self.headers {
@@ -91,13 +98,14 @@ impl Req {
             head.extend(value.chars().map(|c| u8::try_from(u32::from(c)).unwrap()));
             head.extend_from_slice(b"\r\n");
         }
-        let has_framing = self
-            .headers
-            .iter()
-            .any(|(n, _)| n.eq_ignore_ascii_case("content-length") || n.eq_ignore_ascii_case("transfer-encoding"));
+        let has_framing = self.headers.iter().any(|(n, _)| {
+            n.eq_ignore_ascii_case("content-length") || n.eq_ignore_ascii_case("transfer-encoding")
+        });
         if self.chunked {
             head.extend_from_slice(b"Transfer-Encoding: chunked\r\n");
-        } else if !has_framing && (!self.body.is_empty() || self.method == "POST" || self.method == "PATCH") {
+        } else if !has_framing
+            && (!self.body.is_empty() || self.method == "POST" || self.method == "PATCH")
+        {
             head.extend_from_slice(format!("Content-Length: {}\r\n", self.body.len()).as_bytes());
         }
         head.extend_from_slice(b"\r\n");
@@ -127,7 +135,8 @@ impl Req {
         client.response_to(&self.method)
     }
 
-    /// Sends the request on a new connection and returns the connection without reading the response.
+    /// Sends the request on a new connection and returns the connection without reading the
+    /// response.
     pub fn begin(&self, address: &Address) -> Client {
         let mut client = Client::connect(address);
         client.send(&self.bytes());
@@ -162,7 +171,12 @@ impl Response {
     }
 
     pub fn headers_except_date(&self) -> Headers {
-        self.head.headers.iter().filter(|(name, _)| !name.eq_ignore_ascii_case("date")).cloned().collect()
+        self.head
+            .headers
+            .iter()
+            .filter(|(name, _)| !name.eq_ignore_ascii_case("date"))
+            .cloned()
+            .collect()
     }
 
     /// Returns the `Idempotency-Status` header, or an empty string if it is absent.
@@ -182,25 +196,41 @@ impl Response {
         serde_json::from_slice(&self.body).unwrap_or_else(|error| panic!("{error} in {self:?}"))
     }
 
-    /// Returns the problem type without its URN prefix, or an empty string if the body is not a problem document.
+    /// Returns the problem type without its URN prefix, or an empty string if the body is not a
+    /// problem document.
     pub fn problem_type(&self) -> String {
         if self.header("content-type") != Some("application/problem+json") {
             return String::new();
         }
         let kind = self.json()["type"].as_str().unwrap_or_default().to_owned();
-        kind.strip_prefix("urn:oncegate:problem:").unwrap_or(&kind).to_owned()
+        kind.strip_prefix("urn:oncegate:problem:")
+            .unwrap_or(&kind)
+            .to_owned()
     }
 
     /// Returns the status code, problem type and `Idempotency-Status`.
     pub fn summary(&self) -> (u16, String, String) {
-        (self.status, self.problem_type(), self.idempotency_status().to_owned())
+        (
+            self.status,
+            self.problem_type(),
+            self.idempotency_status().to_owned(),
+        )
     }
 
-    /// Asserts the status code, problem type (empty for an upstream response) and `Idempotency-Status`.
+    /// Asserts the status code, problem type (empty for an upstream response) and
+    /// `Idempotency-Status`.
     #[track_caller]
     pub fn expect(&self, status: u16, problem_type: &str, idempotency_status: &str) -> &Self {
-        let expected = (status, problem_type.to_owned(), idempotency_status.to_owned());
-        assert_eq!(self.summary(), expected, "(status, problem, Idempotency-Status) of {self:#?}");
+        let expected = (
+            status,
+            problem_type.to_owned(),
+            idempotency_status.to_owned(),
+        );
+        assert_eq!(
+            self.summary(),
+            expected,
+            "(status, problem, Idempotency-Status) of {self:#?}"
+        );
         self
     }
 }
@@ -213,16 +243,22 @@ pub struct Client {
 
 impl Client {
     pub fn connect(address: &Address) -> Self {
-        let socket = address.connect().unwrap_or_else(|error| panic!("cannot connect to {address:?}: {error}"));
-        Self { reader: MessageReader::new(socket) }
+        let socket = address
+            .connect()
+            .unwrap_or_else(|error| panic!("cannot connect to {address:?}: {error}"));
+        Self {
+            reader: MessageReader::new(socket),
+        }
     }
 
     pub fn from_socket(socket: Socket) -> Self {
-        Self { reader: MessageReader::new(socket) }
+        Self {
+            reader: MessageReader::new(socket),
+        }
     }
 
-    /// Writes `bytes` and returns whether that succeeded. The proxy may legitimately respond and close before the write
-    /// completes.
+    /// Writes `bytes` and returns whether that succeeded. The proxy may legitimately respond and
+    /// close before the write completes.
     pub fn send(&mut self, bytes: &[u8]) -> bool {
         self.reader.socket_mut().write_all(bytes).is_ok()
     }
@@ -256,8 +292,19 @@ impl Client {
                 None => Framing::UntilClose,
             }
         };
-        let ReadBody { bytes, trailers, complete } = self.reader.body(framing);
-        Some(Response { status, head, body: bytes, trailers, complete, interim })
+        let ReadBody {
+            bytes,
+            trailers,
+            complete,
+        } = self.reader.body(framing);
+        Some(Response {
+            status,
+            head,
+            body: bytes,
+            trailers,
+            complete,
+            interim,
+        })
     }
 
     /// Reads the head of the final response and any 1xx responses before it.
@@ -299,7 +346,11 @@ impl Client {
     pub fn expect_closed(&mut self) {
         let (rest, closed) = self.read_to_end();
         assert!(closed, "the proxy did not close the connection");
-        assert!(rest.is_empty(), "unexpected bytes after the response: {:?}", super::http1::latin1(&rest));
+        assert!(
+            rest.is_empty(),
+            "unexpected bytes after the response: {:?}",
+            super::http1::latin1(&rest)
+        );
     }
 
     /// Returns whether the connection stays open and receives no data for `duration`.
@@ -339,7 +390,8 @@ impl Client {
         self.reader.socket().reset_on_close();
     }
 
-    /// Stops recording and returns the buffered bytes and the socket. Use this for very large bodies.
+    /// Stops recording and returns the buffered bytes and the socket. Use this for very large
+    /// bodies.
     pub fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
         self.reader.skip_recording = true;
         (self.reader.take_buffered(), self.reader.socket_mut())
@@ -367,12 +419,17 @@ pub fn parallel<T: Send>(n: usize, job: impl Fn(usize) -> T + Sync) -> Vec<T> {
                 })
             })
             .collect();
-        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
     })
 }
 
 /// Runs `job` on a new thread.
-pub fn in_background<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> thread::JoinHandle<T> {
+pub fn in_background<T: Send + 'static>(
+    job: impl FnOnce() -> T + Send + 'static,
+) -> thread::JoinHandle<T> {
     thread::spawn(job)
 }
 

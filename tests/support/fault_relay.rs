@@ -1,4 +1,5 @@
-//! A TCP relay that injects network faults between oncegate and Redis: disconnects, stalls and lost replies.
+//! A TCP relay that injects network faults between oncegate and Redis: disconnects, stalls and lost
+//! replies.
 
 use std::{
     io::{Read, Write},
@@ -23,10 +24,12 @@ struct State {
     refuse: bool,
     /// The bandwidth of each connection towards the target, in bytes per second.
     request_rate: Option<u32>,
-    /// When a request contains these bytes, its reply is dropped and the connection is closed. Applies once.
+    /// When a request contains these bytes, its reply is dropped and the connection is closed.
+    /// Applies once.
     lose_reply_to: Option<Vec<u8>>,
     lost_replies: usize,
-    /// When a request contains these bytes, it is delayed along with the rest of its connection. Applies once.
+    /// When a request contains these bytes, it is delayed along with the rest of its connection.
+    /// Applies once.
     hold_at: Option<Vec<u8>>,
     holding: bool,
     /// A pattern in requests, and the bytes that the target receives instead.
@@ -48,7 +51,8 @@ pub struct FaultRelay {
     address: SocketAddr,
 }
 
-/// Matches a write that ends a claim by its state and token argument. `EVAL` would also match periodic checks.
+/// Matches a write that ends a claim by its state and token argument. `EVAL` would also match
+/// periodic checks.
 pub const SWAP_SCRIPT: &[u8] = b"\r\n$17\r\nI";
 
 impl FaultRelay {
@@ -56,8 +60,11 @@ impl FaultRelay {
     pub fn start(target: Address) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let address = listener.local_addr().unwrap();
-        let shared =
-            Arc::new(Shared { state: Watched::default(), requests: AtomicUsize::new(0), stopped: AtomicUsize::new(0) });
+        let shared = Arc::new(Shared {
+            state: Watched::default(),
+            requests: AtomicUsize::new(0),
+            stopped: AtomicUsize::new(0),
+        });
         let accepting = Arc::clone(&shared);
         thread::spawn(move || {
             while let Ok((client, _)) = listener.accept() {
@@ -68,7 +75,9 @@ impl FaultRelay {
                     continue;
                 }
                 client.set_nodelay(true).unwrap();
-                let Ok(server) = target.connect() else { continue };
+                let Ok(server) = target.connect() else {
+                    continue;
+                };
                 server.set_read_timeout(None);
                 relay_connection(&accepting, client, server);
             }
@@ -82,12 +91,16 @@ impl FaultRelay {
 
     /// Delays all requests until `restore` is called.
     pub fn stall_requests(&self) {
-        self.shared.state.update(|state| state.stall_requests = true);
+        self.shared
+            .state
+            .update(|state| state.stall_requests = true);
     }
 
     /// Limits each connection to `bytes_per_second` towards the target.
     pub fn throttle_requests(&self, bytes_per_second: u32) {
-        self.shared.state.update(|state| state.request_rate = Some(bytes_per_second));
+        self.shared
+            .state
+            .update(|state| state.request_rate = Some(bytes_per_second));
     }
 
     /// Delays all replies until `restore` is called.
@@ -95,8 +108,8 @@ impl FaultRelay {
         self.shared.state.update(|state| state.stall_replies = true);
     }
 
-    /// Delays the next request containing `pattern`, and later requests on its connection, until `restore` is called.
-    /// Other connections are unaffected.
+    /// Delays the next request containing `pattern`, and later requests on its connection, until
+    /// `restore` is called. Other connections are unaffected.
     pub fn hold_at(&self, pattern: &[u8]) {
         self.shared.state.update(|state| {
             state.hold_at = Some(pattern.to_vec());
@@ -106,13 +119,19 @@ impl FaultRelay {
 
     /// Waits for the request selected by `hold_at` to arrive.
     pub fn wait_held(&self) {
-        let script_latch = self.shared.state.wait_for(DEADLINE, |state| state.holding.then_some(()));
+        let script_latch = self
+            .shared
+            .state
+            .wait_for(DEADLINE, |state| state.holding.then_some(()));
         script_latch.expect("timed out waiting for a request matching the `hold_at` pattern");
     }
 
-    /// Replaces `pattern` in all further requests. A request must arrive in one read and contain it at most once.
+    /// Replaces `pattern` in all further requests. A request must arrive in one read and contain it
+    /// at most once.
     pub fn rewrite_requests(&self, pattern: &[u8], replacement: &[u8]) {
-        self.shared.state.update(|state| state.rewrite = Some((pattern.to_vec(), replacement.to_vec())));
+        self.shared
+            .state
+            .update(|state| state.rewrite = Some((pattern.to_vec(), replacement.to_vec())));
     }
 
     /// Closes all connections and rejects new ones.
@@ -145,16 +164,22 @@ impl FaultRelay {
         });
     }
 
-    /// Delivers the next request containing `pattern`, then closes its connection without delivering the reply.
+    /// Delivers the next request containing `pattern`, then closes its connection without
+    /// delivering the reply.
     pub fn lose_reply_to(&self, pattern: &[u8]) {
-        self.shared.state.update(|state| state.lose_reply_to = Some(pattern.to_vec()));
+        self.shared
+            .state
+            .update(|state| state.lose_reply_to = Some(pattern.to_vec()));
     }
 
     /// Calls `lose_reply_to` and waits for the reply to be dropped. Returns false on timeout.
     pub fn lose_next_reply_to(&self, pattern: &[u8], timeout: Duration) -> bool {
         let before = self.lost_replies();
         self.lose_reply_to(pattern);
-        let lost = self.shared.state.wait_for(timeout, |state| (state.lost_replies > before).then_some(()));
+        let lost = self
+            .shared
+            .state
+            .wait_for(timeout, |state| (state.lost_replies > before).then_some(()));
         lost.is_some()
     }
 
@@ -168,10 +193,16 @@ impl FaultRelay {
         self.shared
             .state
             .wait_for(DEADLINE, |state| (state.lost_replies >= n).then_some(()))
-            .unwrap_or_else(|| panic!("timed out with only {} of {n} replies dropped", self.lost_replies()));
+            .unwrap_or_else(|| {
+                panic!(
+                    "timed out with only {} of {n} replies dropped",
+                    self.lost_replies()
+                )
+            });
     }
 
-    /// Returns the number of socket reads from clients. One read may contain several pipelined commands.
+    /// Returns the number of socket reads from clients. One read may contain several pipelined
+    /// commands.
     pub fn requests(&self) -> usize {
         self.shared.requests.load(Ordering::SeqCst)
     }
@@ -200,7 +231,10 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
         while let Ok(n @ 1..) = from_client.read(&mut buffer) {
             requests.requests.fetch_add(1, Ordering::SeqCst);
             let script_latch = requests.state.update(|state| {
-                let script_latch = state.hold_at.as_ref().is_some_and(|pattern| find(&buffer[..n], pattern).is_some());
+                let script_latch = state
+                    .hold_at
+                    .as_ref()
+                    .is_some_and(|pattern| find(&buffer[..n], pattern).is_some());
                 if script_latch {
                     state.hold_at = None;
                     state.holding = true;
@@ -214,7 +248,11 @@ fn relay_connection(shared: &Arc<Shared>, client: TcpStream, server: Socket) {
                 if state.stall_requests || script_latch && state.holding {
                     return None;
                 }
-                if state.lose_reply_to.as_ref().is_some_and(|pattern| find(&buffer[..n], pattern).is_some()) {
+                if state
+                    .lose_reply_to
+                    .as_ref()
+                    .is_some_and(|pattern| find(&buffer[..n], pattern).is_some())
+                {
                     state.lose_reply_to = None;
                     drop_reply_setter.update(|flag| *flag = true);
                 }

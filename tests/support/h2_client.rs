@@ -1,4 +1,5 @@
-//! A blocking HTTP/2 client (prior knowledge or TLS) with control over stream resets and flow control.
+//! A blocking HTTP/2 client (prior knowledge or TLS) with control over stream resets and flow
+//! control.
 
 use std::convert::identity;
 
@@ -43,7 +44,11 @@ impl H2Response {
 
     pub fn problem_type(&self) -> String {
         let document: serde_json::Value = serde_json::from_slice(&self.body).unwrap_or_default();
-        document["type"].as_str().unwrap_or_default().trim_start_matches("urn:oncegate:problem:").to_owned()
+        document["type"]
+            .as_str()
+            .unwrap_or_default()
+            .trim_start_matches("urn:oncegate:problem:")
+            .to_owned()
     }
 }
 
@@ -61,22 +66,36 @@ impl H2Client {
     /// Connects with an initial per-stream receive window of `bytes`.
     pub fn connect_with_window(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
+        builder
+            .initial_window_size(bytes)
+            .initial_connection_window_size(1 << 30);
         Self::connect_with(to, builder, identity)
     }
 
     /// Connects with a per-stream receive window of `bytes`, and never reads from the socket.
     pub fn connect_without_reading(to: &Address, bytes: u32) -> Self {
         let mut builder = h2::client::Builder::new();
-        builder.initial_window_size(bytes).initial_connection_window_size(1 << 30);
-        Self::connect_with(to, builder, |socket| tokio::io::join(SimplexStream::new_unsplit(1), socket))
+        builder
+            .initial_window_size(bytes)
+            .initial_connection_window_size(1 << 30);
+        Self::connect_with(to, builder, |socket| {
+            tokio::io::join(SimplexStream::new_unsplit(1), socket)
+        })
     }
 
-    fn connect_with<I>(to: &Address, builder: h2::client::Builder, wrap: impl FnOnce(TcpStream) -> I) -> Self
+    fn connect_with<I>(
+        to: &Address,
+        builder: h2::client::Builder,
+        wrap: impl FnOnce(TcpStream) -> I,
+    ) -> Self
     where
         I: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let address = to.tcp();
         let sender = runtime.block_on(async {
             let stream = TcpStream::connect(address).await.unwrap();
@@ -87,17 +106,28 @@ impl H2Client {
             });
             sender
         });
-        Self { runtime, sender, tls: false }
+        Self {
+            runtime,
+            sender,
+            tls: false,
+        }
     }
 
     /// Connects over TLS, negotiating HTTP/2 with ALPN.
     pub fn connect_tls(to: &Address, client: &TlsClient) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
         let address = to.tcp();
         let (config, name) = client.clone().alpn(&["h2"]).into_parts();
         let sender = runtime.block_on(async {
             let stream = TcpStream::connect(address).await.unwrap();
-            let stream = tokio_rustls::TlsConnector::from(config).connect(name, stream).await.unwrap();
+            let stream = tokio_rustls::TlsConnector::from(config)
+                .connect(name, stream)
+                .await
+                .unwrap();
             assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
             let (sender, connection) = h2::client::handshake(stream).await.unwrap();
             tokio::spawn(async {
@@ -106,15 +136,22 @@ impl H2Client {
             });
             sender
         });
-        Self { runtime, sender, tls: true }
+        Self {
+            runtime,
+            sender,
+            tls: true,
+        }
     }
 
     /// Returns a request builder for `http://api.test{path}`.
     pub fn request(method: &str, path: &str) -> http::request::Builder {
-        Request::builder().method(method).uri(format!("http://{}{path}", super::client::HOST))
+        Request::builder()
+            .method(method)
+            .uri(format!("http://{}{path}", super::client::HOST))
     }
 
-    /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency key.
+    /// Builds the standard protected request: `POST /pay` from caller `a` with this idempotency
+    /// key.
     pub fn pay(key: &str) -> http::request::Builder {
         Self::request("POST", "/pay")
             .header("content-type", "application/json")
@@ -127,11 +164,20 @@ impl H2Client {
         self.try_start(request, end_of_stream).unwrap()
     }
 
-    fn try_start(&mut self, request: http::request::Builder, end_of_stream: bool) -> Result<H2Stream, h2::Error> {
+    fn try_start(
+        &mut self,
+        request: http::request::Builder,
+        end_of_stream: bool,
+    ) -> Result<H2Stream, h2::Error> {
         let mut sender = self.runtime.block_on(self.sender.clone().ready())?;
         let mut request = request.body(()).unwrap();
         if self.tls {
-            *request.uri_mut() = request.uri().to_string().replacen("http:", "https:", 1).parse().unwrap();
+            *request.uri_mut() = request
+                .uri()
+                .to_string()
+                .replacen("http:", "https:", 1)
+                .parse()
+                .unwrap();
         }
         let (response, body) = sender.send_request(request, end_of_stream)?;
         Ok(H2Stream { response, body })
@@ -147,7 +193,11 @@ impl H2Client {
         self.try_send(request, body).unwrap()
     }
 
-    pub fn try_send(&mut self, request: http::request::Builder, body: &'static [u8]) -> Result<H2Response, h2::Error> {
+    pub fn try_send(
+        &mut self,
+        request: http::request::Builder,
+        body: &'static [u8],
+    ) -> Result<H2Response, h2::Error> {
         let mut stream = self.try_start(request, body.is_empty())?;
         if !body.is_empty() {
             stream.body.send_data(Bytes::from_static(body), true)?;
@@ -168,7 +218,12 @@ impl H2Client {
                     bytes.extend_from_slice(&chunk);
                 }
                 let trailers = body.trailers().await?.unwrap_or_default();
-                Ok(H2Response { status: parts.status, headers: parts.headers, body: bytes, trailers })
+                Ok(H2Response {
+                    status: parts.status,
+                    headers: parts.headers,
+                    body: bytes,
+                    trailers,
+                })
             })
             .await
             .expect("timed out waiting for the HTTP/2 response")
@@ -177,20 +232,27 @@ impl H2Client {
 
     /// Waits for the head of a successful response, and returns the unread body.
     pub fn skip_head(&self, stream: H2Stream) -> RecvStream {
-        let response = self.runtime.block_on(async { timeout(DEADLINE, stream.response).await });
-        let response = response.expect("timed out waiting for response headers").unwrap();
+        let response = self
+            .runtime
+            .block_on(async { timeout(DEADLINE, stream.response).await });
+        let response = response
+            .expect("timed out waiting for response headers")
+            .unwrap();
         assert!(response.status().is_success(), "{response:?}");
         response.into_body()
     }
 
-    /// Reads the response without releasing flow-control capacity. Returns the number of bytes read and the reset
-    /// reason, if any.
+    /// Reads the response without releasing flow-control capacity. Returns the number of bytes read
+    /// and the reset reason, if any.
     pub fn read_without_window_updates(&self, stream: H2Stream) -> (usize, Option<Reason>) {
         let mut body = self.skip_head(stream);
         self.runtime.block_on(async {
             let mut bytes_read = 0;
             loop {
-                match timeout(DEADLINE, body.data()).await.expect("timed out waiting for the end of the stream") {
+                match timeout(DEADLINE, body.data())
+                    .await
+                    .expect("timed out waiting for the end of the stream")
+                {
                     Some(Ok(chunk)) => bytes_read += chunk.len(),
                     Some(Err(error)) => return (bytes_read, error.reason()),
                     None => return (bytes_read, None),
@@ -205,7 +267,11 @@ impl H2Client {
     }
 
     /// Sends a complete request and immediately resets the stream.
-    pub fn rapid_reset(&mut self, request: http::request::Builder, body: &'static [u8]) -> Result<(), h2::Error> {
+    pub fn rapid_reset(
+        &mut self,
+        request: http::request::Builder,
+        body: &'static [u8],
+    ) -> Result<(), h2::Error> {
         let mut stream = self.try_start(request, false)?;
         stream.body.send_data(Bytes::from_static(body), true)?;
         Self::reset(&mut stream, Reason::CANCEL);

@@ -1,5 +1,5 @@
-//! HTTP/2 test upstreams. [`FrameUpstream`] writes scripted frames, including invalid ones. [`H2Upstream`] is a
-//! conforming server.
+//! HTTP/2 test upstreams. [`FrameUpstream`] writes scripted frames, including invalid ones.
+//! [`H2Upstream`] is a conforming server.
 
 use std::{
     io::{Read, Write},
@@ -51,7 +51,8 @@ struct Shared {
     script: Mutex<Arc<Script>>,
     counters: Watched<Counters>,
     max_streams: u32,
-    /// Whether the script runs for every HEADERS and DATA frame, instead of once per complete request.
+    /// Whether the script runs for every HEADERS and DATA frame, instead of once per complete
+    /// request.
     per_frame: bool,
     /// `SETTINGS_INITIAL_WINDOW_SIZE`, or `None` for the protocol default.
     window: Option<u32>,
@@ -77,8 +78,11 @@ impl FrameUpstream {
         Self::listen(max_streams, false, None, script)
     }
 
-    /// Starts a server whose flow-control window blocks request bodies. `script` runs when the headers arrive.
-    pub fn with_zero_window(script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static) -> Self {
+    /// Starts a server whose flow-control window blocks request bodies. `script` runs when the
+    /// headers arrive.
+    pub fn with_zero_window(
+        script: impl Fn(&mut FrameWriter<'_>, u32) + Send + Sync + 'static,
+    ) -> Self {
         Self::listen(1000, true, Some(0), script)
     }
 
@@ -135,7 +139,10 @@ impl FrameUpstream {
     }
 
     pub fn wait_requests(&self, n: usize) {
-        let waited = self.shared.counters.wait_for(DEADLINE, |counters| (counters.requests >= n).then_some(()));
+        let waited = self
+            .shared
+            .counters
+            .wait_for(DEADLINE, |counters| (counters.requests >= n).then_some(()));
         waited.unwrap_or_else(|| panic!("timed out waiting for {n} requests"));
     }
 }
@@ -159,7 +166,12 @@ fn serve(shared: &Shared, mut socket: Socket) {
         counters.connections += 1;
         counters.connections
     });
-    let mut peer = FrameWriter { socket: &mut socket, shared, open: true, connection };
+    let mut peer = FrameWriter {
+        socket: &mut socket,
+        shared,
+        open: true,
+        connection,
+    };
     let mut settings = vec![0, 3];
     settings.extend(shared.max_streams.to_be_bytes());
     if let Some(window) = shared.window {
@@ -203,7 +215,9 @@ impl FrameWriter<'_> {
     }
 
     pub fn execute(&self) {
-        self.shared.counters.update(|counters| counters.executions += 1);
+        self.shared
+            .counters
+            .update(|counters| counters.executions += 1);
     }
 
     /// Sends the headers of a 201 response.
@@ -211,8 +225,15 @@ impl FrameWriter<'_> {
         self.head_with(stream, "201", &[], end_stream);
     }
 
-    /// Sends response headers. `status` need not be valid. Names and values must be shorter than 127 bytes.
-    pub fn head_with(&mut self, stream: u32, status: &str, headers: &[(&str, &str)], end_stream: bool) {
+    /// Sends response headers. `status` need not be valid. Names and values must be shorter than
+    /// 127 bytes.
+    pub fn head_with(
+        &mut self,
+        stream: u32,
+        status: &str,
+        headers: &[(&str, &str)],
+        end_stream: bool,
+    ) {
         let mut block = Vec::new();
         let text = |block: &mut Vec<u8>, text: &str| {
             block.push(u8::try_from(text.len()).unwrap());
@@ -282,8 +303,8 @@ pub struct H2Request {
 
 /// A conforming HTTP/2 upstream.
 ///
-/// `/echo` streams the request body back, followed by a `grpc-status: 0` trailer. `/hangs` never responds. Other paths
-/// go to the test's handler.
+/// `/echo` streams the request body back, followed by a `grpc-status: 0` trailer. `/hangs` never
+/// responds. Other paths go to the test's handler.
 pub struct H2Upstream {
     runtime: Option<tokio::runtime::Runtime>,
     address: SocketAddr,
@@ -298,13 +319,24 @@ impl H2Upstream {
         tls: Option<Arc<ServerConfig>>,
         handler: impl Fn(&H2Request) -> Reply + Send + Sync + 'static,
     ) -> Self {
-        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-        let listener = runtime.block_on(tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).unwrap();
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .worker_threads(1)
+            .enable_all()
+            .build()
+            .unwrap();
+        let listener = runtime
+            .block_on(tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)))
+            .unwrap();
         let address = listener.local_addr().unwrap();
-        let (received, resets) =
-            (Arc::<Watched<Vec<H2Request>>>::default(), Arc::<Watched<Vec<h2::Reason>>>::default());
-        let server =
-            Server { handler: Arc::new(handler), received: Arc::clone(&received), resets: Arc::clone(&resets) };
+        let (received, resets) = (
+            Arc::<Watched<Vec<H2Request>>>::default(),
+            Arc::<Watched<Vec<h2::Reason>>>::default(),
+        );
+        let server = Server {
+            handler: Arc::new(handler),
+            received: Arc::clone(&received),
+            resets: Arc::clone(&resets),
+        };
         runtime.spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (server, tls) = (server.clone(), tls.clone());
@@ -312,7 +344,9 @@ impl H2Upstream {
                     match tls {
                         None => server.serve(stream).await,
                         Some(config) => {
-                            if let Ok(stream) = tokio_rustls::TlsAcceptor::from(config).accept(stream).await {
+                            if let Ok(stream) =
+                                tokio_rustls::TlsAcceptor::from(config).accept(stream).await
+                            {
                                 server.serve(stream).await;
                             }
                         }
@@ -320,7 +354,12 @@ impl H2Upstream {
                 });
             }
         });
-        Self { runtime: Some(runtime), address, received, resets }
+        Self {
+            runtime: Some(runtime),
+            address,
+            received,
+            resets,
+        }
     }
 
     pub fn address(&self) -> SocketAddr {
@@ -334,7 +373,9 @@ impl H2Upstream {
 
     /// Waits until the proxy resets a `/hangs` stream, and returns the reason.
     pub fn wait_reset(&self) -> h2::Reason {
-        self.resets.wait_for(DEADLINE, |resets| resets.first().copied()).expect("no stream was reset")
+        self.resets
+            .wait_for(DEADLINE, |resets| resets.first().copied())
+            .expect("no stream was reset")
     }
 }
 
@@ -355,7 +396,9 @@ struct Server {
 
 impl Server {
     async fn serve(self, io: impl tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin) {
-        let Ok(mut connection) = h2::server::handshake(io).await else { return };
+        let Ok(mut connection) = h2::server::handshake(io).await else {
+            return;
+        };
         while let Some(Ok((request, respond))) = connection.accept().await {
             let server = self.clone();
             tokio::spawn(async move {
@@ -380,14 +423,20 @@ impl Server {
         }
         if head.uri().path() == "/echo" {
             let mut response = Response::new(());
-            response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+            response
+                .headers_mut()
+                .insert("content-type", HeaderValue::from_static("application/grpc"));
             let mut download = respond.send_response(response, false)?;
             while let Some(chunk) = upload.data().await {
                 let chunk = chunk?;
                 upload.flow_control().release_capacity(chunk.len())?;
                 download.send_data(chunk, false)?;
             }
-            self.record_request(head, Vec::new(), upload.trailers().await?.unwrap_or_default());
+            self.record_request(
+                head,
+                Vec::new(),
+                upload.trailers().await?.unwrap_or_default(),
+            );
             return download.send_trailers(HeaderMap::from_iter([(
                 "grpc-status".parse().unwrap(),
                 HeaderValue::from_static("0"),
@@ -414,7 +463,11 @@ impl Server {
     }
 
     fn record_request(&self, head: Request<()>, body: Vec<u8>, trailers: HeaderMap) -> H2Request {
-        let received = H2Request { head, body, trailers };
+        let received = H2Request {
+            head,
+            body,
+            trailers,
+        };
         self.received.update(|all| all.push(received.clone()));
         received
     }

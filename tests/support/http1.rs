@@ -1,7 +1,7 @@
 //! Sockets and a minimal HTTP/1.1 parser, shared by the test client and the scripted upstream.
 //!
-//! The parser is independent of the one under test. It preserves header order, case and duplicates, and tolerates
-//! malformed input.
+//! The parser is independent of the one under test. It preserves header order, case and duplicates,
+//! and tolerates malformed input.
 
 use std::{
     io::{self, Read, Write},
@@ -155,7 +155,11 @@ pub type Headers = Vec<(String, String)>;
 
 /// Returns all values of `name`, in order.
 pub fn values<'a>(headers: &'a Headers, name: &str) -> Vec<&'a str> {
-    headers.iter().filter(|(n, _)| n.eq_ignore_ascii_case(name)).map(|(_, v)| v.as_str()).collect()
+    headers
+        .iter()
+        .filter(|(n, _)| n.eq_ignore_ascii_case(name))
+        .map(|(_, v)| v.as_str())
+        .collect()
 }
 
 /// The start line and headers of a message.
@@ -179,7 +183,11 @@ impl Head {
                 (name.to_owned(), value.trim_matches([' ', '\t']).to_owned())
             })
             .collect();
-        Self { start_line, headers, raw }
+        Self {
+            start_line,
+            headers,
+            raw,
+        }
     }
 
     pub fn values(&self, name: &str) -> Vec<&str> {
@@ -191,7 +199,9 @@ impl Head {
     }
 
     pub fn is_chunked(&self) -> bool {
-        self.values("transfer-encoding").iter().any(|v| v.to_ascii_lowercase().ends_with("chunked"))
+        self.values("transfer-encoding")
+            .iter()
+            .any(|v| v.to_ascii_lowercase().ends_with("chunked"))
     }
 }
 
@@ -230,7 +240,13 @@ pub struct MessageReader {
 
 impl MessageReader {
     pub fn new(socket: Socket) -> Self {
-        Self { socket, buffer: Vec::new(), received: Arc::default(), skip_recording: false, eof: false }
+        Self {
+            socket,
+            buffer: Vec::new(),
+            received: Arc::default(),
+            skip_recording: false,
+            eof: false,
+        }
     }
 
     pub fn socket(&self) -> &Socket {
@@ -263,7 +279,12 @@ impl MessageReader {
                     return true;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) => {
+                Err(error)
+                    if matches!(
+                        error.kind(),
+                        io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut
+                    ) =>
+                {
                     return false;
                 }
                 Err(_) => {
@@ -279,7 +300,8 @@ impl MessageReader {
         self.eof && self.buffer.is_empty()
     }
 
-    /// Reads the next head, skipping leading empty lines. Returns `None` if no complete head arrives.
+    /// Reads the next head, skipping leading empty lines. Returns `None` if no complete head
+    /// arrives.
     pub fn head(&mut self) -> Option<Head> {
         loop {
             while self.buffer.starts_with(b"\r\n") {
@@ -319,7 +341,9 @@ impl MessageReader {
         loop {
             let Some(line) = self.line() else { return };
             let size = line.split(';').next().unwrap_or_default().trim().to_owned();
-            let Ok(size) = usize::from_str_radix(&size, 16) else { return };
+            let Ok(size) = usize::from_str_radix(&size, 16) else {
+                return;
+            };
             if size == 0 {
                 while let Some(line) = self.line() {
                     if line.is_empty() {
@@ -327,7 +351,8 @@ impl MessageReader {
                         return;
                     }
                     let (name, value) = line.split_once(':').unwrap_or((&line, ""));
-                    body.trailers.push((name.to_owned(), value.trim().to_owned()));
+                    body.trailers
+                        .push((name.to_owned(), value.trim().to_owned()));
                 }
                 return;
             }
@@ -360,7 +385,8 @@ impl MessageReader {
         self.take(n.min(self.buffer.len()))
     }
 
-    /// Removes the first `n` buffered bytes. Uses `split_off` because `drain` is slow in debug builds.
+    /// Removes the first `n` buffered bytes. Uses `split_off` because `drain` is slow in debug
+    /// builds.
     fn take(&mut self, n: usize) -> Vec<u8> {
         let rest = self.buffer.split_off(n);
         std::mem::replace(&mut self.buffer, rest)
@@ -374,7 +400,10 @@ impl MessageReader {
             }
             if !self.fill() {
                 let so_far = latin1(&self.buffer);
-                panic!("connection closed or timed out before {:?}; received: {so_far:?}", latin1(pattern));
+                panic!(
+                    "connection closed or timed out before {:?}; received: {so_far:?}",
+                    latin1(pattern)
+                );
             }
         }
     }

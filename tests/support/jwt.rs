@@ -6,8 +6,8 @@ use aws_lc_rs::{
     hmac,
     rand::SystemRandom,
     signature::{
-        ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _,
-        RSA_PKCS1_SHA256, RSA_PSS_SHA256, RsaKeyPair,
+        ECDSA_P256_SHA256_FIXED_SIGNING, ECDSA_P384_SHA384_FIXED_SIGNING, EcdsaKeyPair,
+        Ed25519KeyPair, KeyPair as _, RSA_PKCS1_SHA256, RSA_PSS_SHA256, RsaKeyPair,
     },
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
@@ -41,24 +41,40 @@ impl Signer {
     }
 
     fn ecdsa(kid: &str, alg: &'static str) -> Self {
-        let algorithm =
-            if alg == "ES256" { &ECDSA_P256_SHA256_FIXED_SIGNING } else { &ECDSA_P384_SHA384_FIXED_SIGNING };
+        let algorithm = if alg == "ES256" {
+            &ECDSA_P256_SHA256_FIXED_SIGNING
+        } else {
+            &ECDSA_P384_SHA384_FIXED_SIGNING
+        };
         let random = SystemRandom::new();
         let pkcs8 = EcdsaKeyPair::generate_pkcs8(algorithm, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(algorithm, pkcs8.as_ref()).unwrap();
-        Self { kid: kid.to_owned(), alg, pair: SigningKey::Ecdsa(pair) }
+        Self {
+            kid: kid.to_owned(),
+            alg,
+            pair: SigningKey::Ecdsa(pair),
+        }
     }
 
     pub fn ed25519(kid: &str) -> Self {
         let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
         let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
-        Self { kid: kid.to_owned(), alg: "EdDSA", pair: SigningKey::Ed25519(pair) }
+        Self {
+            kid: kid.to_owned(),
+            alg: "EdDSA",
+            pair: SigningKey::Ed25519(pair),
+        }
     }
 
     /// Uses a fixed test-only key, because RSA key generation is slow.
     pub fn rsa(kid: &str, alg: &'static str) -> Self {
-        let pair = RsaKeyPair::from_pkcs8(include_bytes!("../fixtures/jwt/test_rsa_key.pk8")).unwrap();
-        Self { kid: kid.to_owned(), alg, pair: SigningKey::Rsa(Box::new(pair)) }
+        let pair =
+            RsaKeyPair::from_pkcs8(include_bytes!("../fixtures/jwt/test_rsa_key.pk8")).unwrap();
+        Self {
+            kid: kid.to_owned(),
+            alg,
+            pair: SigningKey::Rsa(Box::new(pair)),
+        }
     }
 
     /// Returns the public key as a JWK.
@@ -66,8 +82,13 @@ impl Signer {
         let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
         let mut jwk = match &self.pair {
             SigningKey::Ecdsa(pair) => {
-                let (x, y) = pair.public_key().as_ref()[1..].split_at((pair.public_key().as_ref().len() - 1) / 2);
-                let crv = if self.alg == "ES256" { "P-256" } else { "P-384" };
+                let (x, y) = pair.public_key().as_ref()[1..]
+                    .split_at((pair.public_key().as_ref().len() - 1) / 2);
+                let crv = if self.alg == "ES256" {
+                    "P-256"
+                } else {
+                    "P-384"
+                };
                 json!({"kty": "EC", "crv": crv, "x": encode(x), "y": encode(y)})
             }
             SigningKey::Ed25519(pair) => {
@@ -109,8 +130,11 @@ impl Signer {
             SigningKey::Ed25519(pair) => pair.sign(bytes).as_ref().to_vec(),
             SigningKey::Rsa(pair) => {
                 let mut signature = vec![0; pair.public_key().modulus_len()];
-                let padding: &dyn aws_lc_rs::signature::RsaEncoding =
-                    if self.alg == "PS256" { &RSA_PSS_SHA256 } else { &RSA_PKCS1_SHA256 };
+                let padding: &dyn aws_lc_rs::signature::RsaEncoding = if self.alg == "PS256" {
+                    &RSA_PSS_SHA256
+                } else {
+                    &RSA_PKCS1_SHA256
+                };
                 pair.sign(padding, &random, bytes, &mut signature).unwrap();
                 signature
             }
@@ -121,13 +145,20 @@ impl Signer {
 
 /// Encodes a header and payload without a signature.
 pub fn unsigned(header: &str, claims: &str) -> String {
-    format!("{}.{}", URL_SAFE_NO_PAD.encode(header), URL_SAFE_NO_PAD.encode(claims))
+    format!(
+        "{}.{}",
+        URL_SAFE_NO_PAD.encode(header),
+        URL_SAFE_NO_PAD.encode(claims)
+    )
 }
 
 /// Signs a token with HMAC-SHA256.
 pub fn hs256(header: &Value, claims: &Value, secret: &[u8]) -> String {
     let signed = unsigned(&header.to_string(), &claims.to_string());
-    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret), signed.as_bytes());
+    let tag = hmac::sign(
+        &hmac::Key::new(hmac::HMAC_SHA256, secret),
+        signed.as_bytes(),
+    );
     format!("{signed}.{}", URL_SAFE_NO_PAD.encode(tag.as_ref()))
 }
 
@@ -158,5 +189,8 @@ pub fn claims_with(subject: &str, name: &str, value: Value) -> Value {
 
 /// Returns the Unix time in seconds.
 pub fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
 }

@@ -1,9 +1,18 @@
-//! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, database servers and network
-//! fault injection.
+//! Shared test harness: the oncegate process, scripted upstreams, raw HTTP clients, database
+//! servers and network fault injection.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
-#![allow(missing_docs, reason = "a helper is documented where its name does not explain it")]
-#![allow(clippy::new_without_default, reason = "these constructors bind ports and generate keys")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
+#![allow(
+    missing_docs,
+    reason = "a helper is documented where its name does not explain it"
+)]
+#![allow(
+    clippy::new_without_default,
+    reason = "these constructors bind ports and generate keys"
+)]
 
 pub mod backend;
 pub mod bystander;

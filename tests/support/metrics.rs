@@ -12,36 +12,66 @@ impl Scrape {
         let response = proxy.admin_get("/metrics");
         assert_eq!(response.status, 200);
         let text = response.text();
-        let series = text.lines().filter(|line| !line.starts_with('#')).map(|line| {
-            let (name, value) = line.rsplit_once(' ').unwrap_or_else(|| panic!("malformed series: {line}"));
-            (name.to_owned(), value.parse().unwrap_or_else(|_| panic!("malformed value: {line}")))
-        });
+        let series = text
+            .lines()
+            .filter(|line| !line.starts_with('#'))
+            .map(|line| {
+                let (name, value) = line
+                    .rsplit_once(' ')
+                    .unwrap_or_else(|| panic!("malformed series: {line}"));
+                (
+                    name.to_owned(),
+                    value
+                        .parse()
+                        .unwrap_or_else(|_| panic!("malformed value: {line}")),
+                )
+            });
         Self(series.collect())
     }
 
     #[track_caller]
     pub fn get(&self, series: &str) -> f64 {
-        *self.0.get(series).unwrap_or_else(|| panic!("there is no {series} in {:#?}", self.0))
+        *self
+            .0
+            .get(series)
+            .unwrap_or_else(|| panic!("there is no {series} in {:#?}", self.0))
     }
 
     /// Returns the sum of a metric over all its labels. Panics if it has no series.
     pub fn sum(&self, name: &str) -> f64 {
-        let series = self.0.iter().filter(|(series, _)| series.split('{').next() == Some(name));
-        series.map(|(_, value)| *value).reduce(|sum, value| sum + value).unwrap_or_else(|| panic!("no metric {name}"))
+        let series = self
+            .0
+            .iter()
+            .filter(|(series, _)| series.split('{').next() == Some(name));
+        series
+            .map(|(_, value)| *value)
+            .reduce(|sum, value| sum + value)
+            .unwrap_or_else(|| panic!("no metric {name}"))
     }
 
     /// Returns the non-zero request counts of `route` by outcome.
     pub fn requests(&self, route: &str) -> BTreeMap<String, f64> {
-        let prefix = format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"");
+        let prefix =
+            format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"");
         let counted = self.0.iter().filter(|(_, value)| **value > 0.0);
         counted
-            .filter_map(|(name, value)| Some((name.strip_prefix(&prefix)?.trim_end_matches("\"}").to_owned(), *value)))
+            .filter_map(|(name, value)| {
+                Some((
+                    name.strip_prefix(&prefix)?
+                        .trim_end_matches("\"}")
+                        .to_owned(),
+                    *value,
+                ))
+            })
             .collect()
     }
 
     #[track_caller]
     pub fn expect(&self, route: &str, requests: &[(&str, u32)]) {
-        let expected = requests.iter().map(|(outcome, count)| ((*outcome).to_owned(), f64::from(*count))).collect();
+        let expected = requests
+            .iter()
+            .map(|(outcome, count)| ((*outcome).to_owned(), f64::from(*count)))
+            .collect();
         assert_eq!(self.requests(route), expected);
     }
 }

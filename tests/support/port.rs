@@ -5,12 +5,14 @@ use std::{
     os::fd::OwnedFd,
 };
 
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt};
+use rustix::net::{
+    AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt,
+};
 
 /// A loopback port that is bound but not listening.
 ///
-/// Linux refuses connections to such a port and does not assign it to other sockets. A server that sets `SO_REUSEADDR`
-/// can still listen on it.
+/// Linux refuses connections to such a port and does not assign it to other sockets. A server that
+/// sets `SO_REUSEADDR` can still listen on it.
 pub struct ReservedPort {
     _socket: OwnedFd,
     pub address: SocketAddr,
@@ -18,10 +20,19 @@ pub struct ReservedPort {
 
 impl ReservedPort {
     pub fn new() -> Self {
-        let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None).unwrap();
+        let socket = socket_with(
+            AddressFamily::INET,
+            SocketType::STREAM,
+            SocketFlags::CLOEXEC,
+            None,
+        )
+        .unwrap();
         bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).unwrap();
         sockopt::set_socket_reuseaddr(&socket, true).unwrap();
         let address = getsockname(&socket).unwrap().try_into().unwrap();
-        Self { _socket: socket, address }
+        Self {
+            _socket: socket,
+            address,
+        }
     }
 }

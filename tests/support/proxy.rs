@@ -1,7 +1,7 @@
 //! Runs the oncegate binary as a child process.
 //!
-//! The proxy binds free ports, which the harness reads from its log. Tests can wait for log lines, and a failing test
-//! prints the whole log.
+//! The proxy binds free ports, which the harness reads from its log. Tests can wait for log lines,
+//! and a failing test prints the whole log.
 
 use std::{
     io::{BufRead, BufReader, Read},
@@ -22,21 +22,31 @@ use super::{
     upstream::{REUSE_TARGET, Upstream},
 };
 
-/// Returns the path of the binary under test: `$ONCEGATE_TEST_BINARY`, which must have the same features as the tests,
-/// or the one that Cargo puts next to the `deps` directory of the test executable.
+/// Returns the path of the binary under test: `$ONCEGATE_TEST_BINARY`, which must have the same
+/// features as the tests, or the one that Cargo puts next to the `deps` directory of the test
+/// executable.
 pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("ONCEGATE_TEST_BINARY") {
         return std::fs::canonicalize(path).expect("ONCEGATE_TEST_BINARY should name a file");
     }
-    std::env::current_exe().unwrap().parent().unwrap().with_file_name("oncegate")
+    std::env::current_exe()
+        .unwrap()
+        .parent()
+        .unwrap()
+        .with_file_name("oncegate")
 }
 
 /// Keeps the variables that oncegate reads from being inherited.
 pub fn without_settings(command: &mut Command) -> &mut Command {
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ONCEGATE_")) {
+    for (name, _) in
+        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("ONCEGATE_"))
+    {
         command.env_remove(name);
     }
-    command.env_remove("KUBERNETES_SERVICE_HOST").env_remove("PGSSLMODE").env_remove("PGSSLROOTCERT")
+    command
+        .env_remove("KUBERNETES_SERVICE_HOST")
+        .env_remove("PGSSLMODE")
+        .env_remove("PGSSLROOTCERT")
 }
 
 /// The admin token of every test proxy.
@@ -63,7 +73,12 @@ pub struct ProxyBuilder {
 impl ProxyBuilder {
     /// Creates a configuration for `upstream_url` that uses the memory store and free ports.
     pub fn new(upstream_url: &str) -> Self {
-        let dir = Arc::new(tempfile::Builder::new().prefix("oncegate-it-").tempdir().unwrap());
+        let dir = Arc::new(
+            tempfile::Builder::new()
+                .prefix("oncegate-it-")
+                .tempdir()
+                .unwrap(),
+        );
         let builder = Self {
             sections: Vec::new(),
             routes: Vec::new(),
@@ -99,9 +114,12 @@ impl ProxyBuilder {
         self
     }
 
-    /// Sets `store.url`, and `wait_replicas = 0` if the URL requires that key and it is not set yet.
+    /// Sets `store.url`, and `wait_replicas = 0` if the URL requires that key and it is not set
+    /// yet.
     pub fn store(mut self, url: &str) -> Self {
-        if (url.contains("+sentinel:") || url.contains("+cluster:")) && !self.toml().contains("wait_replicas") {
+        if (url.contains("+sentinel:") || url.contains("+cluster:"))
+            && !self.toml().contains("wait_replicas")
+        {
             self = self.set("store", "wait_replicas = 0");
         }
         self.set("store", &format!("url = {url:?}"))
@@ -112,8 +130,8 @@ impl ProxyBuilder {
         self.set("defaults", line)
     }
 
-    /// Keeps responses from being streamed, which happens to any response that takes more than 100 ms, for example on a
-    /// busy machine. A rule that reads the body has this effect.
+    /// Keeps responses from being streamed, which happens to any response that takes more than 100
+    /// ms, for example on a busy machine. A rule that reads the body has this effect.
     pub fn buffer_responses(self) -> Self {
         self.defaults("outcome.release_if = ['json:/error=throttled']")
     }
@@ -160,22 +178,30 @@ impl ProxyBuilder {
             toml += &format!("[[route]]\n{route}\n\n");
         }
         if let Some(timeout) = self.default_store_timeout(&toml) {
-            toml = toml.replace("[store]\n", &format!("[store]\ntimeout = \"{}ms\"\n", timeout.as_millis()));
+            toml = toml.replace(
+                "[store]\n",
+                &format!("[store]\ntimeout = \"{}ms\"\n", timeout.as_millis()),
+            );
         }
         toml
     }
 
-    /// Returns the `store.timeout` for a test that sets none, because a busy machine can exceed oncegate's default.
+    /// Returns the `store.timeout` for a test that sets none, because a busy machine can exceed
+    /// oncegate's default.
     fn default_store_timeout(&self, toml: &str) -> Option<Duration> {
         let (_, store) = self.sections.iter().find(|(name, _)| name == "store")?;
         let has = |prefix: &str| store.iter().any(|line| line.starts_with(prefix));
         if has("timeout ") || has("url = \"memory:") {
             return None;
         }
-        // One fsync can take seconds. Redis gets less time, because some outage tests wait for four timeouts.
+        // One fsync can take seconds. Redis gets less time, because some outage tests wait for four
+        // timeouts.
         let preferred = Duration::from_secs(if has("url = \"file:") { 5 } else { 1 });
-        let leases = toml.lines().filter_map(|line| line.strip_prefix("lease = "));
-        let leases = leases.filter_map(|lease| humantime::parse_duration(lease.trim_matches('"')).ok());
+        let leases = toml
+            .lines()
+            .filter_map(|line| line.strip_prefix("lease = "));
+        let leases =
+            leases.filter_map(|lease| humantime::parse_duration(lease.trim_matches('"')).ok());
         // A lease must be at least four times the timeout.
         leases.map(|lease| lease / 4).chain([preferred]).min()
     }
@@ -228,11 +254,17 @@ impl Proxy {
     /// Starts the process without waiting for it to listen. The config file must already exist.
     pub fn spawn(config: ProxyBuilder) -> Self {
         let mut command = Command::new(&config.binary);
-        command.arg("run").args(&config.flags).arg("--config").arg(config.file()).current_dir(config.dir());
+        command
+            .arg("run")
+            .args(&config.flags)
+            .arg("--config")
+            .arg(config.file())
+            .current_dir(config.dir());
         Self::spawn_command(config, command)
     }
 
-    /// Starts the process with `args` in the directory of `config`, and waits until it is listening.
+    /// Starts the process with `args` in the directory of `config`, and waits until it is
+    /// listening.
     pub fn spawn_with(config: &ProxyBuilder, args: &[&str]) -> Self {
         let mut command = Command::new(&config.binary);
         command.args(args).current_dir(config.dir());
@@ -276,7 +308,13 @@ impl Proxy {
             }
         });
         let placeholder = Address::Unix(PathBuf::from("/nonexistent"));
-        Self { config, child, log, address: placeholder.clone(), admin: placeholder }
+        Self {
+            config,
+            child,
+            log,
+            address: placeholder.clone(),
+            admin: placeholder,
+        }
     }
 
     /// Waits until the listeners are bound and reads their addresses from the log.
@@ -325,7 +363,19 @@ impl Proxy {
 
     /// Runs `oncegate report` on this instance.
     pub fn report(&self, args: &[&str]) -> CliOutput {
-        run_cli(&[&["report", "--admin", &self.admin_address(), "--token", ADMIN_TOKEN], args].concat())
+        run_cli(
+            &[
+                &[
+                    "report",
+                    "--admin",
+                    &self.admin_address(),
+                    "--token",
+                    ADMIN_TOKEN,
+                ],
+                args,
+            ]
+            .concat(),
+        )
     }
 
     /// Asserts that `oncegate report --check` passes, and that no route has a suspected duplicate.
@@ -333,25 +383,37 @@ impl Proxy {
     pub fn expect_no_problem(&self) {
         let output = self.report(&["--check"]);
         assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
-        assert_eq!(crate::metrics::Scrape::fetch(self).sum("oncegate_suspected_duplicates_total"), 0.0);
+        assert_eq!(
+            crate::metrics::Scrape::fetch(self).sum("oncegate_suspected_duplicates_total"),
+            0.0
+        );
     }
 
     /// Waits until `/readyz` returns 200.
     pub fn wait_ready(&self) {
-        self.wait_until("the proxy is ready", || self.admin_get("/readyz").status == 200);
+        self.wait_until("the proxy is ready", || {
+            self.admin_get("/readyz").status == 200
+        });
     }
 
     /// Waits until `/readyz` fails.
     pub fn wait_not_ready(&self) {
-        self.wait_until("the proxy is not ready", || self.admin_get("/readyz").status != 200);
+        self.wait_until("the proxy is not ready", || {
+            self.admin_get("/readyz").status != 200
+        });
     }
 
     /// Waits until exactly `n` duplicate requests are waiting for their original request.
     pub fn wait_for_waiters(&self, n: u32) {
         self.wait_until(&format!("{n} duplicates are waiting"), || {
             let metrics = self.admin_get("/metrics").text();
-            let series = metrics.lines().filter(|line| line.starts_with("oncegate_waiters{"));
-            series.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum::<f64>() == f64::from(n)
+            let series = metrics
+                .lines()
+                .filter(|line| line.starts_with("oncegate_waiters{"));
+            series
+                .map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap())
+                .sum::<f64>()
+                == f64::from(n)
         });
     }
 
@@ -359,29 +421,39 @@ impl Proxy {
     pub fn wait_until(&self, description: &str, mut condition: impl FnMut() -> bool) {
         let deadline = Instant::now() + DEADLINE;
         while !condition() {
-            assert!(Instant::now() < deadline, "timed out waiting until {description}");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting until {description}"
+            );
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Waits until the proxy reuses its connections to one or two [`Upstream`]s, which takes `idle_reuse`. Leaves a
-    /// connection in the pool, and changes no count but that of the connections.
+    /// Waits until the proxy reuses its connections to one or two [`Upstream`]s, which takes
+    /// `idle_reuse`. Leaves a connection in the pool, and changes no count but that of the
+    /// connections.
     pub fn wait_for_reuse(&self) {
         self.wait_until("connections are reused", || {
             (0..2).all(|_| self.send(&Req::get(REUSE_TARGET)).text() == "reused")
         });
     }
 
-    /// Sends the `request` for a new key until `upstream` gets one on a reused connection. Returns that key and its
-    /// response.
-    pub fn send_until_reused(&self, upstream: &Upstream, request: impl Fn(&str) -> Req) -> (String, Response) {
+    /// Sends the `request` for a new key until `upstream` gets one on a reused connection. Returns
+    /// that key and its response.
+    pub fn send_until_reused(
+        &self,
+        upstream: &Upstream,
+        request: impl Fn(&str) -> Req,
+    ) -> (String, Response) {
         let mut last = None;
         self.wait_until("a request arrives on a reused connection", || {
             let before = upstream.requests().len();
             let key = format!("reuse-{before}");
             let response = self.send(&request(&key));
             last = Some((key, response));
-            upstream.requests()[before..].iter().any(|received| received.is_reused)
+            upstream.requests()[before..]
+                .iter()
+                .any(|received| received.is_reused)
         });
         last.unwrap()
     }
@@ -401,13 +473,17 @@ impl Proxy {
     /// Retries `request` for as long as it fails with `in-progress` or `store-unavailable`.
     pub fn send_until_settled(&self, request: &Req) -> Response {
         let mut response = self.send(request);
-        self.wait_until("the store is available and the first attempt has finished", || {
-            let settled = !["in-progress", "store-unavailable"].contains(&response.problem_type().as_str());
-            if !settled {
-                response = self.send(request);
-            }
-            settled
-        });
+        self.wait_until(
+            "the store is available and the first attempt has finished",
+            || {
+                let settled = !["in-progress", "store-unavailable"]
+                    .contains(&response.problem_type().as_str());
+                if !settled {
+                    response = self.send(request);
+                }
+                settled
+            },
+        );
         response
     }
 
@@ -427,7 +503,11 @@ impl Proxy {
     }
 
     /// Waits for a JSON log line that satisfies `predicate`.
-    pub fn wait_log(&self, description: &str, predicate: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
+    pub fn wait_log(
+        &self,
+        description: &str,
+        predicate: impl Fn(&serde_json::Value) -> bool,
+    ) -> serde_json::Value {
         let found = self.log.wait_for(DEADLINE, |log| {
             let line = log.lines.iter().find_map(|line| {
                 let event = serde_json::from_str(line).ok()?;
@@ -435,18 +515,31 @@ impl Proxy {
             });
             line.map(Some).or(log.ended.then_some(None))
         });
-        found.flatten().unwrap_or_else(|| panic!("the proxy did not log {description}; log:\n{}", self.log_text()))
+        found.flatten().unwrap_or_else(|| {
+            panic!(
+                "the proxy did not log {description}; log:\n{}",
+                self.log_text()
+            )
+        })
     }
 
     /// Returns the number of log lines containing `text`.
     pub fn log_count(&self, text: &str) -> usize {
-        self.log_lines().iter().filter(|line| line.contains(text)).count()
+        self.log_lines()
+            .iter()
+            .filter(|line| line.contains(text))
+            .count()
     }
 
     /// Waits until a log line contains `text`.
     pub fn wait_log_text(&self, text: &str) {
         self.log
-            .wait_for(DEADLINE, |log| log.lines.iter().any(|line| line.contains(text)).then_some(()))
+            .wait_for(DEADLINE, |log| {
+                log.lines
+                    .iter()
+                    .any(|line| line.contains(text))
+                    .then_some(())
+            })
             .unwrap_or_else(|| panic!("the proxy did not log {text:?}; log:\n{}", self.log_text()));
     }
 
@@ -463,21 +556,33 @@ impl Proxy {
         self.signal(Signal::HUP);
     }
 
-    /// Writes `config` to this instance's file and sends SIGHUP. Returns the log line if the reload is refused.
+    /// Writes `config` to this instance's file and sends SIGHUP. Returns the log line if the reload
+    /// is refused.
     pub fn reload(&self, config: &ProxyBuilder) -> Result<(), String> {
-        let results = || self.log_lines().into_iter().filter(|line| line.contains("reloaded")).collect::<Vec<_>>();
+        let results = || {
+            self.log_lines()
+                .into_iter()
+                .filter(|line| line.contains("reloaded"))
+                .collect::<Vec<_>>()
+        };
         let before = results().len();
         std::fs::write(self.config.file(), config.toml()).unwrap();
         self.sighup();
         self.wait_until("the reload has finished", || results().len() > before);
         let line = results().swap_remove(before);
-        if line.contains("not reloaded") { Err(line) } else { Ok(()) }
+        if line.contains("not reloaded") {
+            Err(line)
+        } else {
+            Ok(())
+        }
     }
 
     /// Sends SIGSTOP and waits until the process has stopped.
     pub fn sigstop(&self) {
         self.signal(Signal::STOP);
-        self.wait_until("the process is stopped", || self.status_field("State").starts_with('T'));
+        self.wait_until("the process is stopped", || {
+            self.status_field("State").starts_with('T')
+        });
     }
 
     pub fn sigcont(&self) {
@@ -514,13 +619,20 @@ impl Proxy {
             if let Some(status) = self.exited() {
                 break status;
             }
-            assert!(Instant::now() < deadline, "the proxy did not exit within {timeout:?}; log:\n{}", self.log_text());
+            assert!(
+                Instant::now() < deadline,
+                "the proxy did not exit within {timeout:?}; log:\n{}",
+                self.log_text()
+            );
             thread::sleep(Duration::from_millis(5));
         };
         // Drain stderr so that the log is complete.
         self.log.wait_for(DEADLINE, |log| log.ended.then_some(()));
         use std::os::unix::process::ExitStatusExt;
-        status.code().or_else(|| status.signal().map(|signal| 128 + signal)).unwrap()
+        status
+            .code()
+            .or_else(|| status.signal().map(|signal| 128 + signal))
+            .unwrap()
     }
 
     /// Returns the peak resident set size in bytes.
@@ -532,21 +644,31 @@ impl Proxy {
     /// Sets the file descriptor limit of the running process.
     pub fn limit_descriptors(&self, max: u64) {
         let pid = Pid::from_raw(i32::try_from(self.child.id()).unwrap());
-        let limit = rustix::process::Rlimit { current: Some(max), maximum: Some(max) };
+        let limit = rustix::process::Rlimit {
+            current: Some(max),
+            maximum: Some(max),
+        };
         rustix::process::prlimit(pid, rustix::process::Resource::Nofile, limit).unwrap();
     }
 
     /// Returns the number of open file descriptors.
     pub fn descriptors(&self) -> usize {
-        std::fs::read_dir(format!("/proc/{}/fd", self.child.id())).unwrap().count()
+        std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))
+            .unwrap()
+            .count()
     }
 
     /// Returns the user and system CPU time consumed so far.
     pub fn cpu_time(&self) -> Duration {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", self.child.id())).unwrap();
-        // The process name may contain spaces. `utime` and `stime` are the 12th and 13th columns after its closing
-        // parenthesis.
-        let columns: Vec<&str> = stat.rsplit(')').next().unwrap().split_whitespace().collect();
+        // The process name may contain spaces. `utime` and `stime` are the 12th and 13th columns
+        // after its closing parenthesis.
+        let columns: Vec<&str> = stat
+            .rsplit(')')
+            .next()
+            .unwrap()
+            .split_whitespace()
+            .collect();
         let ticks: u64 = columns[11].parse::<u64>().unwrap() + columns[12].parse::<u64>().unwrap();
         // `USER_HZ` is 100, so one tick is 10 ms.
         Duration::from_millis(ticks * 10)
@@ -555,7 +677,12 @@ impl Proxy {
     fn status_field(&self, name: &str) -> String {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).unwrap();
         let prefix = format!("{name}:");
-        status.lines().find_map(|line| line.strip_prefix(&prefix)).unwrap().trim().to_owned()
+        status
+            .lines()
+            .find_map(|line| line.strip_prefix(&prefix))
+            .unwrap()
+            .trim()
+            .to_owned()
     }
 
     /// Returns the port of the client-facing listener.
@@ -574,7 +701,10 @@ impl Drop for Proxy {
             assert_eq!(self.log_count("a task panicked"), 0, "{}", self.log_text());
         }
         if thread::panicking() {
-            eprintln!("---- proxy log ----\n{}\n---- end of proxy log ----", self.log_text());
+            eprintln!(
+                "---- proxy log ----\n{}\n---- end of proxy log ----",
+                self.log_text()
+            );
         }
     }
 }
@@ -585,11 +715,15 @@ pub fn log_field<'a>(event: &'a serde_json::Value, name: &str) -> Option<&'a ser
 }
 
 fn address_of(event: &serde_json::Value) -> Address {
-    let text =
-        log_field(event, "address").and_then(|value| value.as_str()).unwrap_or_else(|| panic!("no address in {event}"));
+    let text = log_field(event, "address")
+        .and_then(|value| value.as_str())
+        .unwrap_or_else(|| panic!("no address in {event}"));
     match text.strip_prefix("unix:") {
         Some(path) => Address::Unix(PathBuf::from(path)),
-        None => Address::Tcp(text.parse().unwrap_or_else(|error| panic!("invalid address {text:?}: {error}"))),
+        None => Address::Tcp(
+            text.parse()
+                .unwrap_or_else(|error| panic!("invalid address {text:?}: {error}")),
+        ),
     }
 }
 

@@ -1,5 +1,6 @@
-//! Runs `redis-server` as a child process on a free port, in a temporary directory. See `redis_topology` for
-//! replicated, Sentinel and cluster setups. `ONCEGATE_TEST_REDIS_SERVER` selects another binary, such as Valkey.
+//! Runs `redis-server` as a child process on a free port, in a temporary directory. See
+//! `redis_topology` for replicated, Sentinel and cluster setups. `ONCEGATE_TEST_REDIS_SERVER`
+//! selects another binary, such as Valkey.
 
 use std::{
     fs::File,
@@ -25,7 +26,10 @@ const PARTITION_TAGS: &str = "mm ry lb bu aa qt ap ax tb kv dn df wo wg gc xw cs
 
 /// Returns the Redis key `name` in each partition, in slot order.
 pub fn partition_keys(namespace: &str, name: &str) -> Vec<String> {
-    PARTITION_TAGS.split(' ').map(|tag| format!("{namespace}:{{{tag}}}:{name}")).collect()
+    PARTITION_TAGS
+        .split(' ')
+        .map(|tag| format!("{namespace}:{{{tag}}}:{name}"))
+        .collect()
 }
 
 /// Returns the Redis key `name` in the partition of the record with this hex ID.
@@ -53,7 +57,8 @@ enum Role {
 impl RedisServer {
     /// Starts a server whose data survives `kill` and `restart`.
     pub fn start() -> Self {
-        // Surviving SIGKILL needs no fsync, and an fsync on a busy disk can stall Redis beyond `store.timeout`.
+        // Surviving SIGKILL needs no fsync, and an fsync on a busy disk can stall Redis beyond
+        // `store.timeout`.
         Self::start_with(&["--appendonly", "yes", "--appendfsync", "no"])
     }
 
@@ -71,11 +76,22 @@ impl RedisServer {
         let dir = data_dir("oncegate-redis-");
         let port = ReservedPort::new();
         if role == Role::Sentinel {
-            let lines = format!("port {}\nbind 127.0.0.1\n{}\n", port.address.port(), args.join("\n"));
+            let lines = format!(
+                "port {}\nbind 127.0.0.1\n{}\n",
+                port.address.port(),
+                args.join("\n")
+            );
             std::fs::write(dir.path().join(SENTINEL_FILE), lines).unwrap();
         }
         let child = spawn(role, port.address.port(), &dir, &args);
-        let mut server = Self { child, port, dir, args, role, password: None };
+        let mut server = Self {
+            child,
+            port,
+            dir,
+            args,
+            role,
+            password: None,
+        };
         server.wait_until_up();
         server
     }
@@ -127,10 +143,13 @@ impl RedisServer {
         self.signal(Signal::CONT);
     }
 
-    /// Returns how often Redis has run `command`, such as `get` or `cluster|nodes`, since `CONFIG RESETSTAT`.
+    /// Returns how often Redis has run `command`, such as `get` or `cluster|nodes`, since
+    /// `CONFIG RESETSTAT`.
     pub fn calls(&self, command: &str) -> usize {
         let stats = self.command(&["INFO", "commandstats"]);
-        let line = stats.lines().find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
+        let line = stats
+            .lines()
+            .find_map(|line| line.strip_prefix(&format!("cmdstat_{command}:calls=")));
         line.map_or(0, |rest| rest.split(',').next().unwrap().parse().unwrap())
     }
 
@@ -141,7 +160,8 @@ impl RedisServer {
 
     /// Like `command`, but returns `None` if the server is down or unresponsive.
     pub fn try_command(&self, args: &[&str]) -> Option<String> {
-        self.command_with_timeout(args, Duration::from_millis(500)).ok()
+        self.command_with_timeout(args, Duration::from_millis(500))
+            .ok()
     }
 
     fn command_with_timeout(&self, args: &[&str], timeout: Duration) -> io::Result<String> {
@@ -178,7 +198,11 @@ impl RedisServer {
     fn extract_reply(&self, reply: &[u8], last: &str) -> String {
         let reply = String::from_utf8_lossy(reply);
         let reply = reply.strip_suffix(last).unwrap_or(&reply);
-        let login = if self.password.is_some() { "+OK\r\n" } else { "" };
+        let login = if self.password.is_some() {
+            "+OK\r\n"
+        } else {
+            ""
+        };
         reply.strip_prefix(login).unwrap_or(reply).to_owned()
     }
 
@@ -191,15 +215,23 @@ impl RedisServer {
     pub fn record_keys(&self) -> Vec<String> {
         let reply = self.command(&["KEYS", "*"]);
         let is_record_key = |name: &&str| {
-            name.rsplit(':')
-                .next()
-                .is_some_and(|hex| hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit()))
+            name.rsplit(':').next().is_some_and(|hex| {
+                hex.len() == 64 && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
+            })
         };
-        reply.split("\r\n").filter(is_record_key).map(str::to_owned).collect()
+        reply
+            .split("\r\n")
+            .filter(is_record_key)
+            .map(str::to_owned)
+            .collect()
     }
 
     fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap(), signal).unwrap();
+        kill_process(
+            Pid::from_raw(i32::try_from(self.pid()).unwrap()).unwrap(),
+            signal,
+        )
+        .unwrap();
     }
 
     /// Waits until the server replies. Panics with its log if it exits or the deadline passes.
@@ -208,17 +240,24 @@ impl RedisServer {
         while Instant::now() < deadline && self.child.try_wait().unwrap().is_none() {
             // NOAUTH also shows that the server is up.
             if let Some(reply) = self.try_command(&["PING"])
-                && ["PONG", "NOAUTH"].iter().any(|marker| reply.contains(marker))
+                && ["PONG", "NOAUTH"]
+                    .iter()
+                    .any(|marker| reply.contains(marker))
             {
                 return;
             }
             thread::sleep(Duration::from_millis(5));
         }
         let exit = self.child.try_wait().unwrap();
-        let failure =
-            exit.map_or(format!("was not ready within {DEADLINE:?}"), |status| format!("ended with {status}"));
+        let failure = exit.map_or(format!("was not ready within {DEADLINE:?}"), |status| {
+            format!("ended with {status}")
+        });
         let log = std::fs::read(self.dir.path().join(LOG_FILE)).unwrap();
-        panic!("redis-server {:?} {failure}:\n{}", self.args, String::from_utf8_lossy(&log));
+        panic!(
+            "redis-server {:?} {failure}:\n{}",
+            self.args,
+            String::from_utf8_lossy(&log)
+        );
     }
 }
 
@@ -230,7 +269,9 @@ impl Drop for RedisServer {
 
 /// Encodes a command as a RESP array.
 fn encode_command(args: &[&str]) -> String {
-    let args = args.iter().map(|arg| format!("${}\r\n{arg}\r\n", arg.len()));
+    let args = args
+        .iter()
+        .map(|arg| format!("${}\r\n{arg}\r\n", arg.len()));
     format!("*{}\r\n{}", args.len(), args.collect::<String>())
 }
 
@@ -238,15 +279,27 @@ const SENTINEL_FILE: &str = "sentinel.conf";
 const LOG_FILE: &str = "log";
 
 fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
-    let program = std::env::var("ONCEGATE_TEST_REDIS_SERVER").ok().filter(|program| !program.is_empty());
+    let program = std::env::var("ONCEGATE_TEST_REDIS_SERVER")
+        .ok()
+        .filter(|program| !program.is_empty());
     let program = program.as_deref().unwrap_or("redis-server");
     let mut command = Command::new(program);
     match role {
         Role::Server => command
-            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--dir"])
+            .args([
+                "--port",
+                &port.to_string(),
+                "--bind",
+                "127.0.0.1",
+                "--save",
+                "",
+                "--dir",
+            ])
             .arg(dir.path())
             .args(args),
-        Role::Sentinel => command.arg(dir.path().join(SENTINEL_FILE)).arg("--sentinel"),
+        Role::Sentinel => command
+            .arg(dir.path().join(SENTINEL_FILE))
+            .arg("--sentinel"),
     };
     let log = File::create(dir.path().join(LOG_FILE)).unwrap();
     command
@@ -254,13 +307,17 @@ fn spawn(role: Role, port: u16, dir: &TempDir, args: &[String]) -> Child {
         .stdout(log.try_clone().unwrap())
         .stderr(log)
         .spawn()
-        .unwrap_or_else(|error| panic!("cannot run {program}: {error}; install it or use tests/run --install"))
+        .unwrap_or_else(|error| {
+            panic!("cannot run {program}: {error}; install it or use tests/run --install")
+        })
 }
 
-/// Creates a server's directory, in memory if there is space. Redis stops replying while it writes its append-only file
-/// or its Sentinel or cluster state, so a busy disk causes timeouts and unplanned failovers.
+/// Creates a server's directory, in memory if there is space. Redis stops replying while it writes
+/// its append-only file or its Sentinel or cluster state, so a busy disk causes timeouts and
+/// unplanned failovers.
 pub(crate) fn data_dir(prefix: &str) -> TempDir {
-    let has_space = rustix::fs::statvfs("/dev/shm").is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= 2 << 30);
+    let has_space = rustix::fs::statvfs("/dev/shm")
+        .is_ok_and(|stats| stats.f_bavail * stats.f_frsize >= 2 << 30);
     if has_space && let Ok(dir) = TempDir::with_prefix_in(prefix, "/dev/shm") {
         return dir;
     }

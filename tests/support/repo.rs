@@ -9,7 +9,11 @@ use super::proxy::run_cli;
 
 /// Returns the repository root.
 pub fn repo_root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap().to_owned()
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(2)
+        .unwrap()
+        .to_owned()
 }
 
 /// Reads a file relative to the repository root.
@@ -20,14 +24,26 @@ pub fn read_repo_file(path: &str) -> String {
 /// Returns the subcommands listed by `oncegate --help`.
 pub fn subcommands() -> Vec<String> {
     let help = run_cli(&["--help"]).stdout;
-    let list = help.split("Commands:").nth(1).unwrap().split("Options:").next().unwrap();
+    let list = help
+        .split("Commands:")
+        .nth(1)
+        .unwrap()
+        .split("Options:")
+        .next()
+        .unwrap();
     list.lines()
-        .filter_map(|line| line.strip_prefix("  ").filter(|line| !line.starts_with(' '))?.split_whitespace().next())
+        .filter_map(|line| {
+            line.strip_prefix("  ")
+                .filter(|line| !line.starts_with(' '))?
+                .split_whitespace()
+                .next()
+        })
         .map(str::to_owned)
         .collect()
 }
 
-/// Lists the files under `dir` with the given extension, relative to the repository root. Panics if there are none.
+/// Lists the files under `dir` with the given extension, relative to the repository root. Panics if
+/// there are none.
 pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
     let mut pending = vec![repo_root().join(dir)];
     let mut files = Vec::new();
@@ -35,7 +51,13 @@ pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
         if path.is_dir() {
             pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
         } else if path.extension().is_some_and(|found| found == extension) {
-            files.push(path.strip_prefix(repo_root()).unwrap().to_str().unwrap().to_owned());
+            files.push(
+                path.strip_prefix(repo_root())
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .to_owned(),
+            );
         }
     }
     assert!(!files.is_empty(), "no .{extension} files in {dir}");
@@ -47,5 +69,8 @@ pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
 pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
     let text = read_repo_file(page);
     let blocks = text.split("```").skip(1).step_by(2);
-    blocks.filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n')).map(str::to_owned).collect()
+    blocks
+        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
+        .map(str::to_owned)
+        .collect()
 }

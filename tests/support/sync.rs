@@ -16,12 +16,17 @@ pub struct Watched<T> {
 
 impl<T> Watched<T> {
     pub fn new(value: T) -> Self {
-        Self { value: Mutex::new(value), changed: Condvar::new() }
+        Self {
+            value: Mutex::new(value),
+            changed: Condvar::new(),
+        }
     }
 
     /// Locks the value, ignoring poisoning.
     pub fn lock(&self) -> MutexGuard<'_, T> {
-        self.value.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        self.value
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
     /// Changes the value and wakes all waiters.
@@ -32,7 +37,11 @@ impl<T> Watched<T> {
     }
 
     /// Waits until `check` returns `Some`. Returns `None` on timeout.
-    pub fn wait_for<R>(&self, timeout: Duration, mut check: impl FnMut(&mut T) -> Option<R>) -> Option<R> {
+    pub fn wait_for<R>(
+        &self,
+        timeout: Duration,
+        mut check: impl FnMut(&mut T) -> Option<R>,
+    ) -> Option<R> {
         let deadline = Instant::now() + timeout;
         let mut value = self.lock();
         loop {
@@ -40,7 +49,11 @@ impl<T> Watched<T> {
                 return Some(found);
             }
             let remaining = deadline.checked_duration_since(Instant::now())?;
-            value = self.changed.wait_timeout(value, remaining).unwrap_or_else(std::sync::PoisonError::into_inner).0;
+            value = self
+                .changed
+                .wait_timeout(value, remaining)
+                .unwrap_or_else(std::sync::PoisonError::into_inner)
+                .0;
         }
     }
 }
@@ -61,7 +74,8 @@ impl Latch {
         Self::default()
     }
 
-    /// Blocks until released. Eventually times out silently, leaving the test's own assertions to report the failure.
+    /// Blocks until released. Eventually times out silently, leaving the test's own assertions to
+    /// report the failure.
     pub fn wait(&self) {
         self.0.update(|state| state.waiting += 1);
         self.0.wait_for(DEADLINE * 3, |state| {
@@ -78,7 +92,12 @@ impl Latch {
     pub fn wait_for_waiters(&self, n: usize) {
         self.0
             .wait_for(DEADLINE, |state| (state.waiting >= n).then_some(()))
-            .unwrap_or_else(|| panic!("only {} of {n} threads reached the latch", self.0.lock().waiting));
+            .unwrap_or_else(|| {
+                panic!(
+                    "only {} of {n} threads reached the latch",
+                    self.0.lock().waiting
+                )
+            });
     }
 
     /// Releases all current and future waiters.

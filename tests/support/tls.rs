@@ -9,8 +9,8 @@ use std::{
 
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use rustls::{
-    ClientConfig, ClientConnection, ConnectionCommon, RootCertStore, ServerConfig, ServerConnection, SideData,
-    StreamOwned, SupportedProtocolVersion,
+    ClientConfig, ClientConnection, ConnectionCommon, RootCertStore, ServerConfig,
+    ServerConnection, SideData, StreamOwned, SupportedProtocolVersion,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
     server::WebPkiClientVerifier,
 };
@@ -23,7 +23,8 @@ use super::{
     upstream::Upstream,
 };
 
-/// A certificate authority that writes `ca.crt` and the certificates it issues to a temporary directory.
+/// A certificate authority that writes `ca.crt` and the certificates it issues to a temporary
+/// directory.
 pub struct TestCa {
     dir: TempDir,
     issuer: Issuer<'static, KeyPair>,
@@ -34,10 +35,19 @@ impl TestCa {
         let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "test CA");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "test CA");
         let key = KeyPair::generate().unwrap();
-        std::fs::write(dir.path().join("ca.crt"), params.self_signed(&key).unwrap().pem()).unwrap();
-        Self { dir, issuer: Issuer::new(params, key) }
+        std::fs::write(
+            dir.path().join("ca.crt"),
+            params.self_signed(&key).unwrap().pem(),
+        )
+        .unwrap();
+        Self {
+            dir,
+            issuer: Issuer::new(params, key),
+        }
     }
 
     /// Issues a certificate for `name` and writes `{file}.crt` and `{file}.key`.
@@ -46,7 +56,12 @@ impl TestCa {
     }
 
     /// Like `issue`, but `customize` can change the parameters before signing.
-    pub fn issue_with(&self, file: &str, name: &str, customize: impl FnOnce(&mut CertificateParams)) {
+    pub fn issue_with(
+        &self,
+        file: &str,
+        name: &str,
+        customize: impl FnOnce(&mut CertificateParams),
+    ) {
         let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
         customize(&mut params);
         let key = KeyPair::generate().unwrap();
@@ -61,22 +76,37 @@ impl TestCa {
 
     fn roots(&self) -> RootCertStore {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap()).unwrap();
+        roots
+            .add(CertificateDer::from_pem_file(self.path("ca.crt")).unwrap())
+            .unwrap();
         roots
     }
 
     fn cert_and_key(&self, file: &str) -> (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>) {
         let cert = CertificateDer::from_pem_file(self.path(&format!("{file}.crt"))).unwrap();
-        (vec![cert], PrivateKeyDer::from_pem_file(self.path(&format!("{file}.key"))).unwrap())
+        (
+            vec![cert],
+            PrivateKeyDer::from_pem_file(self.path(&format!("{file}.key"))).unwrap(),
+        )
     }
 
-    /// Returns a server config that presents `{file}.crt` and optionally requires client certificates from this CA.
-    pub fn server_config(&self, file: &str, alpn: &[&str], require_client_cert: bool) -> Arc<ServerConfig> {
-        let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions().unwrap();
+    /// Returns a server config that presents `{file}.crt` and optionally requires client
+    /// certificates from this CA.
+    pub fn server_config(
+        &self,
+        file: &str,
+        alpn: &[&str],
+        require_client_cert: bool,
+    ) -> Arc<ServerConfig> {
+        let builder = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .unwrap();
         let builder = if require_client_cert {
             let roots = Arc::new(self.roots());
             builder.with_client_cert_verifier(
-                WebPkiClientVerifier::builder_with_provider(roots, provider()).build().unwrap(),
+                WebPkiClientVerifier::builder_with_provider(roots, provider())
+                    .build()
+                    .unwrap(),
             )
         } else {
             builder.with_no_client_auth()
@@ -93,16 +123,22 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 }
 
 fn protocols(alpn: &[&str]) -> Vec<Vec<u8>> {
-    alpn.iter().map(|protocol| protocol.as_bytes().to_vec()).collect()
+    alpn.iter()
+        .map(|protocol| protocol.as_bytes().to_vec())
+        .collect()
 }
 
-/// Configures a TLS listener with a certificate from `ca`. `extra_settings` is appended to the `server.tls` table.
+/// Configures a TLS listener with a certificate from `ca`. `extra_settings` is appended to the
+/// `server.tls` table.
 pub fn tls_proxy(ca: &TestCa, upstream: &Upstream, extra_settings: &str) -> ProxyBuilder {
     ca.issue("server", HOST);
     let builder = Proxy::builder(upstream);
     install_cert(ca, "server", &builder);
     std::fs::copy(ca.path("ca.crt"), builder.dir().join("ca.crt")).unwrap();
-    builder.set("server", &format!("tls = {{ cert = \"tls.crt\", key = \"tls.key\"{extra_settings} }}"))
+    builder.set(
+        "server",
+        &format!("tls = {{ cert = \"tls.crt\", key = \"tls.key\"{extra_settings} }}"),
+    )
 }
 
 /// Copies `{file}.crt` and `{file}.key` to the proxy's configured paths.
@@ -154,7 +190,10 @@ impl TlsClient {
             }
             None => builder.with_no_client_auth(),
         };
-        Self { config, name: HOST.try_into().unwrap() }
+        Self {
+            config,
+            name: HOST.try_into().unwrap(),
+        }
     }
 
     /// Sets the protocols offered through ALPN.
@@ -181,7 +220,10 @@ impl TlsClient {
     }
 
     pub fn connect(&self, address: &Address) -> Client {
-        Client::from_socket(self.try_connect(address).unwrap_or_else(|error| panic!("TLS handshake failed: {error}")))
+        Client::from_socket(
+            self.try_connect(address)
+                .unwrap_or_else(|error| panic!("TLS handshake failed: {error}")),
+        )
     }
 
     /// Sends a request on a new connection and reads the response.
@@ -191,10 +233,12 @@ impl TlsClient {
         client.response()
     }
 
-    /// Returns whether a request gets a response. In TLS 1.3, a rejected client certificate is only reported after the
-    /// client's handshake has completed.
+    /// Returns whether a request gets a response. In TLS 1.3, a rejected client certificate is only
+    /// reported after the client's handshake has completed.
     pub fn is_served(&self, address: &Address) -> bool {
-        let Ok(socket) = self.try_connect(address) else { return false };
+        let Ok(socket) = self.try_connect(address) else {
+            return false;
+        };
         let mut client = Client::from_socket(socket);
         client.send(&Req::get("/").bytes());
         client.try_response_to("GET").is_some()

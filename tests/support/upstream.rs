@@ -1,7 +1,7 @@
 //! A scripted HTTP/1.1 upstream on a real socket.
 //!
-//! The upstream records every byte it receives and counts executions: a script calls [`Exchange::execute`] at the point
-//! where a real application would perform its side effect.
+//! The upstream records every byte it receives and counts executions: a script calls
+//! [`Exchange::execute`] at the point where a real application would perform its side effect.
 
 use std::{
     collections::HashMap,
@@ -25,7 +25,8 @@ use super::{
     tls,
 };
 
-/// The upstream answers this target with `new` or `reused`, without running the script or recording the request.
+/// The upstream answers this target with `new` or `reused`, without running the script or recording
+/// the request.
 pub(crate) const REUSE_TARGET: &str = "/is-this-connection-reused";
 
 /// A request handler and the point at which it runs.
@@ -45,17 +46,26 @@ enum Trigger {
 impl Script {
     /// Runs after the complete request has been read.
     pub fn on_request(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
-        Self { trigger: Trigger::BodyRead, run: Arc::new(run) }
+        Self {
+            trigger: Trigger::BodyRead,
+            run: Arc::new(run),
+        }
     }
 
     /// Runs after the request head has been read. The script is responsible for reading the body.
     pub fn on_head(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
-        Self { trigger: Trigger::HeadRead, run: Arc::new(run) }
+        Self {
+            trigger: Trigger::HeadRead,
+            run: Arc::new(run),
+        }
     }
 
     /// Runs when a connection has been accepted.
     pub fn on_accept(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
-        Self { trigger: Trigger::Accepted, run: Arc::new(run) }
+        Self {
+            trigger: Trigger::Accepted,
+            run: Arc::new(run),
+        }
     }
 
     /// Handles every request with [`Exchange::pay`].
@@ -65,7 +75,13 @@ impl Script {
 
     /// Like `on_request` on a reused connection, and like `pay` on a new one.
     pub fn on_reused(run: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Self {
-        Self::on_request(move |exchange| if exchange.request.is_reused { run(exchange) } else { exchange.pay() })
+        Self::on_request(move |exchange| {
+            if exchange.request.is_reused {
+                run(exchange)
+            } else {
+                exchange.pay()
+            }
+        })
     }
 }
 
@@ -93,12 +109,20 @@ impl Request {
 
     /// Returns the header names in their original order and case.
     pub fn header_names(&self) -> Vec<&str> {
-        self.head.headers.iter().map(|(name, _)| name.as_str()).collect()
+        self.head
+            .headers
+            .iter()
+            .map(|(name, _)| name.as_str())
+            .collect()
     }
 
-    /// Returns the name under which executions are counted: the idempotency key, or the target if there is no key.
+    /// Returns the name under which executions are counted: the idempotency key, or the target if
+    /// there is no key.
     pub fn operation(&self) -> String {
-        self.header("idempotency-key").unwrap_or(&self.target).trim_matches('"').to_owned()
+        self.header("idempotency-key")
+            .unwrap_or(&self.target)
+            .trim_matches('"')
+            .to_owned()
     }
 }
 
@@ -133,8 +157,17 @@ pub struct Upstream {
 
 impl Upstream {
     fn new(address: Address, port: Option<ReservedPort>, script: Script) -> Self {
-        let shared = Shared { script: Mutex::new(script), log: Watched::default(), stopping: AtomicBool::new(false) };
-        Self { shared: Arc::new(shared), address, acceptor: Mutex::default(), _port: port }
+        let shared = Shared {
+            script: Mutex::new(script),
+            log: Watched::default(),
+            stopping: AtomicBool::new(false),
+        };
+        Self {
+            shared: Arc::new(shared),
+            address,
+            acceptor: Mutex::default(),
+            _port: port,
+        }
     }
 
     /// Starts an upstream on a free TCP port.
@@ -175,7 +208,9 @@ impl Upstream {
                 stream.set_nodelay(true).unwrap();
                 let (shared, config) = (Arc::clone(&shared), Arc::clone(&config));
                 // Tests observe handshake failures through the proxy's response.
-                std::thread::spawn(move || tls::accept(&config, stream).map(|socket| serve(&shared, socket)));
+                std::thread::spawn(move || {
+                    tls::accept(&config, stream).map(|socket| serve(&shared, socket))
+                });
             }
         }));
         upstream
@@ -202,8 +237,8 @@ impl Upstream {
         (upstream, latch)
     }
 
-    /// Executes each request and responds with an event stream, which blocks on the returned latch between `first` and
-    /// `rest`. `rest` may be empty.
+    /// Executes each request and responds with an event stream, which blocks on the returned latch
+    /// between `first` and `rest`. `rest` may be empty.
     pub fn events(first: &'static [u8], rest: &'static [u8]) -> (Self, Latch) {
         let latch = Latch::new();
         let script_latch = latch.clone();
@@ -225,7 +260,8 @@ impl Upstream {
         *self.acceptor.lock().unwrap() = Some(std::thread::spawn(move || {
             while let Ok((stream, _)) = listener.accept() {
                 if shared.stopping.load(Ordering::SeqCst) {
-                    // Closing is not enough: a process that another test is spawning may briefly share the descriptor.
+                    // Closing is not enough: a process that another test is spawning may briefly
+                    // share the descriptor.
                     let _ = rustix::net::shutdown(&listener, rustix::net::Shutdown::Read);
                     return;
                 }
@@ -273,10 +309,19 @@ impl Upstream {
     /// Closes idle keep-alive connections and waits until the proxy has closed its side.
     pub fn close_idle(&self) {
         // The client can receive a response before the script that sent it has returned.
-        self.wait("all scripts to return", |log| log.connections.iter().all(|c| c.idle || c.closed).then_some(()));
+        self.wait("all scripts to return", |log| {
+            log.connections
+                .iter()
+                .all(|c| c.idle || c.closed)
+                .then_some(())
+        });
         let ended: Vec<usize> = {
             let log = self.shared.log.lock();
-            let idle = log.connections.iter().enumerate().filter(|(_, c)| c.idle && !c.closed);
+            let idle = log
+                .connections
+                .iter()
+                .enumerate()
+                .filter(|(_, c)| c.idle && !c.closed);
             idle.map(|(index, connection)| {
                 connection.handle.shutdown(Shutdown::Write);
                 index
@@ -284,13 +329,23 @@ impl Upstream {
             .collect()
         };
         self.wait("the proxy to close its idle connections", |log| {
-            ended.iter().all(|&index| log.connections[index].closed).then_some(())
+            ended
+                .iter()
+                .all(|&index| log.connections[index].closed)
+                .then_some(())
         });
     }
 
-    /// Returns the execution count for an idempotency key, or for a request target if no key was sent.
+    /// Returns the execution count for an idempotency key, or for a request target if no key was
+    /// sent.
     pub fn executions(&self, operation: &str) -> usize {
-        self.shared.log.lock().executions.get(operation).copied().unwrap_or(0)
+        self.shared
+            .log
+            .lock()
+            .executions
+            .get(operation)
+            .copied()
+            .unwrap_or(0)
     }
 
     /// Returns the execution count across all requests.
@@ -304,7 +359,9 @@ impl Upstream {
     }
 
     pub fn last_request(&self) -> Request {
-        self.requests().pop().expect("the upstream should have received a request")
+        self.requests()
+            .pop()
+            .expect("the upstream should have received a request")
     }
 
     pub fn connections(&self) -> usize {
@@ -314,18 +371,26 @@ impl Upstream {
     /// Returns all bytes received, concatenated in connection order.
     pub fn bytes(&self) -> Vec<u8> {
         let log = self.shared.log.lock();
-        log.connections.iter().flat_map(|connection| connection.bytes.lock().unwrap().clone()).collect()
+        log.connections
+            .iter()
+            .flat_map(|connection| connection.bytes.lock().unwrap().clone())
+            .collect()
     }
 
     /// Waits until `n` requests have been received in total.
     pub fn wait_requests(&self, n: usize) {
-        self.wait(&format!("{n} requests"), |log| (log.requests.len() >= n).then_some(()));
+        self.wait(&format!("{n} requests"), |log| {
+            (log.requests.len() >= n).then_some(())
+        });
     }
 
     /// Waits until the connection with this index is closed.
     pub fn wait_closed(&self, connection: usize) {
         self.wait(&format!("connection {connection} to close"), |log| {
-            log.connections.get(connection).filter(|c| c.closed).map(|_| ())
+            log.connections
+                .get(connection)
+                .filter(|c| c.closed)
+                .map(|_| ())
         });
     }
 
@@ -335,7 +400,9 @@ impl Upstream {
 
     /// Waits until the total execution count reaches `n`.
     pub fn wait_executions(&self, n: usize) {
-        self.wait(&format!("{n} executions"), |log| (log.executions.values().sum::<usize>() >= n).then_some(()));
+        self.wait(&format!("{n} executions"), |log| {
+            (log.executions.values().sum::<usize>() >= n).then_some(())
+        });
     }
 
     fn wait(&self, description: &str, check: impl Fn(&Log) -> Option<()>) {
@@ -358,12 +425,20 @@ fn serve(shared: &Arc<Shared>, socket: Socket) {
     let mut reader = MessageReader::new(socket);
     let bytes = reader.received();
     let index = shared.log.update(|log| {
-        log.connections.push(Connection { bytes, handle, idle: true, closed: false });
+        log.connections.push(Connection {
+            bytes,
+            handle,
+            idle: true,
+            closed: false,
+        });
         log.connections.len() - 1
     });
     std::thread::spawn(move || {
         let mut exchange = Exchange {
-            request: Request { connection: index, ..Request::default() },
+            request: Request {
+                connection: index,
+                ..Request::default()
+            },
             reader: &mut reader,
             shared: &shared,
             keep_alive: true,
@@ -416,16 +491,28 @@ impl Exchange<'_> {
                 (script.run)(self);
                 return;
             }
-            let Some(head) = self.reader.head() else { return };
+            let Some(head) = self.reader.head() else {
+                return;
+            };
             self.begin_request(head);
             if self.request.target == REUSE_TARGET {
-                self.respond(200, &[], if self.request.is_reused { b"reused" } else { b"new" });
+                self.respond(
+                    200,
+                    &[],
+                    if self.request.is_reused {
+                        b"reused"
+                    } else {
+                        b"new"
+                    },
+                );
                 continue;
             }
             // The test may have replaced the script while this connection was idle.
             let script = self.shared.script.lock().unwrap().clone();
             let index = self.request.connection;
-            self.shared.log.update(|log| log.connections[index].idle = false);
+            self.shared
+                .log
+                .update(|log| log.connections[index].idle = false);
             if script.trigger == Trigger::BodyRead {
                 self.read_body();
                 if !self.request.body.complete {
@@ -435,7 +522,9 @@ impl Exchange<'_> {
             let request = self.request.clone();
             self.shared.log.update(|log| log.requests.push(request));
             (script.run)(self);
-            self.shared.log.update(|log| log.connections[index].idle = true);
+            self.shared
+                .log
+                .update(|log| log.connections[index].idle = true);
         }
     }
 
@@ -454,7 +543,10 @@ impl Exchange<'_> {
         if head.is_chunked() {
             Framing::Chunked
         } else {
-            Framing::Length(head.value("content-length").map_or(0, |v| v.parse().unwrap()))
+            Framing::Length(
+                head.value("content-length")
+                    .map_or(0, |v| v.parse().unwrap()),
+            )
         }
     }
 
@@ -465,7 +557,9 @@ impl Exchange<'_> {
 
     /// Reads a request head, for use with [`Script::on_accept`]. Returns false if none arrives.
     pub fn read_head(&mut self) -> bool {
-        let Some(head) = self.reader.head() else { return false };
+        let Some(head) = self.reader.head() else {
+            return false;
+        };
         self.begin_request(head);
         let request = self.request.clone();
         self.shared.log.update(|log| log.requests.push(request));
@@ -492,7 +586,8 @@ impl Exchange<'_> {
         self.reader.take_buffered()
     }
 
-    /// Stops recording and returns the buffered bytes and the socket. Use this for very large bodies.
+    /// Stops recording and returns the buffered bytes and the socket. Use this for very large
+    /// bodies.
     pub fn raw_socket(&mut self) -> (Vec<u8>, &mut Socket) {
         self.reader.skip_recording = true;
         (self.reader.take_buffered(), self.reader.socket_mut())
@@ -508,11 +603,16 @@ impl Exchange<'_> {
         })
     }
 
-    /// Counts an execution and responds with 201 and `{"paid":N}`, where N is this operation's execution count.
+    /// Counts an execution and responds with 201 and `{"paid":N}`, where N is this operation's
+    /// execution count.
     pub fn pay(&mut self) {
         let count = self.execute();
         let body = format!("{{\"paid\":{count}}}");
-        self.respond(201, &[("Content-Type", "application/json")], body.as_bytes());
+        self.respond(
+            201,
+            &[("Content-Type", "application/json")],
+            body.as_bytes(),
+        );
     }
 
     /// Writes `bytes`. Returns false if the proxy has disconnected.
@@ -636,7 +736,10 @@ impl BlackHole {
             backlog.push(stream);
             assert!(backlog.len() < 64, "failed to fill the accept queue");
         }
-        Self { listener, _backlog: backlog }
+        Self {
+            listener,
+            _backlog: backlog,
+        }
     }
 
     pub fn url(&self) -> String {
@@ -646,7 +749,10 @@ impl BlackHole {
 
 /// Borrows headers or trailers as string pairs, for use in assertions.
 pub fn pairs(lines: &Headers) -> Vec<(&str, &str)> {
-    lines.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+    lines
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()))
+        .collect()
 }
 
 /// Returns deterministic pseudo-random bytes, so that compression cannot shrink a stored response.

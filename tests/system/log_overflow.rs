@@ -28,14 +28,18 @@ impl Drop for KillOnDrop {
 /// More lines than the log queue (8,192) and a pipe (64 KiB, about 300 lines) can hold.
 const LOG_LINES: u64 = 10_000;
 
-/// Starts a proxy whose stdout and stderr share an unread pipe, and makes it log [`LOG_LINES`] requests.
+/// Starts a proxy whose stdout and stderr share an unread pipe, and makes it log [`LOG_LINES`]
+/// requests.
 fn overflow_log() -> (KillOnDrop, PipeReader) {
     let upstream = Upstream::payments();
-    let config =
-        Proxy::builder(&upstream).set("server", "listen = \"unix:proxy.sock\"").set("admin", "listen = \"off\"");
+    let config = Proxy::builder(&upstream)
+        .set("server", "listen = \"unix:proxy.sock\"")
+        .set("admin", "listen = \"off\"");
     config.write();
     let socket = config.dir().join("proxy.sock");
-    let text = config.toml().replace("unix:proxy.sock", &format!("unix:{}", socket.display()));
+    let text = config
+        .toml()
+        .replace("unix:proxy.sock", &format!("unix:{}", socket.display()));
     std::fs::write(config.file(), text).unwrap();
     let (log, pipe) = std::io::pipe().unwrap();
     let proxy = KillOnDrop(
@@ -52,7 +56,10 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
     );
     let started = Instant::now();
     while std::os::unix::net::UnixStream::connect(&socket).is_err() {
-        assert!(started.elapsed() < Duration::from_secs(20), "the proxy did not start listening");
+        assert!(
+            started.elapsed() < Duration::from_secs(20),
+            "the proxy did not start listening"
+        );
         thread::sleep(Duration::from_millis(5));
     }
     let address = Address::Unix(socket);
@@ -60,7 +67,9 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
         assert_eq!(Req::pay("not-ascii-é").send(&address).status, 400);
     }
     for number in 0..1000 {
-        Req::pay(&format!("k{number}")).send(&address).expect(201, "", "executed");
+        Req::pay(&format!("k{number}"))
+            .send(&address)
+            .expect(201, "", "executed");
     }
     (proxy, log)
 }
@@ -69,10 +78,16 @@ fn overflow_log() -> (KillOnDrop, PipeReader) {
 fn dropped_log_lines_are_counted() {
     let (_proxy, log) = overflow_log();
     let (sender, lines) = std::sync::mpsc::channel();
-    thread::spawn(move || BufReader::new(log).lines().try_for_each(|line| sender.send(line)));
+    thread::spawn(move || {
+        BufReader::new(log)
+            .lines()
+            .try_for_each(|line| sender.send(line))
+    });
     let (mut written, mut lost) = (0, 0);
     while written + lost < LOG_LINES {
-        let line = lines.recv_timeout(DEADLINE).unwrap_or_else(|_| panic!("only {written} written and {lost} lost"));
+        let line = lines
+            .recv_timeout(DEADLINE)
+            .unwrap_or_else(|_| panic!("only {written} written and {lost} lost"));
         let event: serde_json::Value = serde_json::from_str(&line.unwrap()).unwrap();
         written += u64::from(event["message"] == "request");
         lost += event["lost"].as_u64().unwrap_or(0);
@@ -90,7 +105,10 @@ fn full_log_pipe_blocks_neither_requests_nor_shutdown() {
         if let Some(status) = proxy.0.try_wait().unwrap() {
             break status;
         }
-        assert!(started.elapsed() < Duration::from_secs(20), "the proxy did not exit");
+        assert!(
+            started.elapsed() < Duration::from_secs(20),
+            "the proxy did not exit"
+        );
         thread::sleep(Duration::from_millis(5));
     };
     assert_eq!(status.code(), Some(0));

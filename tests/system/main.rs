@@ -1,9 +1,12 @@
-//! Tests that need external programs (PostgreSQL, Redis, Prometheus, Python), or are too slow or heavy for plain
-//! `cargo test`.
+//! Tests that need external programs (PostgreSQL, Redis, Prometheus, Python), or are too slow or
+//! heavy for plain `cargo test`.
 //!
 //! `tests/run --install` installs the dependencies and runs these tests.
 
-#![expect(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
+#![expect(
+    clippy::unwrap_used,
+    reason = "test helpers report failures by panicking"
+)]
 
 use test_support as support;
 

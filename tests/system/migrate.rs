@@ -26,7 +26,8 @@ use crate::{
     },
 };
 
-/// Starts an upstream on which a key's first word selects the outcome. Keys that start with `held` wait for the latch.
+/// Starts an upstream on which a key's first word selects the outcome. Keys that start with `held`
+/// wait for the latch.
 fn upstream() -> (Upstream, Latch) {
     let latch = Latch::new();
     let held = latch.clone();
@@ -61,70 +62,108 @@ fn seed(config: &ProxyBuilder, keys: &[impl AsRef<str> + Sync]) {
     let address = proxy.address();
     parallel(CLIENTS, |client| {
         for key in keys.iter().skip(client).step_by(CLIENTS) {
-            order(key.as_ref()).send(address).expect(201, "", "executed");
+            order(key.as_ref())
+                .send(address)
+                .expect(201, "", "executed");
         }
     });
     stop(proxy);
 }
 
 fn numbered(word: &str, count: usize) -> Vec<String> {
-    (0..count).map(|number| format!("{word}-{number}")).collect()
+    (0..count)
+        .map(|number| format!("{word}-{number}"))
+        .collect()
 }
 
 fn url_of(backend: &Backend, config: &ProxyBuilder) -> String {
-    backend.url().replace("file:", &format!("file:{}/", config.dir().display()))
+    backend
+        .url()
+        .replace("file:", &format!("file:{}/", config.dir().display()))
 }
 
 fn migrate(from: &str, to: &ProxyBuilder, options: &[&str]) -> CliOutput {
     to.write();
-    let variables: Vec<_> = to.environment.iter().map(|(name, value)| (&**name, &**value)).collect();
-    run_cli_with_env(to.dir(), &[&["migrate", "--from", from], options].concat(), &variables)
+    let variables: Vec<_> = to
+        .environment
+        .iter()
+        .map(|(name, value)| (&**name, &**value))
+        .collect();
+    run_cli_with_env(
+        to.dir(),
+        &[&["migrate", "--from", from], options].concat(),
+        &variables,
+    )
 }
 
 #[track_caller]
 fn expect_copied(output: CliOutput, copied: usize, present: usize) {
     assert_eq!(output.stderr, "", "progress is only for a terminal");
     let text = expect_success(output);
-    assert!(text.starts_with(&format!("copied {copied} record")) && text.ends_with(&format!(" {present}\n")), "{text}");
+    assert!(
+        text.starts_with(&format!("copied {copied} record"))
+            && text.ends_with(&format!(" {present}\n")),
+        "{text}"
+    );
 }
 
 /// Returns all that a store holds. The files of a killed instance must not be opened with SQLite.
 fn contents(backend: &Backend, config: &ProxyBuilder) -> Vec<Vec<u8>> {
     match backend {
-        Backend::Postgres(server) if server.sql("SELECT to_regnamespace('oncegate')").is_empty() => Vec::new(),
-        Backend::Postgres(_) | Backend::Redis(_) => {
-            Some(RawStore::new(backend, config).dump()).into_iter().filter(|dump| !dump.is_empty()).collect()
+        Backend::Postgres(server)
+            if server.sql("SELECT to_regnamespace('oncegate')").is_empty() =>
+        {
+            Vec::new()
         }
-        Backend::Embedded | Backend::Memory => {
-            ["records.db", "records.db-wal"].iter().filter_map(|name| fs::read(config.dir().join(name)).ok()).collect()
-        }
+        Backend::Postgres(_) | Backend::Redis(_) => Some(RawStore::new(backend, config).dump())
+            .into_iter()
+            .filter(|dump| !dump.is_empty())
+            .collect(),
+        Backend::Embedded | Backend::Memory => ["records.db", "records.db-wal"]
+            .iter()
+            .filter_map(|name| fs::read(config.dir().join(name)).ok())
+            .collect(),
     }
 }
 
-/// Lists the records without the times that a move restarts, and with a claim as the unknown outcome that it becomes.
+/// Lists the records without the times that a move restarts, and with a claim as the unknown
+/// outcome that it becomes.
 fn describe(proxy: &Proxy) -> Vec<Value> {
     let mut records = list_all(proxy, "");
     for record in &mut records {
         if record["state"] == "claimed" {
-            (record["state"], record["unknown_reason"]) = ("unknown".into(), "lease_expired".into());
+            (record["state"], record["unknown_reason"]) =
+                ("unknown".into(), "lease_expired".into());
         }
-        record.as_object_mut().unwrap().retain(|name, value| !name.ends_with("_at") && !value.is_null());
+        record
+            .as_object_mut()
+            .unwrap()
+            .retain(|name, value| !name.ends_with("_at") && !value.is_null());
     }
     records.sort_by_key(id_of);
     records
 }
 
 fn answer(response: &Response) -> ((u16, String, String), Option<Vec<u8>>) {
-    (response.summary(), response.is_replay().then(|| response.body.clone()))
+    (
+        response.summary(),
+        response.is_replay().then(|| response.body.clone()),
+    )
 }
 
 fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     let (upstream, latch) = upstream();
     let [plain, new] = [from, to].map(|backend| {
-        let config = backend.proxy_to_kill(&upstream).defaults("reference = ['json:/order']").buffer_responses();
-        config.defaults("stamp = 'json:/stamp'").set("store", &format!("hash_key = {HASH_KEY:?}"))
+        let config = backend
+            .proxy_to_kill(&upstream)
+            .defaults("reference = ['json:/order']")
+            .buffer_responses();
+        config
+            .defaults("stamp = 'json:/stamp'")
+            .set("store", &format!("hash_key = {HASH_KEY:?}"))
     });
-    let [old, new] = [plain.clone(), new].map(|config| with_keys(config, &format!("[{KEY:?}, '']")));
+    let [old, new] =
+        [plain.clone(), new].map(|config| with_keys(config, &format!("[{KEY:?}, '']")));
     let damaged = ["damaged-header", "damaged-route"];
     seed(&plain, &damaged);
     RawStore::new(from, &plain).edit_records(|bytes| match find(bytes, b"paid damaged-header") {
@@ -135,39 +174,84 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     seed(&plain, &unencrypted);
     let mut proxy = old.start();
     let encrypted = ["small", "medium", "large", "lost", "gateway"];
-    encrypted.iter().for_each(|key| drop(proxy.send(&order(key))));
+    encrypted
+        .iter()
+        .for_each(|key| drop(proxy.send(&order(key))));
     let keys = [&damaged[..], &unencrypted, &encrypted].concat();
-    let retry_all = |proxy: &Proxy| keys.iter().map(|key| answer(&proxy.send(&order(key)))).collect::<Vec<_>>();
+    let retry_all = |proxy: &Proxy| {
+        keys.iter()
+            .map(|key| answer(&proxy.send(&order(key))))
+            .collect::<Vec<_>>()
+    };
     let answers = retry_all(&proxy);
-    assert_eq!(answers.iter().filter(|(_, replayed)| replayed.is_some()).count(), 6);
+    assert_eq!(
+        answers
+            .iter()
+            .filter(|(_, replayed)| replayed.is_some())
+            .count(),
+        6
+    );
     let _client = order("held").begin(proxy.address());
     latch.wait_for_waiters(1);
     let records = describe(&proxy);
-    let is_stamped = |record: &&Value| record["stamp"].is_string() && record["references"]["json:/order"].is_string();
-    assert_eq!(records.iter().filter(|record| record["state"] == "unknown").filter(is_stamped).count(), 3);
+    let is_stamped = |record: &&Value| {
+        record["stamp"].is_string() && record["references"]["json:/order"].is_string()
+    };
+    assert_eq!(
+        records
+            .iter()
+            .filter(|record| record["state"] == "unknown")
+            .filter(is_stamped)
+            .count(),
+        3
+    );
     proxy.kill_9();
 
     let (url, before) = (url_of(from, &old), contents(from, &old));
     let dry_run = wait_for("the end of the lease", || {
-        Some(migrate(&url, &new, &["--dry-run"])).filter(|output| !output.stderr.contains("is running"))
+        Some(migrate(&url, &new, &["--dry-run"]))
+            .filter(|output| !output.stderr.contains("is running"))
     });
     assert!(expect_success(dry_run).starts_with("would copy 11 records"));
-    assert!(contents(to, &new).is_empty(), "the dry run wrote to the destination");
+    assert!(
+        contents(to, &new).is_empty(),
+        "the dry run wrote to the destination"
+    );
     // The copy needs no encryption key.
     let without_key = new.clone().set("store", "encryption_key = ''");
     expect_copied(migrate(&url, &without_key, &[]), 11, 0);
     expect_copied(migrate(&url, &new, &[]), 0, 11);
     assert!(contents(from, &old) == before, "the source changed");
     let stored = RawStore::new(to, &new).records();
-    let has = |text: &[u8]| stored.iter().filter(|(_, bytes)| find(bytes, text).is_some()).count();
-    assert_eq!((has(b"paid small"), has(b"paid small-plain"), has(b"bad gateway")), (1, 1, 0));
+    let has = |text: &[u8]| {
+        stored
+            .iter()
+            .filter(|(_, bytes)| find(bytes, text).is_some())
+            .count()
+    };
+    assert_eq!(
+        (
+            has(b"paid small"),
+            has(b"paid small-plain"),
+            has(b"bad gateway")
+        ),
+        (1, 1, 0)
+    );
 
     let proxy = new.start();
     assert_eq!(describe(&proxy), records);
     assert!(retry_all(&proxy) == answers);
-    proxy.send(&order("held")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&order("held"))
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 11);
-    assert_eq!(list_all(&proxy, "state=unknown").iter().filter(|record| record["state"] == "unknown").count(), 3);
+    assert_eq!(
+        list_all(&proxy, "state=unknown")
+            .iter()
+            .filter(|record| record["state"] == "unknown")
+            .count(),
+        3
+    );
     proxy.send(&order("fresh")).expect(201, "", "executed");
     assert_eq!(proxy.log_count("new namespace"), 0);
     latch.open();
@@ -202,24 +286,42 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
     relay.hold_at(&hex::decode(last_id).unwrap());
     let new = to.proxy(&upstream).store(&to.url_through(&relay));
     new.write();
-    let mut copy = Command::new(binary()).args(["migrate", "--from", &url]).current_dir(new.dir()).spawn().unwrap();
+    let mut copy = Command::new(binary())
+        .args(["migrate", "--from", &url])
+        .current_dir(new.dir())
+        .spawn()
+        .unwrap();
     relay.wait_held();
     copy.kill().unwrap();
     copy.wait().unwrap();
-    let Backend::Postgres(server) = &to else { unreachable!() };
-    let state = "SELECT count(*) BETWEEN 500 AND 519, (SELECT count(*) FROM oncegate.settings) FROM oncegate.records";
+    let Backend::Postgres(server) = &to else {
+        unreachable!()
+    };
+    let state = "SELECT count(*) BETWEEN 500 AND 519, (SELECT count(*) FROM oncegate.settings) \
+         FROM oncegate.records";
     assert_eq!(server.sql(state), "t|0");
 
     let new = new.store(&to.url());
     expect_success(migrate(&url, &new, &[]));
     assert_eq!(server.sql(state), "f|1");
     let cluster = RedisCluster::start(3, 0);
-    expect_copied(migrate(&to.url(), &Proxy::builder(&upstream).store(&cluster.url()), &[]), 520, 0);
+    expect_copied(
+        migrate(
+            &to.url(),
+            &Proxy::builder(&upstream).store(&cluster.url()),
+            &[],
+        ),
+        520,
+        0,
+    );
     let last = from.proxy(&upstream);
     expect_copied(migrate(&cluster.url(), &last, &[]), 520, 0);
     for proxy in [new.start(), last.start()] {
         for key in &keys {
-            assert_eq!(proxy.send(&order(key)).expect(201, "", "replayed").text(), format!("paid {key}"));
+            assert_eq!(
+                proxy.send(&order(key)).expect(201, "", "replayed").text(),
+                format!("paid {key}")
+            );
         }
     }
     assert_eq!(upstream.executions_total(), keys.len());
@@ -235,7 +337,9 @@ fn destination_that_loses_data_during_the_copy_is_not_a_success() {
     relay.hold_at(b"paid small");
     let copy = in_background(move || migrate(&url, &new, &[]));
     relay.wait_held();
-    let Backend::Redis(server) = &to else { unreachable!() };
+    let Backend::Redis(server) = &to else {
+        unreachable!()
+    };
     server.command(&["FLUSHALL"]);
     relay.restore();
     expect_failure(&copy.join().unwrap(), 69, "data loss detected");
@@ -246,18 +350,36 @@ fn destination_that_loses_data_during_the_copy_is_not_a_success() {
 fn store_in_use_is_refused_on_either_side() {
     for shared in [Backend::postgres(), Backend::redis()] {
         let ((upstream, latch), embedded) = (upstream(), Backend::embedded());
-        let (file, server) = (embedded.proxy(&upstream), shared.proxy(&upstream).defaults("lease = '10m'"));
+        let (file, server) = (
+            embedded.proxy(&upstream),
+            shared.proxy(&upstream).defaults("lease = '10m'"),
+        );
         let (local, remote) = (file.start(), server.start());
         local.send(&order("small")).expect(201, "", "executed");
-        let both = || [migrate(&url_of(&embedded, &file), &server, &[]), migrate(&shared.url(), &file, &[])];
-        both().iter().for_each(|output| expect_failure(output, 73, "records.db is in use"));
+        let both = || {
+            [
+                migrate(&url_of(&embedded, &file), &server, &[]),
+                migrate(&shared.url(), &file, &[]),
+            ]
+        };
+        both()
+            .iter()
+            .for_each(|output| expect_failure(output, 73, "records.db is in use"));
         stop(local);
         let _client = order("held").begin(remote.address());
         latch.wait_for_waiters(1);
         for (output, side) in both().iter().zip(["destination", "source"]) {
-            expect_failure(output, 1, &format!("the {side} is in use: the lease of the claim"));
+            expect_failure(
+                output,
+                1,
+                &format!("the {side} is in use: the lease of the claim"),
+            );
         }
-        assert_eq!([(&embedded, &file), (&shared, &server)].map(|(b, c)| RawStore::new(b, c).records().len()), [1, 1]);
+        assert_eq!(
+            [(&embedded, &file), (&shared, &server)]
+                .map(|(b, c)| RawStore::new(b, c).records().len()),
+            [1, 1]
+        );
         latch.open();
     }
 }
@@ -267,7 +389,11 @@ fn missing_source_is_an_error_and_nothing_is_created() {
     let (upstream, _) = upstream();
     for from in [Backend::embedded(), Backend::postgres(), Backend::redis()] {
         let (old, new) = (from.proxy(&upstream), Backend::Embedded.proxy(&upstream));
-        expect_failure(&migrate(&url_of(&from, &old), &new, &[]), 1, "does not exist, or has neither");
+        expect_failure(
+            &migrate(&url_of(&from, &old), &new, &[]),
+            1,
+            "does not exist, or has neither",
+        );
         assert!(contents(&from, &old).is_empty());
         seed(&old.clone().set("store", "namespace = 'other'"), &["small"]);
         expect_failure(&migrate(&url_of(&from, &old), &new, &[]), 1, "namespace");
@@ -275,14 +401,22 @@ fn missing_source_is_an_error_and_nothing_is_created() {
     }
     let new = Backend::Embedded.proxy(&upstream);
     for scheme in ["postgres", "redis"] {
-        let output = migrate(&format!("{scheme}://u:hunter2@127.0.0.1:{}/0", refused_port()), &new, &[]);
+        let output = migrate(
+            &format!("{scheme}://u:hunter2@127.0.0.1:{}/0", refused_port()),
+            &new,
+            &[],
+        );
         expect_failure(&output, 69, "cannot use the source");
         assert!(!output.stderr.contains("hunter2"), "{output:?}");
     }
     let output = migrate("redis://u:hunter2@@", &new, &[]);
     expect_failure(&output, 2, "--from");
     assert!(!output.stderr.contains("hunter2"), "{output:?}");
-    expect_failure(&migrate("file:records.db", &new, &[]), 1, "differs from --from");
+    expect_failure(
+        &migrate("file:records.db", &new, &[]),
+        1,
+        "differs from --from",
+    );
 }
 
 #[test]
@@ -290,20 +424,37 @@ fn different_settings_and_records_are_reported_and_kept() {
     let ((upstream, _), from, to) = (upstream(), Backend::embedded(), Backend::redis());
     let (old, new) = (from.proxy(&upstream), to.proxy(&upstream));
     seed(&old, &["small-1", "small-2"]);
-    let (url, changed) = (url_of(&from, &old), new.clone().defaults("scope = ['header:X-Tenant']"));
-    expect_failure(&migrate(&url, &changed, &[]), 1, "the source and the configuration differ");
+    let (url, changed) = (
+        url_of(&from, &old),
+        new.clone().defaults("scope = ['header:X-Tenant']"),
+    );
+    expect_failure(
+        &migrate(&url, &changed, &[]),
+        1,
+        "the source and the configuration differ",
+    );
     assert!(contents(&to, &new).is_empty());
     stop(changed.start());
-    expect_failure(&migrate(&url, &new, &[]), 1, "the destination and the source differ");
+    expect_failure(
+        &migrate(&url, &new, &[]),
+        1,
+        "the destination and the source differ",
+    );
     assert_eq!(RawStore::new(&to, &new).records(), []);
 
-    let Backend::Redis(server) = &to else { unreachable!() };
+    let Backend::Redis(server) = &to else {
+        unreachable!()
+    };
     server.command(&["FLUSHALL"]);
     seed(&new, &["small-1"]);
     server.command(&["DEL", "oncegate:settings"]);
     let existing = RawStore::new(&to, &new).records().pop().unwrap();
     for options in [&["--dry-run"][..], &[]] {
-        expect_failure(&migrate(&url, &new, options), 1, &format!("a different record under 1 ID:\n  {}", existing.0));
+        expect_failure(
+            &migrate(&url, &new, options),
+            1,
+            &format!("a different record under 1 ID:\n  {}", existing.0),
+        );
     }
     let records = RawStore::new(&to, &new).records();
     assert!(records.len() == 2 && records.contains(&existing));
@@ -318,13 +469,22 @@ fn full_destination_stops_the_copy_until_there_is_room() {
     let url = url_of(&from, &old);
     for to in [Backend::embedded(), Backend::postgres()] {
         let new = to.proxy(&upstream);
-        expect_failure(&migrate(&url, &new.clone().set("store", "max_size = '1MiB'"), &[]), 1, "destination is full");
+        expect_failure(
+            &migrate(&url, &new.clone().set("store", "max_size = '1MiB'"), &[]),
+            1,
+            "destination is full",
+        );
         expect_success(migrate(&url, &new, &[]));
         assert_eq!(list_all(&new.start(), "").len(), 30);
     }
-    for (policy, line) in [("noeviction", "allow_eviction = false"), ("volatile-lru", "allow_eviction = true")] {
+    for (policy, line) in [
+        ("noeviction", "allow_eviction = false"),
+        ("volatile-lru", "allow_eviction = true"),
+    ] {
         let redis = RedisServer::start_with(&["--maxmemory", "5mb", "--maxmemory-policy", policy]);
-        let new = Proxy::builder(&upstream).store(&redis.url()).set("store", line);
+        let new = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .set("store", line);
         expect_failure(&migrate(&url, &new, &[]), 1, "destination is full");
         assert_eq!(redis.command(&["EXISTS", "oncegate:settings"]), ":0\r\n");
         redis.command(&["CONFIG", "SET", "maxmemory", "100mb"]);
@@ -335,30 +495,54 @@ fn full_destination_stops_the_copy_until_there_is_room() {
 
 #[test]
 fn source_gets_only_the_password_in_its_url() {
-    let ((upstream, _), mut redis, postgres) = (upstream(), RedisServer::start(), PostgresServer::start());
+    let ((upstream, _), mut redis, postgres) =
+        (upstream(), RedisServer::start(), PostgresServer::start());
     seed(&Proxy::builder(&upstream).store(&redis.url()), &["small"]);
     redis.command(&["CONFIG", "SET", "requirepass", "hunter2"]);
     redis.set_password(Some("hunter2"));
     // The source would accept the destination's password.
-    let new = Proxy::builder(&upstream).store(&postgres.url()).env("ONCEGATE_STORE_PASSWORD", "hunter2");
+    let new = Proxy::builder(&upstream)
+        .store(&postgres.url())
+        .env("ONCEGATE_STORE_PASSWORD", "hunter2");
     let address = format!("127.0.0.1:{}", redis.port());
-    expect_failure(&migrate(&format!("redis://{address}"), &new, &[]), 69, "cannot use the source");
-    expect_copied(migrate(&format!("redis://:${{OLD}}@{address}"), &new.env("OLD", "hunter2"), &[]), 1, 0);
+    expect_failure(
+        &migrate(&format!("redis://{address}"), &new, &[]),
+        69,
+        "cannot use the source",
+    );
+    expect_copied(
+        migrate(
+            &format!("redis://:${{OLD}}@{address}"),
+            &new.env("OLD", "hunter2"),
+            &[],
+        ),
+        1,
+        0,
+    );
 }
 
 #[test]
 fn copied_record_keeps_its_retention_and_is_not_purged_as_new() {
     let ((upstream, _), from, to) = (upstream(), Backend::embedded(), Backend::postgres());
-    let (old, new) = (from.proxy(&upstream), to.proxy(&upstream).defaults("retention = '1h'"));
+    let (old, new) = (
+        from.proxy(&upstream),
+        to.proxy(&upstream).defaults("retention = '1h'"),
+    );
     seed(&old, &["small"]);
     // The request arrived in 1970, and its record was written two hours ago.
     RawStore::new(&from, &old).edit_records(|bytes| bytes[114..122].fill(0));
-    sqlite(&old.dir().join("records.db"), "UPDATE records SET updated_at = updated_at - 7200000000000");
+    sqlite(
+        &old.dir().join("records.db"),
+        "UPDATE records SET updated_at = updated_at - 7200000000000",
+    );
     expect_copied(migrate(&url_of(&from, &old), &new, &[]), 1, 0);
     let proxy = new.start();
     let record = single_record(&proxy, "");
-    let [changed, expires] =
-        ["changed_at", "expires_at"].map(|name| humantime::parse_rfc3339(record[name].as_str().unwrap()).unwrap());
-    assert_eq!(expires.duration_since(changed).unwrap().as_secs(), 24 * 3600);
+    let [changed, expires] = ["changed_at", "expires_at"]
+        .map(|name| humantime::parse_rfc3339(record[name].as_str().unwrap()).unwrap());
+    assert_eq!(
+        expires.duration_since(changed).unwrap().as_secs(),
+        24 * 3600
+    );
     assert!(purge(&proxy, "--newer-than 1h --dry-run").starts_with("would purge 0 of 1"));
 }

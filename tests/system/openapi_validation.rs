@@ -1,4 +1,5 @@
-//! Checks the output of `oncegate openapi`, and the admin API's document, with an independent OpenAPI validator.
+//! Checks the output of `oncegate openapi`, and the admin API's document, with an independent
+//! OpenAPI validator.
 
 use std::{path::Path, process::Command};
 
@@ -26,34 +27,54 @@ fn create_workspace(name: &str, document: &str) -> tempfile::TempDir {
     dir
 }
 
-/// Runs the Python OpenAPI validator, which `tests/run` installs in the target directory. Returns whether all files are
-/// valid, and its output.
+/// Runs the Python OpenAPI validator, which `tests/run` installs in the target directory. Returns
+/// whether all files are valid, and its output.
 fn run_validator(dir: &Path, names: &[&str]) -> (bool, String) {
-    let python = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().unwrap().join("openapi-validator/bin/python");
-    assert!(python.exists(), "{} is missing; tests/run installs the validator", python.display());
+    let python = Path::new(env!("CARGO_TARGET_TMPDIR"))
+        .parent()
+        .unwrap()
+        .join("openapi-validator/bin/python");
+    assert!(
+        python.exists(),
+        "{} is missing; tests/run installs the validator",
+        python.display()
+    );
     let output = Command::new(python)
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openapi/validate.py"))
         .args(names)
         .current_dir(dir)
         .output()
         .unwrap();
-    let messages = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let messages = format!(
+        "{}{}",
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
+    );
     (output.status.success(), messages)
 }
 
 #[test]
 fn annotated_documents_are_valid_openapi() {
-    for (name, version) in [("petstore.yaml", "3.0.3"), ("ledger.json", "3.1.0"), ("references.yaml", "3.1.0")] {
+    for (name, version) in [
+        ("petstore.yaml", "3.0.3"),
+        ("ledger.json", "3.1.0"),
+        ("references.yaml", "3.1.0"),
+    ] {
         let workspace = create_workspace(name, &fixture(name));
         std::fs::write(workspace.path().join("shared.yaml"), fixture("shared.yaml")).unwrap();
         let (once, twice) = (format!("once-{name}"), format!("twice-{name}"));
         for (from, to) in [(name, &once), (&once, &twice)] {
-            let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", from, "--out", to]);
+            let output = run_cli_in(
+                workspace.path(),
+                &["openapi", "--config", "c.toml", from, "--out", to],
+            );
             assert_eq!(output.code, 0, "{output:?}");
         }
         let (valid, messages) = run_validator(workspace.path(), &[name, &once, &twice]);
         assert!(valid, "{messages}");
-        let expected = [name, &once, &twice].map(|name| format!("{name}: valid OpenAPI {version}\n")).concat();
+        let expected = [name, &once, &twice]
+            .map(|name| format!("{name}: valid OpenAPI {version}\n"))
+            .concat();
         assert_eq!(messages, expected);
         let read = |name: &str| std::fs::read(workspace.path().join(name)).unwrap();
         assert_ne!(read(name), read(&once), "{name}");
@@ -66,9 +87,18 @@ fn validator_rejects_invalid_documents() {
     let document = fixture("petstore.yaml");
     for (from, to) in [
         // A parameter without `in`, a response without `description`, and a dangling reference.
-        ("name: Idempotency-Key\n        in: header\n", "name: Idempotency-Key\n"),
-        ("          description: Registered\n", "          x-nothing: 1\n"),
-        ("'#/components/schemas/Pet'", "'#/components/schemas/IdempotencyProblem'"),
+        (
+            "name: Idempotency-Key\n        in: header\n",
+            "name: Idempotency-Key\n",
+        ),
+        (
+            "          description: Registered\n",
+            "          x-nothing: 1\n",
+        ),
+        (
+            "'#/components/schemas/Pet'",
+            "'#/components/schemas/IdempotencyProblem'",
+        ),
     ] {
         let broken = document.replacen(from, to, 1);
         assert_ne!(broken, document, "{from}");
@@ -80,7 +110,9 @@ fn validator_rejects_invalid_documents() {
 
 /// Makes every object schema reject members that it does not list.
 fn forbid_other_members(value: &mut Value) {
-    let Some(object) = value.as_object_mut() else { return };
+    let Some(object) = value.as_object_mut() else {
+        return;
+    };
     if object.contains_key("properties") {
         object.insert("additionalProperties".to_owned(), json!(false));
     }
@@ -91,9 +123,14 @@ fn forbid_other_members(value: &mut Value) {
 fn admin_document_is_valid_and_describes_real_responses() {
     let upstream = Upstream::start(execute_and_disconnect());
     let shadow = "name = \"shadow\"\npath = \"/shadow\"\nmode = \"shadow\"";
-    let proxy = Proxy::builder(&upstream).defaults("reference = [\"path\"]").route(shadow).start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = [\"path\"]")
+        .route(shadow)
+        .start();
     proxy.send(&Req::post("/shadow"));
-    let problem = proxy.send(&Req::pay("k1").header("X-Request-Id", "r")).json();
+    let problem = proxy
+        .send(&Req::pay("k1").header("X-Request-Id", "r"))
+        .json();
     let served = proxy.admin_get("/openapi.json");
     let mut document = served.json();
     let resolve = r#"{"executed": true, "status": 201, "reason": "r"}"#;
@@ -108,7 +145,12 @@ fn admin_document_is_valid_and_describes_real_responses() {
         ("post", "/records/{id}/resolve", resolve, 200),
         ("post", "/records/{id}/resolve", resolve, 409),
         ("get", "/records/{id}", "", 200),
-        ("post", "/records/purge", r#"{"status": ["2xx"], "dry_run": true}"#, 200),
+        (
+            "post",
+            "/records/purge",
+            r#"{"status": ["2xx"], "dry_run": true}"#,
+            200,
+        ),
         ("post", "/records/{id}/release", r#"{"reason": "r"}"#, 200),
         ("get", "/records/{id}", "", 404),
         ("post", "/records/reindex", "", 200),
@@ -116,10 +158,15 @@ fn admin_document_is_valid_and_describes_real_responses() {
     ];
     for (index, (method, path, body, status)) in calls.into_iter().enumerate() {
         let target = path.replace("{id}", problem["record_id"].as_str().unwrap());
-        let response = Req::new(&method.to_uppercase(), &target).auth(ADMIN_TOKEN).body(body).send(proxy.admin());
+        let response = Req::new(&method.to_uppercase(), &target)
+            .auth(ADMIN_TOKEN)
+            .body(body)
+            .send(proxy.admin());
         assert_eq!(response.status, status, "{response:?}");
         let described = &document["paths"][path][method]["responses"][status.to_string()];
-        let described = described["$ref"].as_str().map_or(described, |to| document.pointer(&to[1..]).unwrap());
+        let described = described["$ref"]
+            .as_str()
+            .map_or(described, |to| document.pointer(&to[1..]).unwrap());
         let schema = &described["content"][response.header("content-type").unwrap()]["schema"];
         // The validator checks each default value against its schema.
         let sample = json!({ "allOf": [schema], "default": response.json() });
@@ -130,7 +177,13 @@ fn admin_document_is_valid_and_describes_real_responses() {
     std::fs::write(workspace.path().join("samples.json"), document.to_string()).unwrap();
     document["components"]["schemas"]["Sample0"]["default"]["undocumented"] = json!(1);
     std::fs::write(workspace.path().join("wrong.json"), document.to_string()).unwrap();
-    let (valid, messages) = run_validator(workspace.path(), &["served.json", "samples.json", "wrong.json"]);
-    assert!(messages.starts_with("served.json: valid OpenAPI 3.1.0\nsamples.json: valid"), "{messages}");
+    let (valid, messages) = run_validator(
+        workspace.path(),
+        &["served.json", "samples.json", "wrong.json"],
+    );
+    assert!(
+        messages.starts_with("served.json: valid OpenAPI 3.1.0\nsamples.json: valid"),
+        "{messages}"
+    );
     assert!(!valid && messages.contains("undocumented"), "{messages}");
 }

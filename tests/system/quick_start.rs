@@ -23,9 +23,18 @@ impl Drop for KillOnDrop {
 pub(crate) fn start_example_api() -> (KillOnDrop, String) {
     let script = repo_root().join("docker/legacy_api.py");
     let address = [("HOST", "127.0.0.1"), ("PORT", "0")];
-    let mut api = KillOnDrop(Command::new("python3").arg(script).envs(address).stdout(Stdio::piped()).spawn().unwrap());
+    let mut api = KillOnDrop(
+        Command::new("python3")
+            .arg(script)
+            .envs(address)
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap(),
+    );
     let mut banner = String::new();
-    BufReader::new(api.0.stdout.as_mut().unwrap()).read_line(&mut banner).unwrap();
+    BufReader::new(api.0.stdout.as_mut().unwrap())
+        .read_line(&mut banner)
+        .unwrap();
     (api, banner.split_whitespace().last().unwrap().to_owned())
 }
 
@@ -33,19 +42,35 @@ pub(crate) fn start_example_api() -> (KillOnDrop, String) {
 fn commands_print_the_documented_output() {
     let (_api, api_url) = start_example_api();
     let start = code_blocks("README.md", "sh")[0].replace("http://127.0.0.1:9000", &api_url);
-    let mut args: Vec<_> = start.strip_prefix("cargo run -- ").unwrap().split_whitespace().collect();
+    let mut args: Vec<_> = start
+        .strip_prefix("cargo run -- ")
+        .unwrap()
+        .split_whitespace()
+        .collect();
     args.extend(["--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
     let proxy = Proxy::spawn_with(&ProxyBuilder::new(&api_url), &args);
     proxy.wait_ready();
 
-    let transcript = code_blocks("README.md", "console").concat().replace(":8080", &format!(":{}", proxy.port()));
-    let steps: Vec<_> = transcript.split("$ ").filter_map(|step| step.split_once('\n')).collect();
+    let transcript = code_blocks("README.md", "console")
+        .concat()
+        .replace(":8080", &format!(":{}", proxy.port()));
+    let steps: Vec<_> = transcript
+        .split("$ ")
+        .filter_map(|step| step.split_once('\n'))
+        .collect();
     assert_eq!(steps.len(), 4);
     for (command, documented) in steps {
-        let output = Command::new("sh").args(["-c", command]).env("no_proxy", "*").output().unwrap();
+        let output = Command::new("sh")
+            .args(["-c", command])
+            .env("no_proxy", "*")
+            .output()
+            .unwrap();
         let stdout = String::from_utf8_lossy(&output.stdout);
         for expected in documented.lines().filter(|line| !line.is_empty()) {
-            assert!(stdout.lines().any(|line| line == expected), "{command}: missing `{expected}` in {output:?}");
+            assert!(
+                stdout.lines().any(|line| line == expected),
+                "{command}: missing `{expected}` in {output:?}"
+            );
         }
     }
 }

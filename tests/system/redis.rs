@@ -12,9 +12,14 @@ mod outages;
 
 /// Returns whether `log` contains any of the messages that report actual or suspected data loss.
 pub(crate) fn mentions_data_loss(log: &str) -> bool {
-    ["data loss detected", "lost data", "lost oncegate's metadata", "the store has lost"]
-        .iter()
-        .any(|part| log.contains(part))
+    [
+        "data loss detected",
+        "lost data",
+        "lost oncegate's metadata",
+        "the store has lost",
+    ]
+    .iter()
+    .any(|part| log.contains(part))
 }
 mod completion;
 mod purge;

@@ -1,4 +1,5 @@
-//! Runs the file in the SOAP guide with the example lookup service, changing only the port and `settle`.
+//! Runs the file in the SOAP guide with the example lookup service, changing only the port and
+//! `settle`.
 
 use std::{net::TcpStream, process::Command, sync::Mutex};
 
@@ -24,35 +25,59 @@ fn key(number: u8) -> String {
 
 fn envelope(header: &str, body: &str) -> String {
     let namespace = "http://schemas.xmlsoap.org/soap/envelope/";
-    format!(r#"<s:Envelope xmlns:s="{namespace}"><s:Header>{header}</s:Header><s:Body>{body}</s:Body></s:Envelope>"#)
+    format!(
+        r#"<s:Envelope xmlns:s="{namespace}"><s:Header>{header}</s:Header><s:Body>{body}</s:Body></s:Envelope>"#
+    )
 }
 
 /// The upstream reads its behaviour from `digest`.
 fn transfer(key: &str, amount: u32, digest: &str) -> Req {
-    let token = format!("<Username>alice</Username><Password>{digest}</Password><Nonce>{digest}</Nonce>");
-    let header = format!("<Security><UsernameToken>{token}<Created>{digest}</Created></UsernameToken></Security>");
-    let body =
-        format!("<Transfer><RequestId>{key}</RequestId><To>Zoë &amp; Co</To><Amount>{amount}</Amount></Transfer>");
-    Req::new("POST", "/soap").header("Content-Type", "text/xml").body(envelope(&header, &body))
+    let token =
+        format!("<Username>alice</Username><Password>{digest}</Password><Nonce>{digest}</Nonce>");
+    let header = format!(
+        "<Security><UsernameToken>{token}<Created>{digest}</Created></UsernameToken></Security>"
+    );
+    let body = format!(
+        "<Transfer><RequestId>{key}</RequestId><To>Zoë &amp; \
+         Co</To><Amount>{amount}</Amount></Transfer>"
+    );
+    Req::new("POST", "/soap")
+        .header("Content-Type", "text/xml")
+        .body(envelope(&header, &body))
 }
 
 fn api(database: Connection) -> Upstream {
     let database = Mutex::new(database);
     Upstream::start(Script::on_request(move |exchange| {
         let body = String::from_utf8(exchange.request.body.bytes.clone()).unwrap();
-        let text = |name: &str| body.split(&format!("<{name}>")).nth(1).unwrap().split('<').next().unwrap();
+        let text = |name: &str| {
+            body.split(&format!("<{name}>"))
+                .nth(1)
+                .unwrap()
+                .split('<')
+                .next()
+                .unwrap()
+        };
         let digest = text("Password");
         if !matches!(digest, "wrong" | "fail-before") {
             exchange.execute();
-            let insert = "INSERT INTO transfers (request_id, recipient, amount) VALUES (?, 'Zoë & Co', ?)";
-            database.lock().unwrap().execute(insert, [text("RequestId"), text("Amount")]).unwrap();
+            let insert =
+                "INSERT INTO transfers (request_id, recipient, amount) VALUES (?, 'Zoë & Co', ?)";
+            database
+                .lock()
+                .unwrap()
+                .execute(insert, [text("RequestId"), text("Amount")])
+                .unwrap();
         }
         let code = match digest {
             "wrong" => "Client.AuthenticationError",
             "fail-before" | "fail-after" => "Server",
             _ => return exchange.respond(200, &[], envelope("", "<TransferResponse/>").as_bytes()),
         };
-        let fault = envelope("", &format!("<s:Fault><faultcode>soap11env:{code}</faultcode></s:Fault>"));
+        let fault = envelope(
+            "",
+            &format!("<s:Fault><faultcode>soap11env:{code}</faultcode></s:Fault>"),
+        );
         exchange.respond(500, &[("Content-Type", "text/xml")], fault.as_bytes());
     }))
 }
@@ -64,38 +89,88 @@ fn faults_are_resolved_by_the_example_lookup_service() {
     let (path, service_port) = (dir.path().join("bank.db"), port.address.port().to_string());
     let database = Connection::open(&path).unwrap();
     // The record of this earlier transfer has expired.
-    let create = "CREATE TABLE transfers (id INTEGER PRIMARY KEY, request_id, recipient, amount INTEGER)";
+    let create =
+        "CREATE TABLE transfers (id INTEGER PRIMARY KEY, request_id, recipient, amount INTEGER)";
     database
-        .execute_batch(&format!("{create}; INSERT INTO transfers VALUES (1, '{}', 'Zoë & Co', 5)", key(3)))
+        .execute_batch(&format!(
+            "{create}; INSERT INTO transfers VALUES (1, '{}', 'Zoë & Co', 5)",
+            key(3)
+        ))
         .unwrap();
     let api = api(Connection::open(&path).unwrap());
     let script = repo_root().join(SERVICE);
-    let _service = KillOnDrop(Command::new("python3").arg(script).arg(&path).arg(&service_port).spawn().unwrap());
-    let file = code_blocks("docs/guides/soap.md", "toml")[0].replace("9500", &service_port).replace("\"2m\"", "\"0s\"");
-    let proxy = Proxy::builder(&api).route(file.split_once("[[route]]").unwrap().1).start();
-    proxy.wait_until("the service listens", || TcpStream::connect(port.address).is_ok());
+    let _service = KillOnDrop(
+        Command::new("python3")
+            .arg(script)
+            .arg(&path)
+            .arg(&service_port)
+            .spawn()
+            .unwrap(),
+    );
+    let file = code_blocks("docs/guides/soap.md", "toml")[0]
+        .replace("9500", &service_port)
+        .replace("\"2m\"", "\"0s\"");
+    let proxy = Proxy::builder(&api)
+        .route(file.split_once("[[route]]").unwrap().1)
+        .start();
+    proxy.wait_until("the service listens", || {
+        TcpStream::connect(port.address).is_ok()
+    });
 
-    proxy.send(&transfer("guessable", 1, "a")).expect(400, "key-invalid", "not-executed");
-    proxy.send(&transfer(&key(1), 1, "wrong")).expect(500, "", "released");
-    proxy.send(&transfer(&key(1), 1, "a")).expect(200, "", "executed");
-    proxy.send(&transfer(&key(1), 1, "b")).expect(200, "", "replayed");
+    proxy
+        .send(&transfer("guessable", 1, "a"))
+        .expect(400, "key-invalid", "not-executed");
+    proxy
+        .send(&transfer(&key(1), 1, "wrong"))
+        .expect(500, "", "released");
+    proxy
+        .send(&transfer(&key(1), 1, "a"))
+        .expect(200, "", "executed");
+    proxy
+        .send(&transfer(&key(1), 1, "b"))
+        .expect(200, "", "replayed");
     let checks = "oncegate_probe_checks_total{route=\"transfer\",verdict=\"executed\"}";
-    proxy.wait_until("a check has passed", || Scrape::fetch(&proxy).get(checks) > 0.0);
+    proxy.wait_until("a check has passed", || {
+        Scrape::fetch(&proxy).get(checks) > 0.0
+    });
 
-    proxy.send(&transfer(&key(2), 1, "fail-after")).expect(500, "", "unknown");
+    proxy
+        .send(&transfer(&key(2), 1, "fail-after"))
+        .expect(500, "", "unknown");
     // A failed query must not read as "not executed".
-    database.execute_batch("ALTER TABLE transfers RENAME TO hidden").unwrap();
-    proxy.send(&transfer(&key(2), 1, "c")).expect(409, "outcome-unknown", "unknown");
-    database.execute_batch("ALTER TABLE hidden RENAME TO transfers").unwrap();
+    database
+        .execute_batch("ALTER TABLE transfers RENAME TO hidden")
+        .unwrap();
+    proxy
+        .send(&transfer(&key(2), 1, "c"))
+        .expect(409, "outcome-unknown", "unknown");
+    database
+        .execute_batch("ALTER TABLE hidden RENAME TO transfers")
+        .unwrap();
     // An API may store the whitespace that oncegate trims from a placeholder.
     database
-        .execute_batch("UPDATE transfers SET request_id = ' ' || request_id, recipient = recipient || ' '")
+        .execute_batch(
+            "UPDATE transfers SET request_id = ' ' || request_id, recipient = recipient || ' '",
+        )
         .unwrap();
     let replay = proxy.send(&transfer(&key(2), 1, "d"));
-    assert!(replay.expect(200, "", "replayed").text().contains("<TransferResult>3<"), "{replay:?}");
-    assert_eq!((replay.header("Content-Type"), api.executions_total()), (Some("text/xml; charset=utf-8"), 2));
+    assert!(
+        replay
+            .expect(200, "", "replayed")
+            .text()
+            .contains("<TransferResult>3<"),
+        "{replay:?}"
+    );
+    assert_eq!(
+        (replay.header("Content-Type"), api.executions_total()),
+        (Some("text/xml; charset=utf-8"), 2)
+    );
 
-    proxy.send(&transfer(&key(3), 900, "fail-before")).expect(500, "", "unknown");
-    proxy.send(&transfer(&key(3), 900, "e")).expect(200, "", "executed");
+    proxy
+        .send(&transfer(&key(3), 900, "fail-before"))
+        .expect(500, "", "unknown");
+    proxy
+        .send(&transfer(&key(3), 900, "e"))
+        .expect(200, "", "executed");
     assert_eq!(api.executions_total(), 3);
 }

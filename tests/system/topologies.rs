@@ -27,7 +27,10 @@ use crate::support::{
 
 /// Uses a store timeout and lease that allow for many processes sharing few cores.
 fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream).store(url).set("store", "timeout = \"1s\"").defaults("lease = \"4s\"")
+    Proxy::builder(upstream)
+        .store(url)
+        .set("store", "timeout = \"1s\"")
+        .defaults("lease = \"4s\"")
 }
 
 const CLIENTS: usize = 4;
@@ -53,7 +56,11 @@ struct LoadResult {
 /// Runs `fault` while clients send new keys, retrying each until it has a final response.
 fn under_load(proxy: &Proxy, upstream: &Upstream, fault: impl FnOnce()) -> LoadResult {
     let done = AtomicBool::new(false);
-    let load = Mutex::new(LoadResult { executed: Vec::new(), unknown: 0, longest_gap: Duration::ZERO });
+    let load = Mutex::new(LoadResult {
+        executed: Vec::new(),
+        unknown: 0,
+        longest_gap: Duration::ZERO,
+    });
     let served = Mutex::new(Instant::now());
     thread::scope(|scope| {
         for client in 0..CLIENTS {
@@ -72,7 +79,11 @@ fn under_load(proxy: &Proxy, upstream: &Upstream, fault: impl FnOnce()) -> LoadR
                     match (response.status, response.problem_type().as_str()) {
                         (201, _) => {
                             let recorded = response.idempotency_status() != "unrecorded";
-                            load.executed.push(Executed { key, body: response.text(), recorded });
+                            load.executed.push(Executed {
+                                key,
+                                body: response.text(),
+                                recorded,
+                            });
                         }
                         (409, "outcome-unknown") => load.unknown += 1,
                         other => panic!("{key}: {other:?}"),
@@ -85,20 +96,31 @@ fn under_load(proxy: &Proxy, upstream: &Upstream, fault: impl FnOnce()) -> LoadR
         thread::sleep(Duration::from_millis(300));
         // A panic here would leave the clients running, so the count is asserted after they stop.
         let deadline = Instant::now() + DEADLINE;
-        while load.lock().is_ok_and(|load| load.executed.len() <= MIN_EXECUTED) && Instant::now() < deadline {
+        while load
+            .lock()
+            .is_ok_and(|load| load.executed.len() <= MIN_EXECUTED)
+            && Instant::now() < deadline
+        {
             thread::sleep(Duration::from_millis(10));
         }
         done.store(true, Ordering::SeqCst);
     });
     let load = load.into_inner().unwrap();
-    assert!(load.executed.len() > MIN_EXECUTED, "only {} keys were executed", load.executed.len());
+    assert!(
+        load.executed.len() > MIN_EXECUTED,
+        "only {} keys were executed",
+        load.executed.len()
+    );
     for Executed { key, .. } in &load.executed {
         assert_eq!(upstream.executions(key), 1, "{key}");
     }
     eprintln!(
         "{} executed, {} of them unrecorded at first, {} unknown, {} executions, longest gap {:?}",
         load.executed.len(),
-        load.executed.iter().filter(|executed| !executed.recorded).count(),
+        load.executed
+            .iter()
+            .filter(|executed| !executed.recorded)
+            .count(),
         load.unknown,
         upstream.executions_total(),
         load.longest_gap
@@ -106,12 +128,18 @@ fn under_load(proxy: &Proxy, upstream: &Upstream, fault: impl FnOnce()) -> LoadR
     load
 }
 
-/// Asserts that a sample of the executed keys, and all unrecorded ones, are replayed without executing again.
+/// Asserts that a sample of the executed keys, and all unrecorded ones, are replayed without
+/// executing again.
 fn expect_replays(proxy: &Proxy, upstream: &Upstream, load: &LoadResult) {
     let before = upstream.executions_total();
     let step = load.executed.len().div_ceil(300).max(1);
     let late = load.executed.iter().filter(|executed| !executed.recorded);
-    for Executed { key, body: response, recorded } in load.executed.iter().step_by(step).chain(late) {
+    for Executed {
+        key,
+        body: response,
+        recorded,
+    } in load.executed.iter().step_by(step).chain(late)
+    {
         let mut replay = proxy.send_until_settled(&Req::pay(key));
         // Unrecorded responses are stored in the background once the store recovers.
         proxy.wait_until("the response is stored", || {

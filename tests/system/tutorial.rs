@@ -1,4 +1,5 @@
-//! Types the commands of the tutorial and of the probe guide's example into a shell, changing only the ports.
+//! Types the commands of the tutorial and of the probe guide's example into a shell, changing only
+//! the ports.
 
 use std::{
     env, fs,
@@ -22,7 +23,8 @@ use crate::{
 
 const END_OF_OUTPUT: &str = "end of the command's output";
 
-/// A Bash session in an empty directory, with the example API running. A command that fails ends it.
+/// A Bash session in an empty directory, with the example API running. A command that fails ends
+/// it.
 struct Terminal {
     shell: Child,
     output: BufReader<ChildStdout>,
@@ -36,9 +38,20 @@ struct Terminal {
 impl Terminal {
     fn open() -> Self {
         let (api, api_url) = start_example_api();
-        let (dir, proxy_port, admin_port) = (tempfile::tempdir().unwrap(), ReservedPort::new(), ReservedPort::new());
+        let (dir, proxy_port, admin_port) = (
+            tempfile::tempdir().unwrap(),
+            ReservedPort::new(),
+            ReservedPort::new(),
+        );
         let mut shell = without_settings(&mut Command::new("bash"))
-            .env("PATH", format!("{}:{}", binary().parent().unwrap().display(), env::var("PATH").unwrap()))
+            .env(
+                "PATH",
+                format!(
+                    "{}:{}",
+                    binary().parent().unwrap().display(),
+                    env::var("PATH").unwrap()
+                ),
+            )
             .env("ONCEGATE_LISTEN", proxy_port.address.to_string())
             .env("no_proxy", "*")
             .current_dir(dir.path())
@@ -47,7 +60,15 @@ impl Terminal {
             .spawn()
             .unwrap();
         let output = BufReader::new(shell.stdout.take().unwrap());
-        let mut terminal = Self { shell, output, dir, proxy_port, admin_port, api_url, _api: api };
+        let mut terminal = Self {
+            shell,
+            output,
+            dir,
+            proxy_port,
+            admin_port,
+            api_url,
+            _api: api,
+        };
         terminal.run("set -e; trap 'kill -9 $(jobs -p) 2>/dev/null' EXIT");
         terminal
     }
@@ -56,16 +77,25 @@ impl Terminal {
     fn run(&mut self, commands: &str) -> String {
         let commands = commands.replace("127.0.0.1:8080", &self.proxy_port.address.to_string());
         let input = self.shell.stdin.as_mut().unwrap();
-        writeln!(input, "{{ {commands}\n}} </dev/null 2>&1; echo; echo \"{END_OF_OUTPUT}\"").unwrap();
+        writeln!(
+            input,
+            "{{ {commands}\n}} </dev/null 2>&1; echo; echo \"{END_OF_OUTPUT}\""
+        )
+        .unwrap();
         let mut output = String::new();
         while !output.contains(END_OF_OUTPUT) {
             let has_exited = self.output.read_line(&mut output).unwrap() == 0;
-            assert!(!has_exited, "`{commands}` failed:\n{output}\n{}", self.file("oncegate.log"));
+            assert!(
+                !has_exited,
+                "`{commands}` failed:\n{output}\n{}",
+                self.file("oncegate.log")
+            );
         }
         output
     }
 
-    /// Repeats `command` until it prints `expected`, for results that a reader's typing would leave time for.
+    /// Repeats `command` until it prints `expected`, for results that a reader's typing would leave
+    /// time for.
     fn wait_for(&mut self, command: &str, expected: &str) {
         let deadline = Instant::now() + DEADLINE;
         loop {
@@ -73,12 +103,17 @@ impl Terminal {
             if has_lines(&output, expected) {
                 return;
             }
-            assert!(Instant::now() < deadline, "`{command}` printed:\n{output}\n{}", self.file("oncegate.log"));
+            assert!(
+                Instant::now() < deadline,
+                "`{command}` printed:\n{output}\n{}",
+                self.file("oncegate.log")
+            );
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Runs the `sh` blocks and the commands in the `console` blocks of `markdown`, and compares the latter's output.
+    /// Runs the `sh` blocks and the commands in the `console` blocks of `markdown`, and compares
+    /// the latter's output.
     fn follow(&mut self, markdown: &str) {
         for block in markdown.split("```").skip(1).step_by(2) {
             match block.split_once('\n').unwrap() {
@@ -86,15 +121,23 @@ impl Terminal {
                     self.run(commands);
                     self.use_free_ports();
                     if commands.ends_with("&\n") {
-                        self.wait_for("if oncegate healthcheck --ready; then echo started; fi", "started");
+                        self.wait_for(
+                            "if oncegate healthcheck --ready; then echo started; fi",
+                            "started",
+                        );
                     }
                 }
                 ("console", transcript) => {
-                    for (command, expected) in transcript.split("$ ").filter_map(|step| step.split_once('\n')) {
+                    for (command, expected) in transcript
+                        .split("$ ")
+                        .filter_map(|step| step.split_once('\n'))
+                    {
                         self.expect(command, expected);
                     }
                 }
-                (language, _) => panic!("a reader would have to apply this {language} block by hand:\n{block}"),
+                (language, _) => {
+                    panic!("a reader would have to apply this {language} block by hand:\n{block}")
+                }
             }
         }
     }
@@ -105,11 +148,15 @@ impl Terminal {
             self.wait_for(command, expected);
         } else {
             let output = self.run(command);
-            assert!(has_lines(&output, expected), "`{command}` should print:\n{expected}\nbut printed:\n{output}");
+            assert!(
+                has_lines(&output, expected),
+                "`{command}` should print:\n{expected}\nbut printed:\n{output}"
+            );
         }
     }
 
-    /// Points a new configuration file at the example API, and gives it an admin port, for which there is no variable.
+    /// Points a new configuration file at the example API, and gives it an admin port, for which
+    /// there is no variable.
     fn use_free_ports(&self) {
         let config = self.file("oncegate.toml");
         if config.contains("http://127.0.0.1:9000") {
@@ -124,7 +171,10 @@ impl Terminal {
     }
 
     fn expect_payments(&mut self, count: usize) {
-        self.expect(&format!("curl -s {}/api/payments", self.api_url), &format!("{{\"count\": {count},…"));
+        self.expect(
+            &format!("curl -s {}/api/payments", self.api_url),
+            &format!("{{\"count\": {count},…"),
+        );
     }
 }
 
@@ -137,10 +187,15 @@ impl Drop for Terminal {
 
 /// Whether `output` has each line of `expected`, in which `…` stands for any text.
 fn has_lines(output: &str, expected: &str) -> bool {
-    expected.lines().filter(|line| !line.is_empty()).all(|line| {
-        let pattern = regex::escape(line).replace('…', ".*");
-        regex::Regex::new(&format!("(?mR)^{pattern}$")).unwrap().is_match(output)
-    })
+    expected
+        .lines()
+        .filter(|line| !line.is_empty())
+        .all(|line| {
+            let pattern = regex::escape(line).replace('…', ".*");
+            regex::Regex::new(&format!("(?mR)^{pattern}$"))
+                .unwrap()
+                .is_match(output)
+        })
 }
 
 #[test]
@@ -151,8 +206,14 @@ fn tutorial_enforces_every_route_with_its_final_hash_key() {
     terminal.expect_payments(4);
 
     let config = terminal.file("oncegate.toml");
-    assert!(config.lines().any(|line| line.starts_with("hash_key")), "{config}");
-    assert!(!config.lines().any(|line| line.starts_with("mode")), "{config}");
+    assert!(
+        config.lines().any(|line| line.starts_with("hash_key")),
+        "{config}"
+    );
+    assert!(
+        !config.lines().any(|line| line.starts_with("mode")),
+        "{config}"
+    );
     // The final file still finds the records that were written since it began to enforce.
     terminal.follow("```sh\noncegate run >oncegate.log 2>&1 &\n```");
     terminal.expect("pay alice A-2 4200", "Idempotency-Status: replayed");

@@ -1,4 +1,5 @@
-//! Compares the XML reader with Python's `xml.etree` on generated documents: it returns the same value, or refuses.
+//! Compares the XML reader with Python's `xml.etree` on generated documents: it returns the same
+//! value, or refuses.
 
 use std::process::Command;
 
@@ -23,23 +24,42 @@ struct Case {
 
 #[test]
 fn xml_reader_agrees_with_python_or_refuses() {
-    let output = Command::new("python3").args(["-c", include_str!("xml_comparison.py")]).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = Command::new("python3")
+        .args(["-c", include_str!("xml_comparison.py")])
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
     let (mut values, mut refusals) = (0, 0);
     for line in String::from_utf8(output.stdout).unwrap().lines() {
         let case: Case = serde_json::from_str(line).unwrap();
         let body = hex::decode(&case.document).unwrap();
         let field: FieldSource = format!("xml:{}", case.path).parse().unwrap();
-        let found = field.extract(&Message { headers: &HeaderMap::new(), query: "", body: &body });
+        let found = field.extract(&Message {
+            headers: &HeaderMap::new(),
+            query: "",
+            body: &body,
+        });
         let is_correct = match &found {
             // Python also checks namespaces and non-ASCII names, which does not affect any value.
             Ok(_) if !case.is_parsed => case.is_damaged,
             Ok(value) => case.is_readable && *value == case.value,
             Err(_) => case.is_damaged || !case.is_readable,
         };
-        assert!(is_correct, "{field} is {found:?}, not {:?}, in {}", case.value, body.escape_ascii());
+        assert!(
+            is_correct,
+            "{field} is {found:?}, not {:?}, in {}",
+            case.value,
+            body.escape_ascii()
+        );
         values += usize::from(matches!(found, Ok(Some(_))));
         refusals += usize::from(found.is_err());
     }
-    assert!(values > 2000 && refusals > 2000, "{values} values and {refusals} refusals");
+    assert!(
+        values > 2000 && refusals > 2000,
+        "{values} values and {refusals} refusals"
+    );
 }

@@ -35,8 +35,15 @@ impl PaymentApi {
     /// Starts the API on a free loopback port.
     pub(super) async fn start() -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (ledger, behavior) = (watch::Sender::default(), watch::Sender::new(Behavior::Respond));
-        let api = Arc::new(Self { address: listener.local_addr()?, ledger, behavior });
+        let (ledger, behavior) = (
+            watch::Sender::default(),
+            watch::Sender::new(Behavior::Respond),
+        );
+        let api = Arc::new(Self {
+            address: listener.local_addr()?,
+            ledger,
+            behavior,
+        });
         tokio::spawn(listen(listener, Arc::clone(&api)));
         Ok(api)
     }
@@ -48,7 +55,11 @@ impl PaymentApi {
     /// Waits until the ledger has at least `payments` entries.
     pub(super) async fn wait_for_charges(&self, payments: usize) {
         // Cannot fail, because the API owns the sender.
-        let _ = self.ledger.subscribe().wait_for(|ledger| ledger.len() >= payments).await;
+        let _ = self
+            .ledger
+            .subscribe()
+            .wait_for(|ledger| ledger.len() >= payments)
+            .await;
     }
 
     /// Sets the behavior. Any value other than `Stall` also resumes stalled requests.
@@ -71,19 +82,35 @@ async fn listen(listener: TcpListener, api: Arc<PaymentApi>) {
 }
 
 /// An error makes hyper close the connection without a response.
-async fn handle(request: Request<Incoming>, api: Arc<PaymentApi>) -> Result<Response, &'static str> {
+async fn handle(
+    request: Request<Incoming>,
+    api: Arc<PaymentApi>,
+) -> Result<Response, &'static str> {
     match (request.method(), request.uri().path()) {
         (&Method::POST, "/payments") => pay(request, &api).await,
-        (&Method::GET, "/payments") => Ok(json_response(StatusCode::OK, &json!({ "payments": *api.ledger.borrow() }))),
-        _ => Ok(json_response(StatusCode::NOT_FOUND, &json!({ "error": "POST or GET /payments" }))),
+        (&Method::GET, "/payments") => Ok(json_response(
+            StatusCode::OK,
+            &json!({ "payments": *api.ledger.borrow() }),
+        )),
+        _ => Ok(json_response(
+            StatusCode::NOT_FOUND,
+            &json!({ "error": "POST or GET /payments" }),
+        )),
     }
 }
 
 async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response, &'static str> {
-    let body = Limited::new(request.into_body(), 4096).collect().await.map(|body| body.to_bytes()).unwrap_or_default();
+    let body = Limited::new(request.into_body(), 4096)
+        .collect()
+        .await
+        .map(|body| body.to_bytes())
+        .unwrap_or_default();
     let payment: Value = serde_json::from_slice(&body).unwrap_or_default();
     let Some(amount) = payment["amount"].as_u64() else {
-        return Ok(json_response(StatusCode::BAD_REQUEST, &json!({ "error": "send {\"amount\": 4200}" })));
+        return Ok(json_response(
+            StatusCode::BAD_REQUEST,
+            &json!({ "error": "send {\"amount\": 4200}" }),
+        ));
     };
     let behavior = *api.behavior.borrow();
     let mut number = 0;
@@ -96,12 +123,25 @@ async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response, &
     match behavior {
         Behavior::Respond => {}
         // Cannot fail, because the API owns the sender.
-        Behavior::Stall => drop(api.behavior.subscribe().wait_for(|behavior| *behavior != Behavior::Stall).await),
+        Behavior::Stall => drop(
+            api.behavior
+                .subscribe()
+                .wait_for(|behavior| *behavior != Behavior::Stall)
+                .await,
+        ),
         Behavior::Crash | Behavior::CrashBeforeCharge => return Err("simulated crash"),
     }
-    Ok(json_response(StatusCode::CREATED, &json!({ "payment": number, "amount": amount, "status": "paid" })))
+    Ok(json_response(
+        StatusCode::CREATED,
+        &json!({ "payment": number, "amount": amount, "status": "paid" }),
+    ))
 }
 
 fn json_response(status: StatusCode, body: &Value) -> Response {
-    (status, [(header::CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+    (
+        status,
+        [(header::CONTENT_TYPE, "application/json")],
+        format!("{body}\n"),
+    )
+        .into_response()
 }

@@ -16,9 +16,9 @@ use crate::{
 
 /// Delete completed records to free space in the store
 ///
-/// Purged keys can execute again: a retry with such a key is forwarded to the API as a new request. Check the selection
-/// with --dry-run first. A record must match every filter. In-progress, unknown and unreadable records are never
-/// deleted.
+/// Purged keys can execute again: a retry with such a key is forwarded to the API as a new request.
+/// Check the selection with --dry-run first. A record must match every filter. In-progress, unknown
+/// and unreadable records are never deleted.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("filter").required(true).multiple(true))]
 #[command(group = clap::ArgGroup::new("age").required(true))]
@@ -39,7 +39,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "DURATION", value_parser = parse_seconds, groups = ["filter", "age"])]
     newer_than: Option<u64>,
 
-    /// Use no --newer-than. An older record with the same status may belong to a request that had an effect
+    /// Use no --newer-than. An older record with the same status may belong to a request that had
+    /// an effect
     #[arg(long, group = "age")]
     all_ages: bool,
 
@@ -56,8 +57,12 @@ pub(super) struct Args {
 }
 
 fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    let duration = humantime::parse_duration(text).ok().filter(|duration| duration.subsec_nanos() == 0);
-    duration.map(|duration| duration.as_secs()).ok_or("expected a duration in whole seconds, such as 90s, 30m or 12h")
+    let duration = humantime::parse_duration(text)
+        .ok()
+        .filter(|duration| duration.subsec_nanos() == 0);
+    duration
+        .map(|duration| duration.as_secs())
+        .ok_or("expected a duration in whole seconds, such as 90s, 30m or 12h")
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
@@ -71,7 +76,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         reason: args.reason.clone(),
         cursor: None,
     };
-    let verb = if args.dry_run { "would purge" } else { "purged" };
+    let verb = if args.dry_run {
+        "would purge"
+    } else {
+        "purged"
+    };
     let (mut scanned, mut by_route, mut sample) = (0, BTreeMap::<String, usize>::new(), Vec::new());
     let mut report = loop {
         let page: PurgePage = client.post("/records/purge", Some(&json!(request)))?;
@@ -81,7 +90,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         for (route, count) in page.purged {
             *by_route.entry(route).or_default() += count;
         }
-        let total = format!("{verb} {} of {}", by_route.values().sum::<usize>(), pluralize(scanned, "record"));
+        let total = format!(
+            "{verb} {} of {}",
+            by_route.values().sum::<usize>(),
+            pluralize(scanned, "record")
+        );
         if page.cursor.is_none() {
             break total + "\n";
         }
@@ -96,7 +109,11 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     }
     if !by_route.is_empty() {
         report.push_str("Purged keys can execute again if a client retries them.\n");
-    } else if let Some(hint) = args.route.as_deref().and_then(|route| route_hint(&client, route)) {
+    } else if let Some(hint) = args
+        .route
+        .as_deref()
+        .and_then(|route| route_hint(&client, route))
+    {
         output::print_stderr(&hint);
     }
     Ok(output::print(&report))
@@ -105,12 +122,18 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 /// Formats a `sample` of the `total` records that a dry run has selected.
 fn table(sample: &[RecordInfo], total: usize) -> String {
     let line = |[id, status, completed, route, references]: [&str; 5]| {
-        format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}").trim_end().to_owned() + "\n"
+        format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}")
+            .trim_end()
+            .to_owned()
+            + "\n"
     };
     let mut text = line(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
     for info in sample {
-        let status = info.status.map_or("-".to_owned(), |status| status.to_string());
-        let [completed, route] = [&info.changed_at, &info.route].map(|text| text.as_deref().unwrap_or("-"));
+        let status = info
+            .status
+            .map_or("-".to_owned(), |status| status.to_string());
+        let [completed, route] =
+            [&info.changed_at, &info.route].map(|text| text.as_deref().unwrap_or("-"));
         text += &line([&info.id, &status, completed, route, &describe_request(info)]);
     }
     if total > sample.len() {
@@ -119,10 +142,15 @@ fn table(sample: &[RecordInfo], total: usize) -> String {
     text
 }
 
-/// Returns a hint if the instance does not know `route`. That is no error, because records outlive a removed route.
+/// Returns a hint if the instance does not know `route`. That is no error, because records outlive
+/// a removed route.
 fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
     let overview: serde_json::Value = client.get("/overview").ok()?;
-    let known: Vec<&str> = overview["routes"].as_object()?.keys().map(String::as_str).collect();
+    let known: Vec<&str> = overview["routes"]
+        .as_object()?
+        .keys()
+        .map(String::as_str)
+        .collect();
     let remedy = match closest_match(route, known.iter().copied()) {
         Some(name) => format!("did you mean `{name}`?"),
         None => format!("the routes are {}", quoted_list(&known)),

@@ -4,7 +4,9 @@ use std::{fmt::Write, path::PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference};
+use super::{
+    AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference,
+};
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
     cli::{admin_client::AdminClient, output},
@@ -40,14 +42,15 @@ impl Show {
 
 /// Resolve an unknown outcome as executed or not executed
 ///
-/// First check in your API whether the operation ran, because oncegate cannot verify it. With --executed, retries
-/// receive the response you supply, or 409 response-not-stored if you supply none. With --not-executed, the next retry
-/// is forwarded to the API. If the API's response to the original request arrives later and contradicts your decision,
-/// oncegate logs the conflict.
+/// First check in your API whether the operation ran, because oncegate cannot verify it. With
+/// --executed, retries receive the response you supply, or 409 response-not-stored if you supply
+/// none. With --not-executed, the next retry is forwarded to the API. If the API's response to the
+/// original request arrives later and contradicts your decision, oncegate logs the conflict.
 ///
-/// With --from, applies the verdicts in a file from `keys list --format csv` or `--format json`. Set each `verdict` to
-/// `executed` or `not-executed`, or leave it blank to skip the record. A row can also set `status`, `body`,
-/// `content_type` and `reason`. An invalid file changes nothing, and applying a file again is safe.
+/// With --from, applies the verdicts in a file from `keys list --format csv` or `--format json`.
+/// Set each `verdict` to `executed` or `not-executed`, or leave it blank to skip the record. A row
+/// can also set `status`, `body`, `content_type` and `reason`. An invalid file changes nothing, and
+/// applying a file again is safe.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("outcome").required(true))]
 pub(super) struct Resolve {
@@ -71,8 +74,8 @@ pub(super) struct Resolve {
     #[arg(long, conflicts_with_all = ["executed", "not_executed"])]
     dry_run: bool,
 
-    /// Attach a response even if a record of another caller has the same reference. Skips that check, which lists the
-    /// whole store
+    /// Attach a response even if a record of another caller has the same reference. Skips that
+    /// check, which lists the whole store
     #[arg(long, conflicts_with = "not_executed")]
     force: bool,
 
@@ -103,7 +106,13 @@ pub(super) struct Resolve {
 impl Resolve {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         if let Some(file) = &self.from {
-            return batch::execute(file, self.reason.as_deref(), self.dry_run, self.force, &self.connection);
+            return batch::execute(
+                file,
+                self.reason.as_deref(),
+                self.dry_run,
+                self.force,
+                &self.connection,
+            );
         }
         let request = ResolveRequest {
             executed: self.executed,
@@ -114,8 +123,12 @@ impl Resolve {
             reason: self.reason.clone(),
         };
         let (client, record_id) = self.selector.resolve(&self.connection)?;
-        // Clients choose references. If another caller's record has the same one, the response may be that caller's.
-        if self.status.is_some() && !self.force && !shared_reference::find(&client, [record_id])?.is_empty() {
+        // Clients choose references. If another caller's record has the same one, the response may
+        // be that caller's.
+        if self.status.is_some()
+            && !self.force
+            && !shared_reference::find(&client, [record_id])?.is_empty()
+        {
             return Err(CliError::failed(shared_reference::REFUSAL));
         }
         post_action(&client, record_id, "resolve", json!(request))
@@ -123,14 +136,16 @@ impl Resolve {
 }
 
 fn read_text_body(argument: &str) -> Result<String, CliError> {
-    String::from_utf8(output::read_body(argument)?)
-        .map_err(|_| CliError::usage("the response given with --body is not UTF-8; only text can be stored"))
+    String::from_utf8(output::read_body(argument)?).map_err(|_| {
+        CliError::usage("the response given with --body is not UTF-8; only text can be stored")
+    })
 }
 
 /// Delete a record, so that the next retry executes again
 ///
-/// Works on completed and unknown records. In-progress and unreadable records require --force. A forced release does
-/// not cancel the running request: its response is still stored if it arrives before the next retry.
+/// Works on completed and unknown records. In-progress and unreadable records require --force. A
+/// forced release does not cancel the running request: its response is still stored if it arrives
+/// before the next retry.
 #[derive(Debug, clap::Args)]
 pub(super) struct Release {
     #[command(flatten)]
@@ -150,14 +165,23 @@ pub(super) struct Release {
 
 impl Release {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
-        let request = ReleaseRequest { force: Some(self.force), reason: Some(self.reason.clone()) };
+        let request = ReleaseRequest {
+            force: Some(self.force),
+            reason: Some(self.reason.clone()),
+        };
         let (client, record_id) = self.selector.resolve(&self.connection)?;
         post_action(&client, record_id, "release", json!(request))
     }
 }
 
-fn post_action(client: &AdminClient, record_id: RecordId, verb: &str, body: Value) -> Result<Exit, CliError> {
-    let StateChange { id, before, after } = client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
+fn post_action(
+    client: &AdminClient,
+    record_id: RecordId,
+    verb: &str,
+    body: Value,
+) -> Result<Exit, CliError> {
+    let StateChange { id, before, after } =
+        client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
 
@@ -168,12 +192,15 @@ fn describe(record: &Value) -> String {
         let value = match value {
             Value::String(text) => text.clone(),
             Value::Null => "-".to_owned(),
-            Value::Object(references) if name == "references" => {
-                references.iter().map(|(source, value)| format!("{source}={value}")).collect::<Vec<_>>().join(" ")
-            }
+            Value::Object(references) if name == "references" => references
+                .iter()
+                .map(|(source, value)| format!("{source}={value}"))
+                .collect::<Vec<_>>()
+                .join(" "),
             Value::Object(parts) => {
                 let parts = parts.iter().filter(|(_, value)| !value.is_null());
-                let members = parts.map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')));
+                let members = parts
+                    .map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')));
                 members.collect::<Vec<_>>().join(", ")
             }
             Value::Bool(_) | Value::Number(_) | Value::Array(_) => value.to_string(),

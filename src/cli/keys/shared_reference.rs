@@ -1,7 +1,7 @@
 //! Finds records that share a reference with a record of another caller.
 //!
-//! Clients choose references, so a stranger can send someone else's order ID. An operator who looks that ID up and
-//! attaches the result would hand the stranger the other caller's response.
+//! Clients choose references, so a stranger can send someone else's order ID. An operator who looks
+//! that ID up and attaches the result would hand the stranger the other caller's response.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,8 +12,8 @@ use crate::{
 };
 
 /// The error for an attempt to attach a response to a record that [`find`] returned.
-pub(super) const REFUSAL: &str = "a record of another caller has the same reference; check whose operation the \
-                                  response describes, then use --force";
+pub(super) const REFUSAL: &str = "a record of another caller has the same reference; check whose \
+     operation the response describes, then use --force";
 
 /// Returns those of `ids` that share a reference value with a record of another caller.
 ///
@@ -29,7 +29,10 @@ pub(super) fn find(
     for id in ids {
         let record: RecordInfo = client.find_record(id)?.unwrap_or_default();
         for value in record.references.values() {
-            holders.entry(normalize(value)).or_default().push((id, record.caller.clone()));
+            holders
+                .entry(normalize(value))
+                .or_default()
+                .push((id, record.caller.clone()));
         }
     }
     let mut shared = HashSet::new();
@@ -38,8 +41,16 @@ pub(super) fn find(
     }
     for page in client.record_pages(ListQuery::default()) {
         for other in page?.records {
-            let same_value = other.references.values().filter_map(|value| holders.get(&normalize(value))).flatten();
-            shared.extend(same_value.filter(|(_, caller)| *caller != other.caller).map(|(id, _)| *id));
+            let same_value = other
+                .references
+                .values()
+                .filter_map(|value| holders.get(&normalize(value)))
+                .flatten();
+            shared.extend(
+                same_value
+                    .filter(|(_, caller)| *caller != other.caller)
+                    .map(|(id, _)| *id),
+            );
         }
     }
     Ok(shared)

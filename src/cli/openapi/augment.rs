@@ -1,4 +1,5 @@
-//! Adds the idempotency key and oncegate's error responses to each protected operation of an OpenAPI document.
+//! Adds the idempotency key and oncegate's error responses to each protected operation of an
+//! OpenAPI document.
 //!
 //! The additions are derived from the route table, so they match the proxy's behaviour.
 
@@ -34,17 +35,25 @@ pub(super) struct Augmented {
     pub(super) notes: Vec<String>,
 }
 
-/// Documents the key and error responses of every protected operation. Running it on its own output changes
-/// nothing. A non-empty `servers` overrides the servers in the document.
+/// Documents the key and error responses of every protected operation. Running it on its own output
+/// changes nothing. A non-empty `servers` overrides the servers in the document.
 ///
 /// # Errors
 /// Returns a message for the user if the document is invalid.
-pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Server]) -> Result<Augmented, String> {
+pub(super) fn augment(
+    document: &Document,
+    routes: &RouteTable,
+    servers: &[Server],
+) -> Result<Augmented, String> {
     let (mut root, mut notes, mut changed) = (document.root.clone(), Vec::new(), 0);
     let mut route_by_operation = HashMap::new();
     for operation in document.operation_nodes()? {
         let declared_servers = document.servers(&operation);
-        let servers = if servers.is_empty() { &declared_servers } else { servers };
+        let servers = if servers.is_empty() {
+            &declared_servers
+        } else {
+            servers
+        };
         let route = find_protected_route(routes, &operation, servers, document, &mut notes);
         let name = route.as_ref().map(|route| route.name.to_string());
         let pointer = &operation.pointer;
@@ -52,38 +61,70 @@ pub(super) fn augment(document: &Document, routes: &RouteTable, servers: &[Serve
         if let Some(previous) = route_by_operation.insert(pointer.clone(), name.clone()) {
             if previous != name {
                 let message = "paths that match different routes share this operation";
-                return Err(document.message(pointer, message, "define the operation separately for each path"));
+                return Err(document.message(
+                    pointer,
+                    message,
+                    "define the operation separately for each path",
+                ));
             }
             continue;
         }
-        let (Some(route), Some(value)) = (route, root.pointer_mut(pointer)) else { continue };
+        let (Some(route), Some(value)) = (route, root.pointer_mut(pointer)) else {
+            continue;
+        };
         extend(value, document, &operation, &route, &mut notes).ok_or_else(|| {
             let message = "`parameters` or `responses` has the wrong structure";
-            document.message(pointer, message, "check the document with an OpenAPI validator")
+            document.message(
+                pointer,
+                message,
+                "check the document with an OpenAPI validator",
+            )
         })?;
         changed += usize::from(value != operation.value);
     }
     if changed > 0 {
-        add_components(&mut root)
-            .ok_or_else(|| document.message("/components", "expected a map of maps", "remove empty members"))?;
+        add_components(&mut root).ok_or_else(|| {
+            document.message(
+                "/components",
+                "expected a map of maps",
+                "remove empty members",
+            )
+        })?;
     }
-    let text = if document.is_json { yaml::to_json(&root) } else { yaml::to_yaml(&root) };
+    let text = if document.is_json {
+        yaml::to_json(&root)
+    } else {
+        yaml::to_yaml(&root)
+    };
     let protected = route_by_operation.values().flatten().count();
-    Ok(Augmented { text, operations: route_by_operation.len(), protected, changed, notes })
+    Ok(Augmented {
+        text,
+        operations: route_by_operation.len(),
+        protected,
+        changed,
+        notes,
+    })
 }
 
-/// Returns the value at `path` below `value`, creating missing maps, and `default` at the end. Returns `None` if a
-/// value on the way is not a map.
-fn get_or_insert<'v>(mut value: &'v mut Value, path: &[&str], default: Value) -> Option<&'v mut Value> {
+/// Returns the value at `path` below `value`, creating missing maps, and `default` at the end.
+/// Returns `None` if a value on the way is not a map.
+fn get_or_insert<'v>(
+    mut value: &'v mut Value,
+    path: &[&str],
+    default: Value,
+) -> Option<&'v mut Value> {
     let (last, parents) = path.split_last()?;
     for name in parents {
-        value = value.as_object_mut()?.entry(*name).or_insert_with(|| json!({}));
+        value = value
+            .as_object_mut()?
+            .entry(*name)
+            .or_insert_with(|| json!({}));
     }
     Some(value.as_object_mut()?.entry(*last).or_insert(default))
 }
 
-/// Adds the key parameters, error responses and `Idempotency-Status` header to `value`, a copy of `operation`. Returns
-/// `None` if a member has the wrong type.
+/// Adds the key parameters, error responses and `Idempotency-Status` header to `value`, a copy of
+/// `operation`. Returns `None` if a member has the wrong type.
 fn extend(
     value: &mut Value,
     document: &Document,
@@ -93,7 +134,9 @@ fn extend(
 ) -> Option<()> {
     for field in route.policy.key.fields() {
         if let Some(parameter) = missing_parameter(document, operation, route, field, notes) {
-            get_or_insert(value, &["parameters"], json!([]))?.as_array_mut()?.push(parameter);
+            get_or_insert(value, &["parameters"], json!([]))?
+                .as_array_mut()?
+                .push(parameter);
         }
     }
     if let Some(extension) = key_extension(&route.policy) {
@@ -101,22 +144,42 @@ fn extend(
     }
     let errors = error_responses(&route.policy);
     for (status, description) in &errors {
-        get_or_insert(value, &["responses", &status.to_string()], json!({ "description": description }))?;
+        get_or_insert(
+            value,
+            &["responses", &status.to_string()],
+            json!({ "description": description }),
+        )?;
     }
     let problem = json!({ "$ref": format!("#/components/schemas/{SCHEMA_NAME}") });
     let status_header = json!({ "$ref": format!("#/components/headers/{STATUS_HEADER}") });
-    for (status, response) in value["responses"].as_object_mut()?.iter_mut().filter(|(key, _)| !key.starts_with("x-")) {
+    for (status, response) in value["responses"]
+        .as_object_mut()?
+        .iter_mut()
+        .filter(|(key, _)| !key.starts_with("x-"))
+    {
         // Copy a shared response, because unprotected operations may refer to it too.
         let Some((target, _)) = document.resolve(response) else {
             let pointer = format!("{}/responses/{status}", operation.pointer);
-            notes.push(document.message(&pointer, "cannot extend this `$ref`", "bundle the document into one file"));
+            notes.push(document.message(
+                &pointer,
+                "cannot extend this `$ref`",
+                "bundle the document into one file",
+            ));
             continue;
         };
         *response = target.clone();
         get_or_insert(response, &["headers", STATUS_HEADER], status_header.clone())?;
         if errors.keys().any(|error| error.to_string() == *status) {
-            let schema = get_or_insert(response, &["content", "application/problem+json", "schema"], problem.clone())?;
-            if *schema != problem && !schema["anyOf"].as_array().is_some_and(|schemas| schemas.contains(&problem)) {
+            let schema = get_or_insert(
+                response,
+                &["content", "application/problem+json", "schema"],
+                problem.clone(),
+            )?;
+            if *schema != problem
+                && !schema["anyOf"]
+                    .as_array()
+                    .is_some_and(|schemas| schemas.contains(&problem))
+            {
                 *schema = json!({ "anyOf": [schema, problem] });
             }
         }
@@ -124,8 +187,9 @@ fn extend(
     Some(())
 }
 
-/// Returns the first route that protects the operation on any of its servers. Adds a note if the route differs between
-/// servers, or depends on `when`. In the latter case, the result requires a key only if all of those routes do.
+/// Returns the first route that protects the operation on any of its servers. Adds a note if the
+/// route differs between servers, or depends on `when`. In the latter case, the result requires a
+/// key only if all of those routes do.
 fn find_protected_route(
     routes: &RouteTable,
     operation: &OperationNode<'_>,
@@ -133,23 +197,36 @@ fn find_protected_route(
     document: &Document,
     notes: &mut Vec<String>,
 ) -> Option<Route> {
-    // The path template can be matched as a request path, because `{id}` never equals a literal route segment.
+    // The path template can be matched as a request path, because `{id}` never equals a literal
+    // route segment.
     let route = |server: &Server| {
-        let all =
-            routes.candidates(&operation.method, &server.authority, &format!("{}{}", server.base, operation.path));
-        let protects = |route: &Route| route.is_enforcing() && route.policy.methods.contains(&operation.method);
+        let all = routes.candidates(
+            &operation.method,
+            &server.authority,
+            &format!("{}{}", server.base, operation.path),
+        );
+        let protects = |route: &Route| {
+            route.is_enforcing() && route.policy.methods.contains(&operation.method)
+        };
         let mut route = all.iter().copied().find(|route| protects(route))?.clone();
         let sources = &route.policy.key.sources;
-        route.policy.key.required =
-            all.iter().all(|one| protects(one) && one.policy.key.required && one.policy.key.sources == *sources);
+        route.policy.key.required = all.iter().all(|one| {
+            protects(one) && one.policy.key.required && one.policy.key.sources == *sources
+        });
         Some((route, all.len() > 1))
     };
     let (matched, has_when): (Vec<Route>, Vec<bool>) = servers.iter().filter_map(route).unzip();
     let first = matched.first()?.clone();
     if has_when.contains(&true) {
-        let message =
-            format!("{} {} is routed by `when`; using route `{}`", operation.method, operation.path, first.name);
-        notes.push(document.message(&operation.pointer, &message, "describe the keys of its other routes by hand"));
+        let message = format!(
+            "{} {} is routed by `when`; using route `{}`",
+            operation.method, operation.path, first.name
+        );
+        notes.push(document.message(
+            &operation.pointer,
+            &message,
+            "describe the keys of its other routes by hand",
+        ));
     }
     if matched.len() < servers.len() || matched.iter().any(|other| other.name != first.name) {
         let message = format!(
@@ -162,7 +239,8 @@ fn find_protected_route(
     Some(first)
 }
 
-/// Returns the Parameter Object for one key source, unless it is in the body or the operation already declares it.
+/// Returns the Parameter Object for one key source, unless it is in the body or the operation
+/// already declares it.
 fn missing_parameter(
     document: &Document,
     operation: &OperationNode<'_>,
@@ -178,21 +256,30 @@ fn missing_parameter(
     let is_required = is_parameter_required(&route.policy);
     let ignores_case = matches!(field, FieldSource::Header(_));
     let is_key = |found: &str| found == name || (ignores_case && found.eq_ignore_ascii_case(&name));
-    let declared = document.find_parameter(location, operation, is_key).or_else(|| {
-        // For an external `$ref`, only the component name is known, and it may be spelled differently.
-        document
-            .find_parameter(location, operation, |found| names_match(found, &name))
-            .filter(|(_, required)| required.is_none())
-    });
+    let declared = document
+        .find_parameter(location, operation, is_key)
+        .or_else(|| {
+            // For an external `$ref`, only the component name is known, and it may be spelled
+            // differently.
+            document
+                .find_parameter(location, operation, |found| names_match(found, &name))
+                .filter(|(_, required)| required.is_none())
+        });
     if let Some((name, required)) = declared {
         if required.is_some_and(|required| required != is_required) {
-            let (configured, documented) =
-                if is_required { ("requires it", "optional") } else { ("does not require it", "required") };
+            let (configured, documented) = if is_required {
+                ("requires it", "optional")
+            } else {
+                ("does not require it", "required")
+            };
             let message = format!(
                 "{} {}: {name} is {documented} in the document, but oncegate {configured}",
                 operation.method, operation.path
             );
-            let hint = format!("change the document or `key.required` of route `{}`", route.name);
+            let hint = format!(
+                "change the document or `key.required` of route `{}`",
+                route.name
+            );
             notes.push(document.message(&operation.pointer, &message, &hint));
         }
         return None;
@@ -200,7 +287,8 @@ fn missing_parameter(
     let (parameter, pattern_omitted) = key_parameter(location, &name, &route.policy);
     if pattern_omitted {
         let message = format!(
-            "the key pattern of route `{}` was omitted: it may not be a valid OpenAPI (ECMA-262) pattern",
+            "the key pattern of route `{}` was omitted: it may not be a valid OpenAPI (ECMA-262) \
+             pattern",
             route.name
         );
         let hint = "remove Rust-specific regex syntax from `key.pattern`";
@@ -209,13 +297,14 @@ fn missing_parameter(
     Some(parameter)
 }
 
-/// OpenAPI cannot require one of several alternatives, so a parameter is required only if it is the only source.
+/// OpenAPI cannot require one of several alternatives, so a parameter is required only if it is the
+/// only source.
 fn is_parameter_required(policy: &Policy) -> bool {
     policy.key.required && policy.key.sources.len() == 1
 }
 
-/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body schemas are not edited,
-/// because other operations may share them.
+/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body
+/// schemas are not edited, because other operations may share them.
 fn key_extension(policy: &Policy) -> Option<Value> {
     let rules = &policy.key;
     if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
@@ -223,7 +312,10 @@ fn key_extension(policy: &Policy) -> Option<Value> {
     }
     let mut sentences = Vec::new();
     if rules.fields().next().is_some() {
-        sentences.push(format!("Send the idempotency key in {}.", humanize::key_fields(policy)));
+        sentences.push(format!(
+            "Send the idempotency key in {}.",
+            humanize::key_fields(policy)
+        ));
     }
     if rules.has_request_hash() {
         sentences.push(humanize::request_hash(policy));
@@ -243,10 +335,15 @@ fn key_parameter(location: &str, name: &str, policy: &Policy) -> (Value, bool) {
         schema["pattern"] = json!(format!("^(?:{pattern})$"));
     }
     let description = format!(
-        "Use a new random value for each operation and the same value for its retries. The operation is executed at \
-         most once, and retries receive the original response. Retained for {}.{}",
+        "Use a new random value for each operation and the same value for its retries. The \
+         operation is executed at most once, and retries receive the original response. Retained \
+         for {}.{}",
         humanize::duration(policy.retention),
-        if rules.required || rules.sources.len() > 1 { "" } else { " Without it, every request is executed." },
+        if rules.required || rules.sources.len() > 1 {
+            ""
+        } else {
+            " Without it, every request is executed."
+        },
     );
     let parameter = json!({
         "name": name,
@@ -258,10 +355,15 @@ fn key_parameter(location: &str, name: &str, policy: &Policy) -> (Value, bool) {
     (parameter, pattern.is_some() && portable.is_none())
 }
 
-/// Conservatively checks that `pattern` has the same meaning in ECMA-262, the regex dialect of OpenAPI.
+/// Conservatively checks that `pattern` has the same meaning in ECMA-262, the regex dialect of
+/// OpenAPI.
 fn is_portable(pattern: &str) -> bool {
-    const NON_PORTABLE: [&str; 10] = ["(?", "\\A", "\\z", "\\p", "\\P", "\\x", "\\u", "[[", "&&", "--"];
-    !NON_PORTABLE.iter().any(|syntax| pattern.replace("(?:", "(").contains(syntax))
+    const NON_PORTABLE: [&str; 10] = [
+        "(?", "\\A", "\\z", "\\p", "\\P", "\\x", "\\u", "[[", "&&", "--",
+    ];
+    !NON_PORTABLE
+        .iter()
+        .any(|syntax| pattern.replace("(?:", "(").contains(syntax))
 }
 
 /// Returns the description of each of oncegate's errors by status.
@@ -276,9 +378,9 @@ fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
     };
     let reused = "key was used for a different request (key-reused)";
     let conflict = format!(
-        "The original request is still running{waits} (in-progress, with Retry-After); or its outcome is unknown \
-         (outcome-unknown); or it was executed but its response was not stored (response-not-stored); or it had a \
-         different credential or tenant header (caller-changed)"
+        "The original request is still running{waits} (in-progress, with Retry-After); or its \
+         outcome is unknown (outcome-unknown); or it was executed but its response was not stored \
+         (response-not-stored); or it had a different credential or tenant header (caller-changed)"
     );
     let unidentified = "the caller cannot be identified (caller-unknown)";
     // Without key fields, the request's hash is the only key, so it cannot be missing.
@@ -294,35 +396,57 @@ fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
     };
     let mut all = BTreeMap::from([
         (400, bad_request),
-        (413, "The body is too large (request-too-large). This request was not executed.".into()),
+        (
+            413,
+            "The body is too large (request-too-large). This request was not executed.".into(),
+        ),
         (
             502,
-            "The API was unreachable or its response was lost. Idempotency-Status says whether it was executed.".into(),
+            "The API was unreachable or its response was lost. Idempotency-Status says whether it \
+             was executed."
+                .into(),
         ),
-        (503, "This request was not executed; retry with the same key after Retry-After.".into()),
-        (504, "The API did not respond in time, and may still execute the request. Retry with the same key.".into()),
+        (
+            503,
+            "This request was not executed; retry with the same key after Retry-After.".into(),
+        ),
+        (
+            504,
+            "The API did not respond in time, and may still execute the request. Retry with the \
+             same key."
+                .into(),
+        ),
     ]);
     if policy.mismatch_status == StatusCode::CONFLICT {
         all.insert(409, format!("{conflict}; or the {reused}."));
     } else {
-        all.extend([(409, format!("{conflict}.")), (policy.mismatch_status.as_u16(), format!("The {reused}."))]);
+        all.extend([
+            (409, format!("{conflict}.")),
+            (policy.mismatch_status.as_u16(), format!("The {reused}.")),
+        ]);
     }
     all
 }
 
 fn add_components(root: &mut Value) -> Option<()> {
-    get_or_insert(root, &["components", "schemas", SCHEMA_NAME], problem_schema())?;
-    let description = "What happened to the operation: executed, replayed, in-progress, released, not-executed, \
-                       mismatch, unknown, unrecorded or unprotected.";
+    get_or_insert(
+        root,
+        &["components", "schemas", SCHEMA_NAME],
+        problem_schema(),
+    )?;
+    let description = "What happened to the operation: executed, replayed, in-progress, released, \
+         not-executed, mismatch, unknown, unrecorded or unprotected.";
     let header = json!({ "description": description, "schema": { "type": "string" } });
     get_or_insert(root, &["components", "headers", STATUS_HEADER], header).map(drop)
 }
 
-/// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and JSON Schema.
+/// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and
+/// JSON Schema.
 fn problem_schema() -> Value {
     json!({
         "type": "object",
-        "description": "Problem details (RFC 9457). The Idempotency-Status header indicates whether the operation was executed.",
+        "description": "Problem details (RFC 9457). The Idempotency-Status header indicates whether the \
+             operation was executed.",
         "required": ["type", "title", "status", "detail", "error"],
         "properties": {
             "type": { "type": "string", "format": "uri", "description": "Identifies the kind of error." },

@@ -1,8 +1,8 @@
 //! Masks secrets in configuration text before a diagnostic quotes it.
 //!
-//! Files with syntax errors are quoted too, so the rule needs no parser: each line is masked from the first place where
-//! a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages are not masked: the parsers of secret
-//! values must keep their input out of error messages.
+//! Files with syntax errors are quoted too, so the rule needs no parser: each line is masked from
+//! the first place where a secret could begin. `${VAR}` and `${file:PATH}` stay visible. Messages
+//! are not masked: the parsers of secret values must keep their input out of error messages.
 
 use std::sync::LazyLock;
 
@@ -11,15 +11,21 @@ use regex::Regex;
 use super::Source;
 use crate::config::schema::is_public_setting;
 
-/// Matches a table header, an assignment, or a flag of `oncegate run`. Any other line is masked from its start.
+/// Matches a table header, an assignment, or a flag of `oncegate run`. Any other line is masked
+/// from its start.
 static RECOGNIZED_LINE: LazyLock<Regex> =
     LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ )"));
-/// Text that a secret could follow: `NAME =` (group `key`), the `#` of a comment, the `?` of a query, the `:-` of a
-/// variable's default, or a colon that may precede a URL's credentials (group `url`).
-static BOUNDARY: LazyLock<Regex> = LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
-/// `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit after the colon.
-static USER_AND_PASSWORD: LazyLock<Regex> = LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
-/// `${VAR}` or `${file:PATH}`. Also matches the escaped form `$${…}`, which is literal text and may be a secret.
+/// Text that a secret could follow: `NAME =` (group `key`), the `#` of a comment, the `?` of a
+/// query, the `:-` of a variable's default, or a colon that may precede a URL's credentials (group
+/// `url`).
+static BOUNDARY: LazyLock<Regex> =
+    LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
+/// `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit after
+/// the colon.
+static USER_AND_PASSWORD: LazyLock<Regex> =
+    LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
+/// `${VAR}` or `${file:PATH}`. Also matches the escaped form `$${…}`, which is literal text and may
+/// be a secret.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
 fn regex(pattern: &str) -> Regex {
@@ -28,17 +34,28 @@ fn regex(pattern: &str) -> Regex {
 
 /// Prepares `text` to be quoted. `name` is the file name to show.
 pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
-    Source { name: name.into(), redacted: redact(text), appended: Vec::new() }
+    Source {
+        name: name.into(),
+        redacted: redact(text),
+        appended: Vec::new(),
+    }
 }
 
-/// Returns `text` with everything masked that could be a secret. Byte offsets and columns are preserved.
+/// Returns `text` with everything masked that could be a secret. Byte offsets and columns are
+/// preserved.
 pub(in crate::config) fn redact(text: &str) -> String {
     let mut redacted = String::new();
     for line in text.split_inclusive('\n') {
         let visible = visible_length(line);
-        let references: Vec<_> = REFERENCE.find_iter(line).filter(|found| !found.as_str().starts_with("$$")).collect();
+        let references: Vec<_> = REFERENCE
+            .find_iter(line)
+            .filter(|found| !found.as_str().starts_with("$$"))
+            .collect();
         redacted.extend(line.char_indices().map(|(offset, character)| {
-            let is_visible = offset < visible || references.iter().any(|found| found.range().contains(&offset));
+            let is_visible = offset < visible
+                || references
+                    .iter()
+                    .any(|found| found.range().contains(&offset));
             // The mask has the same UTF-8 length as the character.
             if is_visible || character.is_control() {
                 character
@@ -59,8 +76,14 @@ fn visible_length(line: &str) -> usize {
         let (before, rest) = line.split_at(found.get_match().end());
         let is_safe = match found.name("key") {
             // An inline table is safe so far, because each of its keys is a later boundary.
-            Some(key) => is_public_setting(key.as_str()) || (rest.starts_with('{') && rest.contains('=')),
-            None => found.name("url").is_some() && !rest.contains('@') && !USER_AND_PASSWORD.is_match(rest),
+            Some(key) => {
+                is_public_setting(key.as_str()) || (rest.starts_with('{') && rest.contains('='))
+            }
+            None => {
+                found.name("url").is_some()
+                    && !rest.contains('@')
+                    && !USER_AND_PASSWORD.is_match(rest)
+            }
         };
         if !is_safe {
             return before.len();
@@ -89,10 +112,22 @@ mod tests {
             "sentinel_auth",
             "admin",
         ];
-        let values =
-            ["\"S3\"", "'a' # S3", "\"S3", "\"a\"S3\"", "S3", "[\n  \"S3\",\n]", "{ env = \"S3\" }", "{ \"S3\" }"];
-        let values =
-            values.into_iter().chain(["\"\"\"a\nS3==\nS3=\n\"\"\"", "\"${T:-S3}\"", "\"${T}S3\"", "\"$${S3}\""]);
+        let values = [
+            "\"S3\"",
+            "'a' # S3",
+            "\"S3",
+            "\"a\"S3\"",
+            "S3",
+            "[\n  \"S3\",\n]",
+            "{ env = \"S3\" }",
+            "{ \"S3\" }",
+        ];
+        let values = values.into_iter().chain([
+            "\"\"\"a\nS3==\nS3=\n\"\"\"",
+            "\"${T:-S3}\"",
+            "\"${T}S3\"",
+            "\"$${S3}\"",
+        ]);
         for (key, value) in values.flat_map(|value| keys.map(|key| (key, value))) {
             for text in [
                 format!("{key} = {value}"),

@@ -1,4 +1,5 @@
-//! Parses the base64-encoded 32-byte keys in `store.encryption_key` and `store.hash_key`. Errors never quote a key.
+//! Parses the base64-encoded 32-byte keys in `store.encryption_key` and `store.hash_key`. Errors
+//! never quote a key.
 
 use std::fmt;
 
@@ -18,14 +19,15 @@ use crate::{
 #[derive(Clone, PartialEq)]
 pub(in crate::config) struct SecretKey(pub(in crate::config) Option<StoreKey>);
 
-const GENERATE_KEY_HINT: &str =
-    "generate a key with `openssl rand -base64 32` and load it from a file: \"${file:/run/secrets/oncegate.key}\"";
+const GENERATE_KEY_HINT: &str = "generate a key with `openssl rand -base64 32` and load it from a \
+     file: \"${file:/run/secrets/oncegate.key}\"";
 
 impl FromText for SecretKey {
     const EXPECTED: &'static str = "a base64-encoded 32-byte key";
     const ERRORS_OMIT_INPUT: bool = true;
 
-    /// Accepts standard and URL-safe base64, with or without padding. Ignores surrounding whitespace.
+    /// Accepts standard and URL-safe base64, with or without padding. Ignores surrounding
+    /// whitespace.
     fn parse(text: &str) -> Result<Self, ParseError> {
         let text = text.trim().trim_end_matches('=');
         if text.is_empty() {
@@ -37,7 +39,8 @@ impl FromText for SecretKey {
             .map_err(|_| ParseError::new("the key is not valid base64").hint(GENERATE_KEY_HINT))?;
         let length = bytes.len();
         let secret = bytes.try_into().map_err(|_| {
-            ParseError::new(format!("the key must be 32 bytes, found {length}")).hint(GENERATE_KEY_HINT)
+            ParseError::new(format!("the key must be 32 bytes, found {length}"))
+                .hint(GENERATE_KEY_HINT)
         })?;
         Ok(Self(Some(StoreKey::new(secret))))
     }
@@ -77,7 +80,9 @@ impl<'de> Visitor<'de> for EncryptionKeysVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<EncryptionKeys, E> {
-        parse_value(text, None).map(EncryptionKeys::One).map_err(ValueError::into_serde)
+        parse_value(text, None)
+            .map(EncryptionKeys::One)
+            .map_err(ValueError::into_serde)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<EncryptionKeys, A::Error> {
@@ -101,16 +106,19 @@ mod tests {
 
     fn keyring(value: &str) -> Keyring {
         let text = format!(
-            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\nhash_key = \"{}\"\n",
+            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n\
+             hash_key = \"{}\"\n",
             "E".repeat(43)
         );
-        let loaded = parse(&text, "a", Path::new(""), &|_| None).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
+        let loaded = parse(&text, "a", Path::new(""), &|_| None)
+            .unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
         loaded.settings.store.keys
     }
 
     fn rendered_error(value: &str, env: &dyn Fn(&str) -> Option<String>) -> String {
         let text = format!(
-            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\nhash_key = \"{}\"\n",
+            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n\
+             hash_key = \"{}\"\n",
             "E".repeat(43)
         );
         render(&parse(&text, "a", Path::new(""), env).unwrap_err().0, false)
@@ -136,22 +144,41 @@ mod tests {
         assert_eq!(keyring("\"\""), Keyring::none());
         assert_eq!(keyring("[]"), Keyring::none());
         let (one, other) = ([1; 32], [2; 32]);
-        let list = format!("[\"{}\", \"{}\", \"\"]", BASE64_STANDARD.encode(one), BASE64_STANDARD.encode(other));
-        assert_eq!(keyring(&list), Keyring::new([Some(StoreKey::new(one)), Some(StoreKey::new(other)), None]));
+        let list = format!(
+            "[\"{}\", \"{}\", \"\"]",
+            BASE64_STANDARD.encode(one),
+            BASE64_STANDARD.encode(other)
+        );
+        assert_eq!(
+            keyring(&list),
+            Keyring::new([Some(StoreKey::new(one)), Some(StoreKey::new(other)), None])
+        );
     }
 
     #[test]
     fn invalid_key_is_reported_without_its_value() {
         let short = BASE64_STANDARD.encode([0xFB; 31]);
         let output = rendered_error(&format!("\"{short}\""), &|_| None);
-        assert!(output.contains("a:4:18") && output.contains("the key must be 32 bytes, found 31"), "{output}");
+        assert!(
+            output.contains("a:4:18") && output.contains("the key must be 32 bytes, found 31"),
+            "{output}"
+        );
         assert!(!output.contains(&short), "{output}");
         let output = rendered_error("[\"\", \"hunter2 is no base64\"]", &|_| None);
-        assert!(output.contains("a:4:23") && output.contains("the key is not valid base64"), "{output}");
+        assert!(
+            output.contains("a:4:23") && output.contains("the key is not valid base64"),
+            "{output}"
+        );
         assert!(!output.contains("hunter2"), "{output}");
         let output = rendered_error("[\"${KEY}\"]", &|_| Some("hunter2".to_owned()));
-        assert!(output.contains("invalid value from `${KEY}`") && !output.contains("hunter2"), "{output}");
+        assert!(
+            output.contains("invalid value from `${KEY}`") && !output.contains("hunter2"),
+            "{output}"
+        );
         let output = rendered_error("32", &|_| None);
-        assert!(output.contains("expected a base64-encoded 32-byte key, or a list of keys"), "{output}");
+        assert!(
+            output.contains("expected a base64-encoded 32-byte key, or a list of keys"),
+            "{output}"
+        );
     }
 }

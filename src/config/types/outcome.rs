@@ -1,4 +1,5 @@
-//! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a preset.
+//! Parses the `outcome` key, which classifies upstream status codes using explicit lists or a
+//! preset.
 
 use std::fmt;
 
@@ -14,7 +15,9 @@ use crate::{
         suggest::quoted_list,
         value::{FromText, List, Located, Span, ValueError, parse_value},
     },
-    idempotency::policy::{Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition},
+    idempotency::policy::{
+        Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition,
+    },
 };
 
 /// The table form of `outcome`.
@@ -23,18 +26,20 @@ pub(in crate::config) struct StatusLists {
     /// Statuses that mean the request was executed. The response is stored and replayed.
     #[schemars(extend("default" = []))]
     store: List<StatusPattern>,
-    /// Statuses that mean the request was not executed. The response is forwarded and the key is released.
+    /// Statuses that mean the request was not executed. The response is forwarded and the key is
+    /// released.
     #[schemars(extend("default" = []))]
     release: List<StatusPattern>,
     /// Statuses that leave it unknown whether the request was executed.
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
-    /// Conditions that mean the request was not executed although its status is stored: `json:/POINTER=VALUE`,
-    /// `xml:/PATH=VALUE` or `header:NAME=VALUE`. Any match releases the key.
+    /// Conditions that mean the request was not executed although its status is stored:
+    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE` or `header:NAME=VALUE`. Any match releases the key.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
-    /// Conditions that leave the outcome unknown although the status is stored, such as `json:/errors`. One with a
-    /// value takes precedence over `release_if`, and one without does not.
+    /// Conditions that leave the outcome unknown although the status is stored, such as
+    /// `json:/errors`. One with a value takes precedence over `release_if`, and one without does
+    /// not.
     #[schemars(extend("default" = []))]
     unknown_if: List<Condition>,
 }
@@ -66,18 +71,24 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<OutcomeSetting, E> {
-        parse_value(text, None).map(OutcomeSetting::Preset).map_err(ValueError::into_serde)
+        parse_value(text, None)
+            .map(OutcomeSetting::Preset)
+            .map_err(ValueError::into_serde)
     }
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<OutcomeSetting, A::Error> {
-        StatusLists::deserialize(MapAccessDeserializer::new(map)).map(Box::new).map(OutcomeSetting::Lists)
+        StatusLists::deserialize(MapAccessDeserializer::new(map))
+            .map(Box::new)
+            .map(OutcomeSetting::Lists)
     }
 }
 
 impl OutcomeSetting {
     /// Returns `release_if` and `unknown_if`. A preset has neither.
     pub(in crate::config) fn conditions(&self) -> [&[Located<Condition>]; 2] {
-        let Self::Lists(lists) = self else { return [&[], &[]] };
+        let Self::Lists(lists) = self else {
+            return [&[], &[]];
+        };
         [&lists.release_if.value, &lists.unknown_if.value]
     }
 
@@ -91,7 +102,8 @@ impl OutcomeSetting {
 }
 
 impl StatusLists {
-    /// `StatusClasses::new` stops at the first conflict, so each one is reported and removed until none is left.
+    /// `StatusClasses::new` stops at the first conflict, so each one is reported and removed until
+    /// none is left.
     fn classes(&self, report: &mut Report) -> StatusClasses {
         let lists = [
             (&self.store, StatusClass::Store),
@@ -100,29 +112,54 @@ impl StatusLists {
         ];
         let mut entries: Vec<(StatusPattern, StatusClass, Option<Span>)> = Vec::new();
         for (list, class) in lists {
-            entries.extend(list.value.iter().map(|pattern| (pattern.value, class, pattern.span.clone())));
+            entries.extend(
+                list.value
+                    .iter()
+                    .map(|pattern| (pattern.value, class, pattern.span.clone())),
+            );
         }
         // Sort by position so that a conflict is reported at the later entry.
         entries.sort_by_key(|(_, _, span)| span.as_ref().map(|span| span.start));
         loop {
-            let patterns: Vec<_> = entries.iter().map(|&(pattern, class, _)| (pattern, class)).collect();
+            let patterns: Vec<_> = entries
+                .iter()
+                .map(|&(pattern, class, _)| (pattern, class))
+                .collect();
             let conflict = match StatusClasses::new(&patterns) {
                 Ok(classes) => return classes,
                 Err(conflict) => conflict,
             };
-            let is_conflicting = |(pattern, class, _): &(StatusPattern, StatusClass, Option<Span>)| {
-                (*class == conflict.first || *class == conflict.second) && pattern.covers(conflict.status)
-            };
-            // Only the most specific patterns for a status can conflict. `max_by_key` returns the last of them.
-            let conflicting = entries.iter().enumerate().filter(|(_, entry)| is_conflicting(entry));
-            let Some((last, _)) = conflicting.max_by_key(|(_, (pattern, ..))| pattern.specificity()) else {
+            let is_conflicting =
+                |(pattern, class, _): &(StatusPattern, StatusClass, Option<Span>)| {
+                    (*class == conflict.first || *class == conflict.second)
+                        && pattern.covers(conflict.status)
+                };
+            // Only the most specific patterns for a status can conflict. `max_by_key` returns the
+            // last of them.
+            let conflicting = entries
+                .iter()
+                .enumerate()
+                .filter(|(_, entry)| is_conflicting(entry));
+            let Some((last, _)) =
+                conflicting.max_by_key(|(_, (pattern, ..))| pattern.specificity())
+            else {
                 // Unreachable: a conflict always involves at least one entry.
                 return StatusClasses::default();
             };
             let (_, class, span) = entries.remove(last);
-            let other = if class == conflict.first { conflict.second } else { conflict.first };
-            let message = format!("{} is in both `{}` and `{}`", conflict.status, other.as_ref(), class.as_ref());
-            // Report each conflict once, although lists in `[defaults]` are checked for every route that inherits them.
+            let other = if class == conflict.first {
+                conflict.second
+            } else {
+                conflict.first
+            };
+            let message = format!(
+                "{} is in both `{}` and `{}`",
+                conflict.status,
+                other.as_ref(),
+                class.as_ref()
+            );
+            // Report each conflict once, although lists in `[defaults]` are checked for every route
+            // that inherits them.
             if !report.has_error_at(&span) {
                 let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
                 report.error(span, message).hint(hint);

@@ -10,22 +10,46 @@ use crate::{
     idempotency::{FieldSource, policy::condition::Condition},
 };
 
-/// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the fingerprint. Requests
-/// with equal fingerprints must get the same route, or a retry could get another record ID or probe.
+/// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the
+/// fingerprint. Requests with equal fingerprints must get the same route, or a retry could get
+/// another record ID or probe.
 pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
     let (when, mut rules) = (&route.selector.when.value, route.rules.clone());
-    for (index, Located { value: condition, span }) in when.iter().enumerate() {
+    for (
+        index,
+        Located {
+            value: condition,
+            span,
+        },
+    ) in when.iter().enumerate()
+    {
         let field = &condition.field;
         if let FieldSource::Header(name) = field {
-            rules.fingerprint.headers.value.push(Located { value: name.clone(), span: span.clone() });
+            rules.fingerprint.headers.value.push(Located {
+                value: name.clone(),
+                span: span.clone(),
+            });
         } else if !is_fingerprinted(field, &rules) {
-            let hint =
-                "a retry could change it and get another route; change `fingerprint.body` or `fingerprint.ignore`";
-            report.error(span.clone(), format!("`{field}` in `when` is not covered by the fingerprint")).hint(hint);
+            let hint = "a retry could change it and get another route; change `fingerprint.body` \
+                 or `fingerprint.ignore`";
+            report
+                .error(
+                    span.clone(),
+                    format!("`{field}` in `when` is not covered by the fingerprint"),
+                )
+                .hint(hint);
         }
-        if when[..index].iter().any(|earlier| earlier.value.contradicts(condition)) {
+        if when[..index]
+            .iter()
+            .any(|earlier| earlier.value.contradicts(condition))
+        {
             let hint = "all conditions must hold; write one route for each value";
-            report.error(span.clone(), format!("`when` requires two values of `{field}`")).hint(hint);
+            report
+                .error(
+                    span.clone(),
+                    format!("`when` requires two values of `{field}`"),
+                )
+                .hint(hint);
         }
     }
     rules
@@ -34,15 +58,37 @@ pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
 /// Checks and returns `outcome.release_if` and `outcome.unknown_if`.
 pub(super) fn resolve_outcome(rules: &Rules, report: &mut Report) -> [Vec<Condition>; 2] {
     let lists @ [release_if, unknown_if] = rules.outcome.conditions();
-    for Located { value: Condition { field, .. }, span } in release_if.iter().chain(unknown_if) {
+    for Located {
+        value: Condition { field, .. },
+        span,
+    } in release_if.iter().chain(unknown_if)
+    {
         if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
             let hint = "use `json:/POINTER`, `xml:/PATH` or `header:NAME`";
-            report.error(span.clone(), format!("`{field}` is not a field of a response")).hint(hint);
+            report
+                .error(
+                    span.clone(),
+                    format!("`{field}` is not a field of a response"),
+                )
+                .hint(hint);
         }
     }
-    for condition in release_if.iter().filter(|condition| condition.value.value.is_none()) {
-        let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move this to `unknown_if`";
-        report.error(condition.span.clone(), "a condition in `release_if` requires a value").hint(hint);
+    for condition in release_if
+        .iter()
+        .filter(|condition| condition.value.value.is_none())
+    {
+        let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move this \
+             to `unknown_if`";
+        report
+            .error(
+                condition.span.clone(),
+                "a condition in `release_if` requires a value",
+            )
+            .hint(hint);
     }
-    lists.map(|list| list.iter().map(|condition| condition.value.clone()).collect())
+    lists.map(|list| {
+        list.iter()
+            .map(|condition| condition.value.clone())
+            .collect()
+    })
 }

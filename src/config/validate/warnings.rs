@@ -29,7 +29,12 @@ use crate::{
 };
 
 /// Reports all warnings and notes for `file`, from which `settings` was built.
-pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
+pub(super) fn report_warnings(
+    file: &ConfigFile,
+    settings: &Settings,
+    env: Env<'_>,
+    report: &mut Report,
+) {
     let builtin = default_file().defaults;
     check_rules(&file.defaults, &builtin, settings, report);
     for route in &file.routes {
@@ -48,8 +53,9 @@ pub(super) fn report_warnings(file: &ConfigFile, settings: &Settings, env: Env<'
     note_opaque_credentials(file, settings, report);
 }
 
-/// Warns about a combination of keys, at the first one that a section overrides. There is no warning if the section
-/// inherits them all, because the combination was already checked where it was inherited from.
+/// Warns about a combination of keys, at the first one that a section overrides. There is no
+/// warning if the section inherits them all, because the combination was already checked where it
+/// was inherited from.
 fn warn_unless_inherited(
     report: &mut Report,
     keys: impl IntoIterator<Item = Option<Span>>,
@@ -64,34 +70,71 @@ fn warn_unless_inherited(
 /// Checks `[defaults]` or one route, which inherits from `base`.
 fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
     if rules.lease.value.0 > rules.retention.value.0 {
-        let (lease, retention) = (format_duration(rules.lease.value.0), format_duration(rules.retention.value.0));
+        let (lease, retention) = (
+            format_duration(rules.lease.value.0),
+            format_duration(rules.retention.value.0),
+        );
         let message = format!("`lease` ({lease}) is longer than `retention` ({retention})");
-        let hint = "the record would expire before its lease; shorten `lease` or increase `retention`";
-        let keys = [rules.lease.span_if_overridden(&base.lease), rules.retention.span_if_overridden(&base.retention)];
+        let hint =
+            "the record would expire before its lease; shorten `lease` or increase `retention`";
+        let keys = [
+            rules.lease.span_if_overridden(&base.lease),
+            rules.retention.span_if_overridden(&base.retention),
+        ];
         warn_unless_inherited(report, keys, message, hint);
     }
     if rules.scope.value.is_empty() {
         let message = "`anonymous` has no effect with `scope = []`: all callers share one scope";
         let hint = "remove `anonymous`, or add a credential to `scope`";
-        warn_unless_inherited(report, [rules.anonymous.span_if_overridden(&base.anonymous)], message, hint);
+        warn_unless_inherited(
+            report,
+            [rules.anonymous.span_if_overridden(&base.anonymous)],
+            message,
+            hint,
+        );
     }
     if rules.unknown.value == WhenUnknown::Retry
-        && let Some(post) = rules.methods.value.iter().find(|method| method.value == Method::POST)
+        && let Some(post) = rules
+            .methods
+            .value
+            .iter()
+            .find(|method| method.value == Method::POST)
     {
         let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
         let hint = "use `hold` or `probe` unless the upstream tolerates duplicate requests";
-        let post = rules.methods.span_if_overridden(&base.methods).and(post.span.clone());
-        warn_unless_inherited(report, [rules.unknown.span_if_overridden(&base.unknown), post], message, hint);
+        let post = rules
+            .methods
+            .span_if_overridden(&base.methods)
+            .and(post.span.clone());
+        warn_unless_inherited(
+            report,
+            [rules.unknown.span_if_overridden(&base.unknown), post],
+            message,
+            hint,
+        );
     }
     if let Some(BoundedDuration(timeout)) = rules.response_timeout.value
         && timeout > settings.proxy.shutdown_grace
         && rules.mode.value == Mode::Enforce
     {
-        let (timeout, grace) = (format_duration(timeout), format_duration(settings.proxy.shutdown_grace));
-        let message = format!("`response_timeout` ({timeout}) is longer than `server.shutdown_grace` ({grace})");
-        let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; increase it";
-        let timeout = rules.response_timeout.span_if_overridden(&base.response_timeout);
-        warn_unless_inherited(report, [timeout, rules.mode.span_if_overridden(&base.mode)], message, hint);
+        let (timeout, grace) = (
+            format_duration(timeout),
+            format_duration(settings.proxy.shutdown_grace),
+        );
+        let message = format!(
+            "`response_timeout` ({timeout}) is longer than `server.shutdown_grace` ({grace})"
+        );
+        let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; \
+             increase it";
+        let timeout = rules
+            .response_timeout
+            .span_if_overridden(&base.response_timeout);
+        warn_unless_inherited(
+            report,
+            [timeout, rules.mode.span_if_overridden(&base.mode)],
+            message,
+            hint,
+        );
     }
     check_probe(rules, base, settings, report);
     let memory = settings.proxy.body_memory;
@@ -103,8 +146,11 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     ] {
         if limit.value.0 > room {
             let [size, memory, room] = [limit.value.0, memory, room].map(format_size);
-            let message = format!("`{key}` is {size}, but `limits.body_memory` ({memory}) has room for only {room}");
-            let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower the body limit";
+            let message = format!(
+                "`{key}` is {size}, but `limits.body_memory` ({memory}) has room for only {room}"
+            );
+            let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower \
+                 the body limit";
             report.warning(limit.span.clone(), message).hint(hint);
         }
     }
@@ -117,45 +163,83 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
     }
     let unknown_span = || rules.unknown.span_if_overridden(&base.unknown);
     let (settle, probe) = (&rules.probe.settle, &rules.probe);
-    let response_timeout = rules.response_timeout.value.map_or(settings.upstream.response_timeout, |route| route.0);
+    let response_timeout = rules
+        .response_timeout
+        .value
+        .map_or(settings.upstream.response_timeout, |route| route.0);
     let settle_span = || settle.span_if_overridden(&base.probe.settle);
     if let Some(BoundedDuration(settle)) = settle.value
         && settle < response_timeout
     {
         let [settle, timeout] = [settle, response_timeout].map(format_duration);
         let message = format!("`settle` ({settle}) is shorter than `response_timeout` ({timeout})");
-        let hint = "a request that is still running could be executed again; set `settle` to at least the longest \
-             request time";
-        let timeout_span = rules.response_timeout.span_if_overridden(&base.response_timeout);
-        warn_unless_inherited(report, [settle_span(), unknown_span(), timeout_span], message, hint);
+        let hint = "a request that is still running could be executed again; set `settle` to at \
+             least the longest request time";
+        let timeout_span = rules
+            .response_timeout
+            .span_if_overridden(&base.response_timeout);
+        warn_unless_inherited(
+            report,
+            [settle_span(), unknown_span(), timeout_span],
+            message,
+            hint,
+        );
     }
     if let Some(BoundedDuration(settle)) = settle.value
         && settle >= rules.retention.value.0
     {
-        let (settle, retention) = (format_duration(settle), format_duration(rules.retention.value.0));
+        let (settle, retention) = (
+            format_duration(settle),
+            format_duration(rules.retention.value.0),
+        );
         let message = format!("`settle` ({settle}) is not shorter than `retention` ({retention})");
-        let hint =
-            "the record expires before a `not_executed` result can be used; shorten `settle` or increase `retention`";
+        let hint = "the record expires before a `not_executed` result can be used; shorten \
+             `settle` or increase `retention`";
         let retention_span = rules.retention.span_if_overridden(&base.retention);
-        warn_unless_inherited(report, [settle_span(), retention_span, unknown_span()], message, hint);
+        warn_unless_inherited(
+            report,
+            [settle_span(), retention_span, unknown_span()],
+            message,
+            hint,
+        );
     }
     if !probe.conditions.is_empty() && !probe.not_executed.value.is_empty() {
-        let message =
-            "`not_executed` has no effect with `match`: only the body can show that the operation was not executed";
-        let keys = [probe.not_executed.span_if_overridden(&base.probe.not_executed)];
+        let message = "`not_executed` has no effect with `match`: only the body can show that the \
+             operation was not executed";
+        let keys = [probe
+            .not_executed
+            .span_if_overridden(&base.probe.not_executed)];
         warn_unless_inherited(report, keys, message, "remove `not_executed`");
     }
-    // These statuses come from authentication, rate limiting or a failure, not from a lookup of the operation.
-    let is_inconclusive = |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
+    // These statuses come from authentication, rate limiting or a failure, not from a lookup of the
+    // operation.
+    let is_inconclusive =
+        |status: &u16| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..);
     for (name, list, base_list) in [
         ("executed", &probe.executed, &base.probe.executed),
-        ("not_executed", &probe.not_executed, &base.probe.not_executed),
+        (
+            "not_executed",
+            &probe.not_executed,
+            &base.probe.not_executed,
+        ),
     ] {
-        let is_listed = |status: &u16| list.value.iter().any(|pattern| pattern.value.covers(*status));
+        let is_listed = |status: &u16| {
+            list.value
+                .iter()
+                .any(|pattern| pattern.value.covers(*status))
+        };
         if let Some(status) = (200..=999).filter(is_inconclusive).find(is_listed) {
-            let message = format!("`{name}` contains {status}, which does not show whether the operation was executed");
-            let hint = "remove authentication, timeout, rate limit and server error statuses from the list";
-            warn_unless_inherited(report, [list.span_if_overridden(base_list), unknown_span()], message, hint);
+            let message = format!(
+                "`{name}` contains {status}, which does not show whether the operation was executed"
+            );
+            let hint = "remove authentication, timeout, rate limit and server error statuses from \
+                 the list";
+            warn_unless_inherited(
+                report,
+                [list.span_if_overridden(base_list), unknown_span()],
+                message,
+                hint,
+            );
         }
     }
 }
@@ -163,55 +247,96 @@ fn check_probe(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
 fn check_upstream(file: &ConfigFile, report: &mut Report) {
     let verify = &file.upstream.tls.verify;
     if !verify.value {
-        let message = "`upstream.tls.verify = false` lets an attacker on the network impersonate the upstream";
-        let hint =
-            "set `ca = \"ca.crt\"` to trust a private CA, and `server_name` if the certificate is for another name";
+        let message = "`upstream.tls.verify = false` lets an attacker on the network impersonate \
+             the upstream";
+        let hint = "set `ca = \"ca.crt\"` to trust a private CA, and `server_name` if the \
+             certificate is for another name";
         report.warning(verify.span.clone(), message).hint(hint);
     }
 }
 
-/// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not checked, because
-/// the names that peers expect are not known here.
+/// Warns about certificates that are not yet valid, expire soon or have expired. Host names are not
+/// checked, because the names that peers expect are not known here.
 fn check_certificates(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     let mut check = |name: &str, cert: &Pem, validity: Option<Validity>, hint: &str| {
         let Some(validity) = validity else { return };
         let status = match validity.status_at(timestamp::now_seconds()) {
             ExpiryStatus::Valid => return,
-            ExpiryStatus::NotYetValid => format!("is not valid until {}", format_unix(validity.not_before)),
-            ExpiryStatus::ExpiringSoon => format!("expires soon, at {}", format_unix(validity.not_after)),
-            ExpiryStatus::Expired => format!("has expired (valid until {})", format_unix(validity.not_after)),
+            ExpiryStatus::NotYetValid => {
+                format!("is not valid until {}", format_unix(validity.not_before))
+            }
+            ExpiryStatus::ExpiringSoon => {
+                format!("expires soon, at {}", format_unix(validity.not_after))
+            }
+            ExpiryStatus::Expired => format!(
+                "has expired (valid until {})",
+                format_unix(validity.not_after)
+            ),
         };
-        report.warning(cert.span.clone(), format!("the certificate in `{name}` {status}")).hint(hint);
+        report
+            .warning(
+                cert.span.clone(),
+                format!("the certificate in `{name}` {status}"),
+            )
+            .hint(hint);
     };
-    let hint = "clients reject an invalid certificate; replace the file, which is reloaded automatically";
-    check("server.tls.cert", &file.server.tls.cert, settings.proxy.tls.as_ref().and_then(Server::validity), hint);
-    let hint = "the upstream rejects an invalid certificate and clients get 502; replace the file and reload";
+    let hint =
+        "clients reject an invalid certificate; replace the file, which is reloaded automatically";
+    check(
+        "server.tls.cert",
+        &file.server.tls.cert,
+        settings.proxy.tls.as_ref().and_then(Server::validity),
+        hint,
+    );
+    let hint = "the upstream rejects an invalid certificate and clients get 502; replace the file \
+         and reload";
     let validity = settings.upstream.tls.as_ref().and_then(Client::validity);
     check("upstream.tls.cert", &file.upstream.tls.cert, validity, hint);
-    let hint = "the store rejects an invalid certificate and new keys get 503; replace the file and restart";
-    check("store.tls.cert", &file.store.tls.cert, settings.store.tls.as_ref().and_then(Client::validity), hint);
+    let hint = "the store rejects an invalid certificate and new keys get 503; replace the file \
+         and restart";
+    check(
+        "store.tls.cert",
+        &file.store.tls.cert,
+        settings.store.tls.as_ref().and_then(Client::validity),
+        hint,
+    );
 }
 
 fn check_store(file: &ConfigFile, settings: &Settings, env: Env<'_>, report: &mut Report) {
     let span = || file.store.url.span.clone();
     let location = &settings.store.location;
     if *location == Location::Memory {
-        let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a durable store";
-        report.warning(span(), "the `memory:` store is for development and tests only").hint(hint);
+        let hint = "records are lost on exit, so retries execute again; use `file:PATH` for a \
+             durable store";
+        report
+            .warning(
+                span(),
+                "the `memory:` store is for development and tests only",
+            )
+            .hint(hint);
     }
     if matches!(location, Location::File(_)) && env("KUBERNETES_SERVICE_HOST").is_some() {
-        let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use PostgreSQL or Redis";
-        report.warning(span(), "the embedded store cannot be shared between Kubernetes pods").hint(hint);
+        let hint = "use a persistent volume with one replica and `strategy: Recreate`, or use \
+             PostgreSQL or Redis";
+        report
+            .warning(
+                span(),
+                "the embedded store cannot be shared between Kubernetes pods",
+            )
+            .hint(hint);
     }
-    if matches!(location, Location::Sentinel(_) | Location::Cluster(_)) && file.store.wait_replicas.value.0 == Some(0) {
-        let hint = "set `wait_replicas` to the number of replicas per primary, so that they store each idempotency \
-             key before its request is executed";
-        let message = "a Redis failover can lose unreplicated records, and their retries would execute again";
+    if matches!(location, Location::Sentinel(_) | Location::Cluster(_))
+        && file.store.wait_replicas.value.0 == Some(0)
+    {
+        let hint = "set `wait_replicas` to the number of replicas per primary, so that they store \
+             each idempotency key before its request is executed";
+        let message =
+            "a Redis failover can lose unreplicated records, and their retries would execute again";
         report.warning(span(), message).hint(hint);
     }
     if is_remote(location) && settings.store.keys.primary().is_none() {
-        let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and `encryption_key = \
-             \"${file:/run/secrets/oncegate.key}\"`";
+        let hint = "generate two keys with `openssl rand -base64 32`, and set `hash_key` and \
+             `encryption_key = \"${file:/run/secrets/oncegate.key}\"`";
         let message = "responses are stored unencrypted in a remote store";
         report.warning(span(), message).hint(hint);
     }
@@ -225,9 +350,10 @@ fn is_remote(location: &Location) -> bool {
             RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _) => !is_loopback(host),
             RedisEndpoint::Unix(_) => false,
         },
-        Location::Postgres(address) => {
-            !address.hosts.iter().all(|(host, _)| host.starts_with('/') || is_loopback(host))
-        }
+        Location::Postgres(address) => !address
+            .hosts
+            .iter()
+            .all(|(host, _)| host.starts_with('/') || is_loopback(host)),
         Location::Sentinel(address) => !address.sentinels.iter().all(|(host, _)| is_loopback(host)),
         Location::Cluster(address) => !address.seeds.iter().all(|(host, _)| is_loopback(host)),
     }
@@ -235,7 +361,10 @@ fn is_remote(location: &Location) -> bool {
 
 /// Returns whether `host` is `localhost` or a loopback address, without a DNS lookup.
 fn is_loopback(host: &str) -> bool {
-    host == "localhost" || host.parse::<std::net::IpAddr>().is_ok_and(|address| address.is_loopback())
+    host == "localhost"
+        || host
+            .parse::<std::net::IpAddr>()
+            .is_ok_and(|address| address.is_loopback())
 }
 
 /// Warns about unused or insecure `[jwt]` settings.
@@ -254,39 +383,79 @@ fn check_jwt(file: &ConfigFile, settings: &Settings, report: &mut Report) {
         return;
     };
     if jwt_settings.rules.audience.is_empty() {
-        let hint = "set `audience = [\"…\"]` in `[jwt]` to the `aud` claim of tokens issued for this API";
-        warn("without `jwt.audience`, tokens issued for other services are accepted", hint);
+        let hint =
+            "set `audience = [\"…\"]` in `[jwt]` to the `aud` claim of tokens issued for this API";
+        warn(
+            "without `jwt.audience`, tokens issued for other services are accepted",
+            hint,
+        );
     }
     if let jwt::JwksSource::Url(url) = &jwt_settings.jwks
         && url.tls.is_none()
         && !is_loopback(&url.host)
     {
-        let hint = "use an `https://` URL: an attacker who replaces the keys in transit can impersonate any caller";
+        let hint = "use an `https://` URL: an attacker who replaces the keys in transit can \
+             impersonate any caller";
         warn("the JWKS is fetched without TLS", hint);
     }
 }
 
-/// Warns about a `*` inside a segment, as in `/api*`. It may be meant literally, unlike one that starts a segment.
+/// Warns about a `*` inside a segment, as in `/api*`. It may be meant literally, unlike one that
+/// starts a segment.
 fn check_path_syntax(file: &ConfigFile, report: &mut Report) {
-    for path in file.routes.iter().filter_map(|route| route.selector.path.as_ref()) {
+    for path in file
+        .routes
+        .iter()
+        .filter_map(|route| route.selector.path.as_ref())
+    {
         if path.value.as_str().replace("{*", "").contains('*') {
-            let hint = "use `{id}` to match one segment, or a final `{*rest}` to match the rest of the path";
-            report.warning(path.span.clone(), "`*` is not a wildcard and only matches literally").hint(hint);
+            let hint = "use `{id}` to match one segment, or a final `{*rest}` to match the rest of \
+                 the path";
+            report
+                .warning(
+                    path.span.clone(),
+                    "`*` is not a wildcard and only matches literally",
+                )
+                .hint(hint);
         }
     }
 }
 
-/// Warns about `*` in the name of a header, cookie, field or JSON member, which would then never be found.
+/// Warns about `*` in the name of a header, cookie, field or JSON member, which would then never be
+/// found.
 fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
     fn check<T: ToString>(names: &[Located<T>], report: &mut Report) {
-        for name in names.iter().filter(|name| name.value.to_string().contains('*')) {
-            let hint = "write the exact name, or list each one; in a JSON Pointer, an array element needs its index";
-            report.warning(name.span.clone(), "`*` is not a wildcard and only matches literally").hint(hint);
+        for name in names
+            .iter()
+            .filter(|name| name.value.to_string().contains('*'))
+        {
+            let hint = "write the exact name, or list each one; in a JSON Pointer, an array \
+                 element needs its index";
+            report
+                .warning(
+                    name.span.clone(),
+                    "`*` is not a wildcard and only matches literally",
+                )
+                .hint(hint);
         }
     }
-    let when = file.routes.iter().map(|route| &route.selector.when.value[..]);
-    for Located { value, span } in file.all_rules().flat_map(|rules| rules.outcome.conditions()).chain(when).flatten() {
-        check(&[Located { value: &value.field, span: span.clone() }], report);
+    let when = file
+        .routes
+        .iter()
+        .map(|route| &route.selector.when.value[..]);
+    for Located { value, span } in file
+        .all_rules()
+        .flat_map(|rules| rules.outcome.conditions())
+        .chain(when)
+        .flatten()
+    {
+        check(
+            &[Located {
+                value: &value.field,
+                span: span.clone(),
+            }],
+            report,
+        );
     }
     for rules in file.all_rules() {
         check(&key_sources::effective(rules, file).value, report);
@@ -298,15 +467,36 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
         check(&rules.replay.keep_headers.value, report);
         let Rules { stamp, probe, .. } = rules;
         let pointers = [
-            (stamp.value.as_ref().map(|field| field.0.name()), &stamp.span),
-            (probe.results.value.as_ref().map(|pointer| pointer.as_str()), &probe.results.span),
-            (probe.timestamp.value.as_ref().map(|pointer| pointer.0.as_str()), &probe.timestamp.span),
+            (
+                stamp.value.as_ref().map(|field| field.0.name()),
+                &stamp.span,
+            ),
+            (
+                probe.results.value.as_ref().map(|pointer| pointer.as_str()),
+                &probe.results.span,
+            ),
+            (
+                probe
+                    .timestamp
+                    .value
+                    .as_ref()
+                    .map(|pointer| pointer.0.as_str()),
+                &probe.timestamp.span,
+            ),
         ];
-        let members = probe.conditions.iter().map(|(member, value)| (Some(member.as_str()), &value.span));
+        let members = probe
+            .conditions
+            .iter()
+            .map(|(member, value)| (Some(member.as_str()), &value.span));
         let names = pointers
             .into_iter()
             .chain(members)
-            .filter_map(|(name, span)| Some(Located { value: name?, span: span.clone() }));
+            .filter_map(|(name, span)| {
+                Some(Located {
+                    value: name?,
+                    span: span.clone(),
+                })
+            });
         check(&names.collect::<Vec<_>>(), report);
     }
 }
@@ -314,29 +504,60 @@ fn check_name_syntax(file: &ConfigFile, report: &mut Report) {
 fn check_unreachable_routes(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     // The routes correspond, because `settings` is built only if no route was skipped.
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
-        let Some(others) = settings.routes.covering_routes(route) else { continue };
-        let span = section.selector.path.as_ref().and_then(|path| path.span.clone());
-        let names: Vec<_> = others.iter().map(|other| format!("`{}`", other.name)).collect();
+        let Some(others) = settings.routes.covering_routes(route) else {
+            continue;
+        };
+        let span = section
+            .selector
+            .path
+            .as_ref()
+            .and_then(|path| path.span.clone());
+        let names: Vec<_> = others
+            .iter()
+            .map(|other| format!("`{}`", other.name))
+            .collect();
         let hint = if names.is_empty() {
             "its `methods` list is empty".to_owned()
         } else {
-            format!("all its requests are matched first by {}", names.join(" and "))
+            format!(
+                "all its requests are matched first by {}",
+                names.join(" and ")
+            )
         };
-        report.warning(span, "this route can never match").hint(hint);
+        report
+            .warning(span, "this route can never match")
+            .hint(hint);
     }
 }
 
-/// Warns about a field in `when` that may differ in the retries of another route, which it could then take over.
+/// Warns about a field in `when` that may differ in the retries of another route, which it could
+/// then take over.
 fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     for (route, section) in settings.routes.routes.iter().zip(&file.routes) {
-        for Located { value, span } in section.selector.when.value.iter().filter(|one| one.value.field.reads_body()) {
-            let covers = |ignored: &String| format!("{}/", value.field.name()).starts_with(&format!("{ignored}/"));
-            let mut others = settings.routes.enforcing().filter(|other| route.takes_requests_from(other));
-            if let Some(other) = others.find(|other| other.policy.fingerprint.ignore.iter().any(covers))
+        for Located { value, span } in section
+            .selector
+            .when
+            .value
+            .iter()
+            .filter(|one| one.value.field.reads_body())
+        {
+            let covers = |ignored: &String| {
+                format!("{}/", value.field.name()).starts_with(&format!("{ignored}/"))
+            };
+            let mut others = settings
+                .routes
+                .enforcing()
+                .filter(|other| route.takes_requests_from(other));
+            if let Some(other) =
+                others.find(|other| other.policy.fingerprint.ignore.iter().any(covers))
                 && !report.has_error_at(span)
             {
-                let message = format!("the fingerprint of route `{}` ignores `{}`", other.name, value.field);
-                let hint = "a retry that changes it gets another route and may execute again; use another field";
+                let message = format!(
+                    "the fingerprint of route `{}` ignores `{}`",
+                    other.name, value.field
+                );
+                let hint = "a retry that changes it gets another route and may execute again; use \
+                     another field";
                 report.warning(span.clone(), message).hint(hint);
             }
         }
@@ -345,47 +566,93 @@ fn check_when(file: &ConfigFile, settings: &Settings, report: &mut Report) {
 
 /// Warns about each `forward_auth.request` and `probe.path` that no route uses.
 fn check_unused(file: &ConfigFile, report: &mut Report) {
-    let uses_auth = |rules: &Rules| rules.scope.value.iter().any(|source| source.value == ScopeSource::ForwardAuth);
+    let uses_auth = |rules: &Rules| {
+        rules
+            .scope
+            .value
+            .iter()
+            .any(|source| source.value == ScopeSource::ForwardAuth)
+    };
     for span in unused(file, |rules| &rules.forward_auth.request, uses_auth) {
         let message = "`forward_auth` has no effect: `scope` does not list `forward-auth`";
-        report.warning(span, message).hint("set `scope = [\"forward-auth\"]`");
+        report
+            .warning(span, message)
+            .hint("set `scope = [\"forward-auth\"]`");
     }
-    for span in unused(file, |rules| &rules.probe.path, |rules| rules.unknown.value == WhenUnknown::Probe) {
+    for span in unused(
+        file,
+        |rules| &rules.probe.path,
+        |rules| rules.unknown.value == WhenUnknown::Probe,
+    ) {
         let message = "`probe` has no effect: `unknown` is not \"probe\"";
-        report.warning(span, message).hint("set `unknown = \"probe\"`, or remove `probe`");
+        report
+            .warning(span, message)
+            .hint("set `unknown = \"probe\"`, or remove `probe`");
     }
 }
 
-/// Returns each place where `key` is set, but neither that section nor one that inherits the value `uses` it.
-fn unused<T>(file: &ConfigFile, key: fn(&Rules) -> &Located<Option<T>>, uses: fn(&Rules) -> bool) -> Vec<Option<Span>> {
-    let spans = file.all_rules().map(key).filter(|set| set.value.is_some()).map(|set| set.span.clone());
+/// Returns each place where `key` is set, but neither that section nor one that inherits the value
+/// `uses` it.
+fn unused<T>(
+    file: &ConfigFile,
+    key: fn(&Rules) -> &Located<Option<T>>,
+    uses: fn(&Rules) -> bool,
+) -> Vec<Option<Span>> {
+    let spans = file
+        .all_rules()
+        .map(key)
+        .filter(|set| set.value.is_some())
+        .map(|set| set.span.clone());
     // An inherited value has the same span as the original.
-    spans.filter(|span| !file.all_rules().any(|rules| key(rules).span == *span && uses(rules))).collect()
+    spans
+        .filter(|span| {
+            !file
+                .all_rules()
+                .any(|rules| key(rules).span == *span && uses(rules))
+        })
+        .collect()
 }
 
 fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    if IpNet::aggregate(&settings.proxy.trusted_proxies).iter().any(|network| network.prefix_len() == 0) {
-        let message = "`server.trusted_proxies` covers every address: any client can forge `X-Forwarded-*` and \
-             `trusted-header:` headers";
+    if IpNet::aggregate(&settings.proxy.trusted_proxies)
+        .iter()
+        .any(|network| network.prefix_len() == 0)
+    {
+        let message = "`server.trusted_proxies` covers every address: any client can forge \
+             `X-Forwarded-*` and `trusted-header:` headers";
         let hint = "list only the networks of your load balancers";
-        report.warning(file.server.trusted_proxies.span.clone(), message).hint(hint);
+        report
+            .warning(file.server.trusted_proxies.span.clone(), message)
+            .hint(hint);
     }
 }
 
-/// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a new caller. It is
-/// not a warning, because this is the default and suits most APIs.
+/// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a
+/// new caller. It is not a warning, because this is the default and suits most APIs.
 fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, report: &mut Report) {
     let routes = settings.routes.all();
     let uses_authorization = routes
-        .filter(|route| route.policy.mode != Mode::Off && route.policy.scope.uniqueness == Uniqueness::Caller)
-        .any(|route| route.policy.scope.sources.iter().any(ScopeSource::is_authorization));
+        .filter(|route| {
+            route.policy.mode != Mode::Off && route.policy.scope.uniqueness == Uniqueness::Caller
+        })
+        .any(|route| {
+            route
+                .policy
+                .scope
+                .sources
+                .iter()
+                .any(ScopeSource::is_authorization)
+        });
     if uses_authorization {
         let sources = file.scope_sources();
-        let span = sources.filter(|source| source.value.is_authorization()).find_map(|source| source.span.clone());
-        let hint = "if your tokens are JWTs, set `scope = [\"jwt:sub\"]` and configure `[jwt]`; otherwise use \
-             `scope = [\"forward-auth\"]`, or `key.uniqueness = \"global\"` if keys are random";
-        let message = "callers are identified by the `Authorization` header: a retry with a refreshed opaque token \
-             counts as a new caller and is executed again";
+        let span = sources
+            .filter(|source| source.value.is_authorization())
+            .find_map(|source| source.span.clone());
+        let hint = "if your tokens are JWTs, set `scope = [\"jwt:sub\"]` and configure `[jwt]`; \
+             otherwise use `scope = [\"forward-auth\"]`, or `key.uniqueness = \"global\"` if keys \
+             are random";
+        let message = "callers are identified by the `Authorization` header: a retry with a \
+             refreshed opaque token counts as a new caller and is executed again";
         report.add(Severity::Note, span, message).hint(hint);
     }
 }
@@ -396,16 +663,25 @@ mod tests {
 
     use crate::config::{Severity, parse};
 
-    const UPSTREAM: &str =
-        "[upstream]\nurl = \"http://127.0.0.1:9000\"\nresponse_timeout = \"1s\"\nmax_execution = \"1s\"\n";
+    const UPSTREAM: &str = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n\
+         response_timeout = \"1s\"\nmax_execution = \"1s\"\n";
 
     /// Returns the warnings (not the notes) for a valid configuration as `line:column: message`.
     fn warnings_with_env(rest: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
         let text = format!("{UPSTREAM}{rest}");
-        let loaded = parse(&text, "a", Path::new(""), env).unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
-        let warnings = loaded.warnings.iter().filter(|diagnostic| diagnostic.severity == Severity::Warning);
+        let loaded = parse(&text, "a", Path::new(""), env)
+            .unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
+        let warnings = loaded
+            .warnings
+            .iter()
+            .filter(|diagnostic| diagnostic.severity == Severity::Warning);
         warnings
-            .map(|diagnostic| format!("{}:{}: {}", diagnostic.line, diagnostic.column, diagnostic.message))
+            .map(|diagnostic| {
+                format!(
+                    "{}:{}: {}",
+                    diagnostic.line, diagnostic.column, diagnostic.message
+                )
+            })
             .collect()
     }
 
@@ -419,25 +695,50 @@ mod tests {
     fn ordinary_configs_have_no_warnings() {
         assert_eq!(warnings_for(""), NO_WARNINGS);
         assert_eq!(warnings_for("[defaults]\nscope = []"), NO_WARNINGS);
-        assert_eq!(warnings_for("[defaults]\nanonymous = \"share\""), NO_WARNINGS);
-        assert_eq!(warnings_for("[defaults]\nmethods = [\"PUT\"]\nunknown = \"retry\""), NO_WARNINGS);
-        assert_eq!(warnings_for("[store]\nurl = \"redis://127.0.0.1\""), NO_WARNINGS);
-        assert_eq!(warnings_for("[store]\nurl = \"redis://[::1]:6379\""), NO_WARNINGS);
-        assert_eq!(warnings_for("[store]\nurl = \"redis+unix:/run/redis.sock\""), NO_WARNINGS);
+        assert_eq!(
+            warnings_for("[defaults]\nanonymous = \"share\""),
+            NO_WARNINGS
+        );
+        assert_eq!(
+            warnings_for("[defaults]\nmethods = [\"PUT\"]\nunknown = \"retry\""),
+            NO_WARNINGS
+        );
+        assert_eq!(
+            warnings_for("[store]\nurl = \"redis://127.0.0.1\""),
+            NO_WARNINGS
+        );
+        assert_eq!(
+            warnings_for("[store]\nurl = \"redis://[::1]:6379\""),
+            NO_WARNINGS
+        );
+        assert_eq!(
+            warnings_for("[store]\nurl = \"redis+unix:/run/redis.sock\""),
+            NO_WARNINGS
+        );
     }
 
     #[test]
     fn warns_about_unencrypted_remote_redis() {
         let expected = ["6:7: responses are stored unencrypted in a remote store"];
         assert_eq!(warnings_for("[store]\nurl = \"redis://redis\""), expected);
-        assert_eq!(warnings_for("[store]\nurl = \"redis://10.0.0.1\"\nencryption_key = [\"\"]"), expected);
-        for remote in
-            ["rediss://redis", "redis+sentinel://10.0.0.1:26379/mymaster", "redis+cluster://127.0.0.1:7000,redis:7001"]
-        {
+        assert_eq!(
+            warnings_for("[store]\nurl = \"redis://10.0.0.1\"\nencryption_key = [\"\"]"),
+            expected
+        );
+        for remote in [
+            "rediss://redis",
+            "redis+sentinel://10.0.0.1:26379/mymaster",
+            "redis+cluster://127.0.0.1:7000,redis:7001",
+        ] {
             let messages = warnings_for(&format!("[store]\nurl = \"{remote}\"\nwait_replicas = 1"));
-            assert!(messages.contains(&expected[0].to_owned()), "{remote}: {messages:?}");
+            assert!(
+                messages.contains(&expected[0].to_owned()),
+                "{remote}: {messages:?}"
+            );
         }
-        let local = warnings_for("[store]\nurl = \"redis+cluster://127.0.0.1:7000,localhost:7001\"\nwait_replicas = 1");
+        let local = warnings_for(
+            "[store]\nurl = \"redis+cluster://127.0.0.1:7000,localhost:7001\"\nwait_replicas = 1",
+        );
         assert!(!local.contains(&expected[0].to_owned()), "{local:?}");
         let key = "A".repeat(43);
         assert_eq!(
@@ -451,34 +752,61 @@ mod tests {
     #[test]
     fn warns_about_lease_longer_than_retention() {
         let expected = "`lease` (30s) is longer than `retention` (20s)";
-        assert_eq!(warnings_for("[defaults]\nretention = \"20s\""), [format!("6:13: {expected}")]);
+        assert_eq!(
+            warnings_for("[defaults]\nretention = \"20s\""),
+            [format!("6:13: {expected}")]
+        );
         let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
-        assert_eq!(warnings_for(&format!("{route}retention = \"20s\"")), [format!("8:13: {expected}")]);
+        assert_eq!(
+            warnings_for(&format!("{route}retention = \"20s\"")),
+            [format!("8:13: {expected}")]
+        );
         // A route that inherits the value does not repeat the warning.
-        assert_eq!(warnings_for(&format!("[defaults]\nretention = \"20s\"\n{route}")).len(), 1);
+        assert_eq!(
+            warnings_for(&format!("[defaults]\nretention = \"20s\"\n{route}")).len(),
+            1
+        );
     }
 
     #[test]
     fn warns_about_anonymous_with_empty_scope() {
         let expected = "`anonymous` has no effect with `scope = []`: all callers share one scope";
-        assert_eq!(warnings_for("[defaults]\nscope = []\nanonymous = \"share\""), [format!("7:13: {expected}")]);
+        assert_eq!(
+            warnings_for("[defaults]\nscope = []\nanonymous = \"share\""),
+            [format!("7:13: {expected}")]
+        );
         let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
-        assert_eq!(warnings_for(&format!("{route}scope = []\nanonymous = \"reject\"")), [format!("9:13: {expected}")]);
-        assert_eq!(warnings_for(&format!("[defaults]\nanonymous = \"share\"\n{route}scope = []")), NO_WARNINGS);
+        assert_eq!(
+            warnings_for(&format!("{route}scope = []\nanonymous = \"reject\"")),
+            [format!("9:13: {expected}")]
+        );
+        assert_eq!(
+            warnings_for(&format!(
+                "[defaults]\nanonymous = \"share\"\n{route}scope = []"
+            )),
+            NO_WARNINGS
+        );
     }
 
     #[test]
     fn warns_about_retrying_post_with_unknown_outcome() {
         let expected = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
-        assert_eq!(warnings_for("[defaults]\nunknown = \"retry\""), [format!("6:11: {expected}")]);
+        assert_eq!(
+            warnings_for("[defaults]\nunknown = \"retry\""),
+            [format!("6:11: {expected}")]
+        );
         let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
         assert_eq!(
             warnings_for(&format!(
-                "[defaults]\nmethods = [\"PUT\"]\nunknown = \"retry\"\n{route}methods = [\"PUT\", \"POST\"]"
+                "[defaults]\nmethods = [\"PUT\"]\nunknown = \"retry\"\n\
+                 {route}methods = [\"PUT\", \"POST\"]"
             )),
             [format!("11:19: {expected}")]
         );
-        assert_eq!(warnings_for(&format!("{route}methods = [\"PUT\"]\nunknown = \"retry\"")), NO_WARNINGS);
+        assert_eq!(
+            warnings_for(&format!("{route}methods = [\"PUT\"]\nunknown = \"retry\"")),
+            NO_WARNINGS
+        );
     }
 
     #[test]
@@ -487,7 +815,8 @@ mod tests {
             warnings_for("[store]\nurl = \"memory:\""),
             ["6:7: the `memory:` store is for development and tests only"]
         );
-        let kubernetes = |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
+        let kubernetes =
+            |name: &str| (name == "KUBERNETES_SERVICE_HOST").then(|| "10.0.0.1".to_owned());
         assert_eq!(
             warnings_with_env("", &kubernetes),
             ["1:1: the embedded store cannot be shared between Kubernetes pods"]
@@ -496,7 +825,10 @@ mod tests {
             warnings_with_env("[store]\nurl = \"file:/a\"", &kubernetes),
             ["6:7: the embedded store cannot be shared between Kubernetes pods"]
         );
-        assert_eq!(warnings_with_env("[store]\nurl = \"redis://localhost\"", &kubernetes), NO_WARNINGS);
+        assert_eq!(
+            warnings_with_env("[store]\nurl = \"redis://localhost\"", &kubernetes),
+            NO_WARNINGS
+        );
     }
 
     #[test]
@@ -504,14 +836,21 @@ mod tests {
         let limit = "[limits]\nbody_memory = \"2MiB\"\n";
         assert_eq!(
             warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"2MiB\"")),
-            ["8:20: `max_request_body` is 2MiB, but `limits.body_memory` (2MiB) has room for only 1MiB"]
+            [
+                "8:20: `max_request_body` is 2MiB, but `limits.body_memory` (2MiB) has room for \
+                 only 1MiB"
+            ]
         );
-        assert_eq!(warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"1MiB\"")), NO_WARNINGS);
+        assert_eq!(
+            warnings_for(&format!("{limit}[defaults]\nmax_request_body = \"1MiB\"")),
+            NO_WARNINGS
+        );
     }
 
     #[test]
     fn warns_about_unreachable_route() {
-        let routes = "[[route]]\nname = \"a\"\npath = \"/a/{x}\"\n[[route]]\nname = \"b\"\npath = \"/a/{y}\"\n";
+        let routes = "[[route]]\nname = \"a\"\npath = \"/a/{x}\"\n[[route]]\nname = \"b\"\n\
+             path = \"/a/{y}\"\n";
         assert_eq!(warnings_for(routes), ["10:8: this route can never match"]);
     }
 
@@ -520,15 +859,28 @@ mod tests {
         let notes = |rest: &str| {
             let text = format!("{UPSTREAM}{rest}");
             let loaded = parse(&text, "a", Path::new(""), &|_| None).unwrap();
-            let notes = loaded.warnings.into_iter().filter(|diagnostic| diagnostic.severity == Severity::Note);
-            notes.map(|note| (note.line, note.column)).collect::<Vec<_>>()
+            let notes = loaded
+                .warnings
+                .into_iter()
+                .filter(|diagnostic| diagnostic.severity == Severity::Note);
+            notes
+                .map(|note| (note.line, note.column))
+                .collect::<Vec<_>>()
         };
-        let route = |name: &str, rest: &str| format!("[[route]]\nname = \"{name}\"\npath = \"/{name}\"\n{rest}\n");
+        let route = |name: &str, rest: &str| {
+            format!("[[route]]\nname = \"{name}\"\npath = \"/{name}\"\n{rest}\n")
+        };
         assert_eq!(notes(""), [(1, 1)]);
         assert_eq!(notes(&(route("a", "") + &route("b", ""))), [(1, 1)]);
         let keys = "[defaults]\nscope = [\"header:X-API-Key\"]\n";
         assert_eq!(notes(keys), []);
-        assert_eq!(notes(&format!("{keys}{}", route("a", "scope = [\"header:authorization\"]"))), [(10, 10)]);
+        assert_eq!(
+            notes(&format!(
+                "{keys}{}",
+                route("a", "scope = [\"header:authorization\"]")
+            )),
+            [(10, 10)]
+        );
         assert_eq!(notes("[defaults]\nmode = \"off\""), []);
     }
 
@@ -537,7 +889,9 @@ mod tests {
         let load = |text: &str| parse(text, "a", Path::new(""), &|_| None).unwrap().warnings;
         let remedy = "scope = [\"jwt:sub\"]";
         let diagnostics = load(UPSTREAM);
-        let [note] = diagnostics.as_slice() else { panic!("expected one note: {diagnostics:?}") };
+        let [note] = diagnostics.as_slice() else {
+            panic!("expected one note: {diagnostics:?}")
+        };
         assert_eq!(note.severity, Severity::Note);
         assert!(note.render(false).contains(remedy), "{note}");
 
@@ -556,11 +910,23 @@ mod tests {
             ("/api/*path", "/api/{*path}"),
             ("/*/pay/*.json", "/{part1}/pay/{part3}.json"),
             ("/orders/:id", "/orders/{id}"),
-            ("/<shop>/orders/<int:id>/<path:file>", "/{shop}/orders/{id}/{*file}"),
+            (
+                "/<shop>/orders/<int:id>/<path:file>",
+                "/{shop}/orders/{id}/{*file}",
+            ),
             ("/orders/[id]/[...rest]", "/orders/{id}/{*rest}"),
-            ("/:shop/orders/:order_id.json", "/{shop}/orders/{order_id}.json"),
+            (
+                "/:shop/orders/:order_id.json",
+                "/{shop}/orders/{order_id}.json",
+            ),
         ] {
-            let errors = parse(&format!("{UPSTREAM}{}", route(path)), "a", Path::new(""), &|_| None).unwrap_err();
+            let errors = parse(
+                &format!("{UPSTREAM}{}", route(path)),
+                "a",
+                Path::new(""),
+                &|_| None,
+            )
+            .unwrap_err();
             let hints: Vec<_> = errors.0.into_iter().map(|error| error.hint).collect();
             assert_eq!(hints, [Some(format!("did you mean `{spelling}`?"))]);
             assert_eq!(warnings_for(&route(spelling)), NO_WARNINGS, "{spelling}");
@@ -568,29 +934,58 @@ mod tests {
         for path in ["/", "/v1/{name}:cancel", "/things:batch", "/payments/%2A"] {
             assert_eq!(warnings_for(&route(path)), NO_WARNINGS, "{path}");
         }
-        assert_eq!(warnings_for(&route("/api*")), ["7:8: `*` is not a wildcard and only matches literally"]);
+        assert_eq!(
+            warnings_for(&route("/api*")),
+            ["7:8: `*` is not a wildcard and only matches literally"]
+        );
     }
 
     #[test]
     fn warns_about_a_probe_that_no_route_uses() {
-        let (probe, route) = ("probe.path = '/p/{key}'\n", "[[route]]\nname = 'a'\npath = '/a'\n");
+        let (probe, route) = (
+            "probe.path = '/p/{key}'\n",
+            "[[route]]\nname = 'a'\npath = '/a'\n",
+        );
         let expected = "`probe` has no effect: `unknown` is not \"probe\"";
-        assert_eq!(warnings_for(&format!("[defaults]\n{probe}{route}")), [format!("6:14: {expected}")]);
-        assert_eq!(warnings_for(&format!("{route}{probe}")), [format!("8:14: {expected}")]);
-        assert_eq!(warnings_for(&format!("[defaults]\n{probe}{route}unknown = 'probe'")), NO_WARNINGS);
         assert_eq!(
-            warnings_for(&format!("[defaults]\n{probe}unknown = 'probe'\n{route}unknown = 'hold'")),
+            warnings_for(&format!("[defaults]\n{probe}{route}")),
+            [format!("6:14: {expected}")]
+        );
+        assert_eq!(
+            warnings_for(&format!("{route}{probe}")),
+            [format!("8:14: {expected}")]
+        );
+        assert_eq!(
+            warnings_for(&format!("[defaults]\n{probe}{route}unknown = 'probe'")),
+            NO_WARNINGS
+        );
+        assert_eq!(
+            warnings_for(&format!(
+                "[defaults]\n{probe}unknown = 'probe'\n{route}unknown = 'hold'"
+            )),
             NO_WARNINGS
         );
     }
 
     #[test]
     fn warns_about_trusting_every_address() {
-        let warnings = |networks: &str| warnings_for(&format!("[server]\ntrusted_proxies = {networks}"));
-        for networks in ["['0.0.0.0/0']", "'10.0.0.1,::/0'", "['0.0.0.0/1', '128.0.0.0/1']", "['::/1', '8000::/1']"] {
-            assert!(matches!(&warnings(networks)[..], [only] if only.contains("covers every address")), "{networks}");
+        let warnings =
+            |networks: &str| warnings_for(&format!("[server]\ntrusted_proxies = {networks}"));
+        for networks in [
+            "['0.0.0.0/0']",
+            "'10.0.0.1,::/0'",
+            "['0.0.0.0/1', '128.0.0.0/1']",
+            "['::/1', '8000::/1']",
+        ] {
+            assert!(
+                matches!(&warnings(networks)[..], [only] if only.contains("covers every address")),
+                "{networks}"
+            );
         }
-        assert_eq!(warnings("['0.0.0.0/1', '192.0.0.0/2', 'fc00::/7']"), NO_WARNINGS);
+        assert_eq!(
+            warnings("['0.0.0.0/1', '192.0.0.0/2', 'fc00::/7']"),
+            NO_WARNINGS
+        );
     }
 
     #[test]
@@ -608,26 +1003,45 @@ mod tests {
             "replay.keep_headers = ['X-RateLimit-*']",
             "outcome.release_if = ['json:/errors/*/code=BUSY', 'header:X-Limit=*']",
         ] {
-            let warnings = warnings_for(&format!("[defaults]\n{line}\n[[route]]\nname = 'a'\npath = '/a'"));
-            assert!(matches!(&warnings[..], [only] if only.contains("`*` is not a wildcard")), "{line}: {warnings:?}");
+            let warnings = warnings_for(&format!(
+                "[defaults]\n{line}\n[[route]]\nname = 'a'\npath = '/a'"
+            ));
+            assert!(
+                matches!(&warnings[..], [only] if only.contains("`*` is not a wildcard")),
+                "{line}: {warnings:?}"
+            );
         }
     }
 
     #[test]
     fn route_response_timeout_is_checked_against_related_limits() {
         let diagnostics = |route: &str| {
-            let text = format!("upstream.url = 'http://a'\n[[route]]\nname = 'r'\npath = '/r'\n{route}");
+            let text =
+                format!("upstream.url = 'http://a'\n[[route]]\nname = 'r'\npath = '/r'\n{route}");
             let loaded = parse(&text, "a.toml", Path::new(""), &|_| None);
-            let all = loaded.map_or_else(|errors| errors.0, |loaded| loaded.warnings).into_iter();
-            all.filter(|one| one.severity != Severity::Note).map(|one| one.message).collect::<Vec<_>>()
+            let all = loaded
+                .map_or_else(|errors| errors.0, |loaded| loaded.warnings)
+                .into_iter();
+            all.filter(|one| one.severity != Severity::Note)
+                .map(|one| one.message)
+                .collect::<Vec<_>>()
         };
         let grace = "`response_timeout` (2m) is longer than `server.shutdown_grace` (1m)";
         assert_eq!(diagnostics("response_timeout = '1m'"), [""; 0]);
-        assert_eq!(diagnostics("response_timeout = '1h'\nmode = 'off'"), [""; 0]);
+        assert_eq!(
+            diagnostics("response_timeout = '1h'\nmode = 'off'"),
+            [""; 0]
+        );
         assert_eq!(diagnostics("response_timeout = '2m'"), [grace]);
         assert_eq!(
-            diagnostics("response_timeout = '2m'\nunknown = 'probe'\nprobe = { path = '/r/{key}', settle = '1m' }"),
-            [grace, "`settle` (1m) is shorter than `response_timeout` (2m)"]
+            diagnostics(
+                "response_timeout = '2m'\nunknown = 'probe'\n\
+                 probe = { path = '/r/{key}', settle = '1m' }"
+            ),
+            [
+                grace,
+                "`settle` (1m) is shorter than `response_timeout` (2m)"
+            ]
         );
         assert_eq!(
             diagnostics("response_timeout = '1h'\nmode = 'shadow'"),

@@ -1,8 +1,8 @@
 //! Unambiguous SHA-256 hashing of structured data.
 //!
-//! Every part is prefixed with its length and every list with its count, so different sequences of parts never produce
-//! the same input. Each kind of hash starts with its own versioned prefix, the domain string. Stored hashes are frozen:
-//! see `docs/upgrading.md`.
+//! Every part is prefixed with its length and every list with its count, so different sequences of
+//! parts never produce the same input. Each kind of hash starts with its own versioned prefix, the
+//! domain string. Stored hashes are frozen: see `docs/upgrading.md`.
 
 use sha2::{Digest as _, Sha256};
 
@@ -25,7 +25,8 @@ impl Digest {
         self
     }
 
-    /// Adds a count or a variant tag, in variable-length LEB128. Fixed 8-byte numbers would be half of the hashed data.
+    /// Adds a count or a variant tag, in variable-length LEB128. Fixed 8-byte numbers would be half
+    /// of the hashed data.
     pub(crate) fn number(&mut self, mut number: usize) -> &mut Self {
         while number >= 0x80 {
             self.0.update([number as u8 | 0x80]);
@@ -78,16 +79,27 @@ mod tests {
         expected.update(b"\x07test/v1\x02ab\0\xAC\x02");
         expected.update([7; 300]);
         let expected: [u8; 32] = expected.finalize().into();
-        assert_eq!(digest(&[b"ab".to_vec(), Vec::new(), vec![7; 300]]), expected);
+        assert_eq!(
+            digest(&[b"ab".to_vec(), Vec::new(), vec![7; 300]]),
+            expected
+        );
     }
 
     #[test]
     fn numbers_are_leb128() {
         use sha2::{Digest as _, Sha256};
-        for (number, bytes) in [(127, &b"\0\x7F"[..]), (128, b"\0\x80\x01"), (16_384, b"\0\x80\x80\x01")] {
+        for (number, bytes) in [
+            (127, &b"\0\x7F"[..]),
+            (128, b"\0\x80\x01"),
+            (16_384, b"\0\x80\x80\x01"),
+        ] {
             let mut digest = Digest::new("");
             digest.number(number);
-            assert_eq!(digest.finish(), <[u8; 32]>::from(Sha256::digest(bytes)), "{number}");
+            assert_eq!(
+                digest.finish(),
+                <[u8; 32]>::from(Sha256::digest(bytes)),
+                "{number}"
+            );
         }
     }
 

@@ -1,8 +1,8 @@
 //! Request fingerprints, which detect a key that is reused for a different request.
 //!
-//! Equal fingerprints must mean equivalent requests. If a body cannot be parsed or its content type is ambiguous, the
-//! raw bytes are compared. At worst that rejects an unusual retry with 422, whereas a false match would replay the
-//! response to a different request.
+//! Equal fingerprints must mean equivalent requests. If a body cannot be parsed or its content type
+//! is ambiguous, the raw bytes are compared. At worst that rejects an unusual retry with 422,
+//! whereas a false match would replay the response to a different request.
 
 mod content_type;
 mod form;
@@ -33,25 +33,33 @@ impl Fingerprint {
     /// The hash covers, in order:
     ///
     /// 1. The method and the method override headers, including spellings with underscores.
-    /// 2. The lowercase authority, without `:80`, `:443` or an empty port, which a load balancer may add.
-    /// 3. The path and query as forwarded, except for a trailing slash, which frameworks add or remove by redirecting.
+    /// 2. The lowercase authority, without `:80`, `:443` or an empty port, which a load balancer
+    ///    may add.
+    /// 3. The path and query as forwarded, except for a trailing slash, which frameworks add or
+    ///    remove by redirecting.
     /// 4. `Content-Type` without a multipart boundary, and `Content-Encoding`.
     /// 5. The headers in `rules.headers`, sorted by name.
     /// 6. The body.
     ///
-    /// All values of a header are included, with surrounding whitespace trimmed. An absent header differs from an empty
-    /// one.
+    /// All values of a header are included, with surrounding whitespace trimmed. An absent header
+    /// differs from an empty one.
     ///
-    /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a content encoding other
-    /// than `identity`, a syntax error, a duplicate JSON member, a repeated ignored XML element or, for `form`, a
-    /// different content type, and if it is JSON, XML or a form of over 1 MiB, or has over 10,000 form fields.
+    /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a
+    /// content encoding other than `identity`, a syntax error, a duplicate JSON member, a repeated
+    /// ignored XML element or, for `form`, a different content type, and if it is JSON, XML or a
+    /// form of over 1 MiB, or has over 10,000 form fields.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         Self::hash(rules, head, body).0
     }
 
-    /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format that `rules.body`
-    /// names, or cannot be normalized. An equivalent request could then have another fingerprint.
-    pub fn compute_normalized(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Option<Self> {
+    /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
+    /// that `rules.body` names, or cannot be normalized. An equivalent request could then have
+    /// another fingerprint.
+    pub fn compute_normalized(
+        rules: &FingerprintRules,
+        head: &RequestHead<'_>,
+        body: &[u8],
+    ) -> Option<Self> {
         let (fingerprint, is_normalized) = Self::hash(rules, head, body);
         (is_normalized || body.is_empty() || !rules.body.names_a_format()).then_some(fingerprint)
     }
@@ -60,13 +68,22 @@ impl Fingerprint {
     fn hash(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> (Self, bool) {
         let mut digest = Digest::new(DOMAIN);
         digest.part(head.method.as_str().as_bytes());
-        hash_headers(&mut digest, head.headers, head.headers.keys().filter(|name| is_method_override(name.as_str())));
+        hash_headers(
+            &mut digest,
+            head.headers,
+            head.headers
+                .keys()
+                .filter(|name| is_method_override(name.as_str())),
+        );
         digest.part(normalize_authority(head.authority).as_bytes());
         let (path, query) = match head.target.split_once('?') {
             Some((path, query)) => (path, Some(query.as_bytes())),
             None => (head.target, None),
         };
-        let path = path.strip_suffix('/').filter(|path| !path.is_empty()).unwrap_or(path);
+        let path = path
+            .strip_suffix('/')
+            .filter(|path| !path.is_empty())
+            .unwrap_or(path);
         digest.part(path.as_bytes()).optional(query);
         let content_type = ContentType::from_headers(head.headers);
         content_type.hash_into(&mut digest);
@@ -85,16 +102,20 @@ impl Fingerprint {
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
-/// Headers that some frameworks use in place of the request method. They are part of every fingerprint.
+/// Headers that some frameworks use in place of the request method. They are part of every
+/// fingerprint.
 static METHOD_OVERRIDES: [HeaderName; 3] = [
     HeaderName::from_static("x-http-method-override"),
     HeaderName::from_static("x-http-method"),
     HeaderName::from_static("x-method-override"),
 ];
 
-/// Returns whether the lowercase header `name` is a method override, treating underscores as hyphens.
+/// Returns whether the lowercase header `name` is a method override, treating underscores as
+/// hyphens.
 pub(crate) fn is_method_override(name: &str) -> bool {
-    METHOD_OVERRIDES.iter().any(|canonical| is_same_name(canonical.as_str(), name))
+    METHOD_OVERRIDES
+        .iter()
+        .any(|canonical| is_same_name(canonical.as_str(), name))
 }
 
 /// Returns the valid methods in all method override headers, in uppercase.
@@ -117,7 +138,11 @@ fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
 }
 
 /// Hashes the headers in `names`, independently of their order.
-fn hash_headers<'a>(digest: &mut Digest, headers: &HeaderMap, names: impl Iterator<Item = &'a HeaderName>) {
+fn hash_headers<'a>(
+    digest: &mut Digest,
+    headers: &HeaderMap,
+    names: impl Iterator<Item = &'a HeaderName>,
+) {
     let mut names: Vec<&HeaderName> = names.collect();
     names.sort_unstable_by_key(|name| name.as_str());
     names.dedup();
@@ -127,8 +152,8 @@ fn hash_headers<'a>(digest: &mut Digest, headers: &HeaderMap, names: impl Iterat
     }
 }
 
-/// Hashes the body, tagged with its format so that raw bytes cannot collide with a normalized body. Returns
-/// `false` if it hashed the raw bytes.
+/// Hashes the body, tagged with its format so that raw bytes cannot collide with a normalized body.
+/// Returns `false` if it hashed the raw bytes.
 fn hash_body(
     digest: &mut Digest,
     rules: &FingerprintRules,
@@ -144,9 +169,14 @@ fn hash_body(
         }
         BodyFormat::Raw => {}
         // Compressed bodies are not decoded, so they cannot be parsed.
-        BodyFormat::Auto | BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart
+        BodyFormat::Auto
+        | BodyFormat::Json
+        | BodyFormat::Xml
+        | BodyFormat::Form
+        | BodyFormat::Multipart
             if has_content_encoding(headers) => {}
-        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form if is_too_large_to_normalize(rules, body) => {}
+        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form
+            if is_too_large_to_normalize(rules, body) => {}
         BodyFormat::Json => {
             if let Some(canonical) = json::canonical(body, &rules.ignore) {
                 digest.part(b"json").part(&canonical);
@@ -154,8 +184,14 @@ fn hash_body(
             }
         }
         BodyFormat::Xml => {
-            let message = Message { headers, query: "", body };
-            if let Ok(Some(kept)) = message.read_body(|body| xml::without(body, &rules.ignore).map(Some)) {
+            let message = Message {
+                headers,
+                query: "",
+                body,
+            };
+            if let Ok(Some(kept)) =
+                message.read_body(|body| xml::without(body, &rules.ignore).map(Some))
+            {
                 digest.part(b"xml").part(kept.as_bytes());
                 return true;
             }
@@ -171,19 +207,26 @@ fn hash_body(
             }
         }
         BodyFormat::Auto | BodyFormat::Multipart => {
-            if let Some(with_parts) = content_type.boundary().and_then(|boundary| hash_parts(digest, body, boundary)) {
+            if let Some(with_parts) = content_type
+                .boundary()
+                .and_then(|boundary| hash_parts(digest, body, boundary))
+            {
                 *digest = with_parts;
                 return true;
             }
         }
     }
-    // Hash the multipart boundary too if it occurs in the body, because it determines how the body is split.
-    let boundary = content_type.boundary().filter(|boundary| multipart::contains_delimiter(body, boundary));
+    // Hash the multipart boundary too if it occurs in the body, because it determines how the body
+    // is split.
+    let boundary = content_type
+        .boundary()
+        .filter(|boundary| multipart::contains_delimiter(body, boundary));
     digest.part(b"raw").optional(boundary).part(body);
     false
 }
 
-/// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None` if it is malformed.
+/// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None`
+/// if it is malformed.
 fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
     let mut digest = digest.clone();
     digest.part(b"multipart");
@@ -191,18 +234,24 @@ fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
         digest.optional(Some(part));
     })?;
     // The number of parts is not known in advance, so an absent one ends the list.
-    digest.optional(None).optional(envelope.preamble).part(envelope.epilogue);
+    digest
+        .optional(None)
+        .optional(envelope.preamble)
+        .part(envelope.epilogue);
     Some(digest)
 }
 
-/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of its size. Sorting
-/// members or fields takes many times the memory of the body, outside `limits.body_memory`.
+/// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of
+/// its size. Sorting members or fields takes many times the memory of the body, outside
+/// `limits.body_memory`.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
     const MAX_BYTES: usize = 1 << 20;
     const MAX_FORM_FIELDS: usize = 10_000;
     match rules.body {
         BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_BYTES,
-        BodyFormat::Form => body.len() > MAX_BYTES || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS,
+        BodyFormat::Form => {
+            body.len() > MAX_BYTES || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS
+        }
         BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
     }
 }

@@ -1,6 +1,7 @@
 //! Idempotency keys: their parsing, and their validation against the route's [`KeyRules`].
 //!
-//! A key is one value from the client, several *combined* values, or the request's fingerprint (`request-hash`).
+//! A key is one value from the client, several *combined* values, or the request's fingerprint
+//! (`request-hash`).
 
 use std::{fmt, time::Duration};
 
@@ -12,10 +13,12 @@ use crate::idempotency::{
     policy::KeyRules,
 };
 
-/// Starts every `request-hash` key. A client cannot send such a key, because it contains a control character.
+/// Starts every `request-hash` key. A client cannot send such a key, because it contains a control
+/// character.
 const REQUEST_HASH_PREFIX: &str = "request-hash\n";
 
-/// Separates the parts of a combined key. No part can contain it, because it is a control character.
+/// Separates the parts of a combined key. No part can contain it, because it is a control
+/// character.
 const PART_SEPARATOR: char = '\t';
 
 /// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
@@ -33,8 +36,8 @@ pub enum KeyError {
     /// The header appears more than once.
     #[error("it appears more than once")]
     DuplicateHeader,
-    /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with parameters or invalid
-    /// quoting.
+    /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with
+    /// parameters or invalid quoting.
     #[error("it must be a single string, quoted or unquoted, without parameters")]
     Malformed,
     /// The key is empty or only whitespace.
@@ -62,7 +65,10 @@ pub enum KeyError {
     #[error("{0}")]
     Unreadable(ExtractError),
     /// The key would be a `request-hash`, but `fingerprint.body` cannot normalize the body.
-    #[error("the request is identified by its content, but the body is compressed, malformed or too large")]
+    #[error(
+        "the request is identified by its content, but the body is compressed, malformed or too \
+         large"
+    )]
     NotNormalized,
 }
 
@@ -71,16 +77,23 @@ impl IdempotencyKey {
     ///
     /// # Errors
     /// Fails if the header is repeated, is malformed or violates `rules`.
-    pub fn from_header(headers: &HeaderMap, name: &HeaderName, rules: &KeyRules) -> Result<Option<Self>, KeyError> {
+    pub fn from_header(
+        headers: &HeaderMap,
+        name: &HeaderName,
+        rules: &KeyRules,
+    ) -> Result<Option<Self>, KeyError> {
         let mut values = headers.get_all(name).iter();
-        let Some(value) = values.next() else { return Ok(None) };
+        let Some(value) = values.next() else {
+            return Ok(None);
+        };
         if values.next().is_some() {
             return Err(KeyError::DuplicateHeader);
         }
         Self::parse(value.as_bytes(), rules).map(Some)
     }
 
-    /// Parses a header value: either a structured field string (RFC 9651 §4.2.5) or the same key without quotes.
+    /// Parses a header value: either a structured field string (RFC 9651 §4.2.5) or the same key
+    /// without quotes.
     ///
     /// # Errors
     /// Fails if the value is malformed or violates `rules`.
@@ -97,7 +110,8 @@ impl IdempotencyKey {
         Self::validate(key, rules)
     }
 
-    /// Accepts a decoded value from the query or body exactly as it is, without trimming or unquoting.
+    /// Accepts a decoded value from the query or body exactly as it is, without trimming or
+    /// unquoting.
     ///
     /// # Errors
     /// Fails if the value is blank, contains a control character or violates `rules`.
@@ -110,10 +124,14 @@ impl IdempotencyKey {
 
     /// Returns the `request-hash` key of a request with this fingerprint.
     pub fn request_hash(fingerprint: &[u8; 32]) -> Self {
-        Self { text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)), path: None }
+        Self {
+            text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
+            path: None,
+        }
     }
 
-    /// Returns whether this is a `request-hash` key, which neither the client nor the upstream knows.
+    /// Returns whether this is a `request-hash` key, which neither the client nor the upstream
+    /// knows.
     pub fn is_request_hash(&self) -> bool {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
@@ -126,7 +144,10 @@ impl IdempotencyKey {
     /// Appends `part` to this key, forming a combined key.
     #[must_use]
     pub fn combine(self, part: Self) -> Self {
-        Self { text: format!("{}{PART_SEPARATOR}{}", self.text, part.text), ..self }
+        Self {
+            text: format!("{}{PART_SEPARATOR}{}", self.text, part.text),
+            ..self
+        }
     }
 
     /// Returns the values that the key consists of: one, unless it is combined.
@@ -135,17 +156,27 @@ impl IdempotencyKey {
     }
 
     fn validate(key: String, rules: &KeyRules) -> Result<Self, KeyError> {
-        // A blank key usually comes from an unfilled template, and would be shared by unrelated requests.
+        // A blank key usually comes from an unfilled template, and would be shared by unrelated
+        // requests.
         if key.trim_ascii().is_empty() {
             return Err(KeyError::Empty);
         }
         if key.len() > rules.max_length {
-            return Err(KeyError::TooLong { limit: rules.max_length });
+            return Err(KeyError::TooLong {
+                limit: rules.max_length,
+            });
         }
-        if rules.pattern.as_ref().is_some_and(|pattern| !pattern.matches(&key)) {
+        if rules
+            .pattern
+            .as_ref()
+            .is_some_and(|pattern| !pattern.matches(&key))
+        {
             return Err(KeyError::Pattern);
         }
-        Ok(Self { text: key, path: None })
+        Ok(Self {
+            text: key,
+            path: None,
+        })
     }
 
     /// Returns the key, for hashing and for the probe path. Do not log it.
@@ -153,10 +184,14 @@ impl IdempotencyKey {
         &self.text
     }
 
-    /// Scopes the key to the canonical `path`, for `key.per_path`. The same text on another path is a different key.
+    /// Scopes the key to the canonical `path`, for `key.per_path`. The same text on another path is
+    /// a different key.
     #[must_use]
     pub fn on_path(self, path: String) -> Self {
-        Self { path: Some(path), ..self }
+        Self {
+            path: Some(path),
+            ..self
+        }
     }
 
     pub(crate) fn path(&self) -> Option<&str> {
@@ -166,8 +201,12 @@ impl IdempotencyKey {
 
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.
 fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
-    // Check delimiters first, so that `a, b` is reported as `Malformed` (a list) rather than `UnquotedSpace`.
-    if value.iter().any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\')) {
+    // Check delimiters first, so that `a, b` is reported as `Malformed` (a list) rather than
+    // `UnquotedSpace`.
+    if value
+        .iter()
+        .any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\'))
+    {
         return Err(KeyError::Malformed);
     }
     if value.contains(&b' ') {
@@ -176,13 +215,17 @@ fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
     String::from_utf8(value.to_vec()).map_err(|_| KeyError::Charset)
 }
 
-/// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored, because a client
-/// may intend `"a";v=1` and `"a";v=2` to be different keys.
+/// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
+/// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
     let string = |item: BareItemFromInput<'_>| {
-        item.as_string().map(|text| NoParameters(text.as_str().to_owned())).ok_or(fmt::Error)
+        item.as_string()
+            .map(|text| NoParameters(text.as_str().to_owned()))
+            .ok_or(fmt::Error)
     };
-    Parser::new(value).parse_item_with_visitor(string).map_err(|_| KeyError::Malformed)
+    Parser::new(value)
+        .parse_item_with_visitor(string)
+        .map_err(|_| KeyError::Malformed)
 }
 
 /// A visitor that returns the item's value, and fails if the item has parameters.
@@ -225,9 +268,15 @@ mod tests {
 
     #[test]
     fn bare_key_is_unchanged() {
-        for bare in
-            ["abc", "8e03978e-40d5-43dd-bc93-6894a57f9324", "8", "?1", ":aGk=:", "(a)", "!#$%&'*+-./:<=>?@[]^_`{|}~"]
-        {
+        for bare in [
+            "abc",
+            "8e03978e-40d5-43dd-bc93-6894a57f9324",
+            "8",
+            "?1",
+            ":aGk=:",
+            "(a)",
+            "!#$%&'*+-./:<=>?@[]^_`{|}~",
+        ] {
             assert_eq!(parse(bare), key(bare));
         }
     }
@@ -244,7 +293,10 @@ mod tests {
 
     #[test]
     fn quoted_and_bare_are_the_same_key() {
-        let (quoted, bare) = (IdempotencyKey::parse(b"\"k1\"", &rules()), IdempotencyKey::parse(b"k1", &rules()));
+        let (quoted, bare) = (
+            IdempotencyKey::parse(b"\"k1\"", &rules()),
+            IdempotencyKey::parse(b"k1", &rules()),
+        );
         assert_eq!(quoted.unwrap(), bare.unwrap());
     }
 
@@ -268,15 +320,33 @@ mod tests {
 
     #[test]
     fn list_is_rejected() {
-        for list in ["a, b", "a,b", r#""a", "b""#, r#""a","b""#, ",", "a,", "a ,b"] {
+        for list in [
+            "a, b",
+            "a,b",
+            r#""a", "b""#,
+            r#""a","b""#,
+            ",",
+            "a,",
+            "a ,b",
+        ] {
             assert_eq!(parse(list), Err(KeyError::Malformed), "{list:?}");
         }
     }
 
     #[test]
     fn parameters_are_rejected() {
-        for parameters in [r#""abc";v=1"#, r#""abc"; v"#, r#""abc";"#, "abc;v=1", "abc;"] {
-            assert_eq!(parse(parameters), Err(KeyError::Malformed), "{parameters:?}");
+        for parameters in [
+            r#""abc";v=1"#,
+            r#""abc"; v"#,
+            r#""abc";"#,
+            "abc;v=1",
+            "abc;",
+        ] {
+            assert_eq!(
+                parse(parameters),
+                Err(KeyError::Malformed),
+                "{parameters:?}"
+            );
         }
     }
 
@@ -323,8 +393,13 @@ mod tests {
 
     #[test]
     fn length_limit_applies_after_unquoting() {
-        let limited = KeyRules { max_length: 3, ..rules() };
-        let parse = |value: &str| IdempotencyKey::parse(value.as_bytes(), &limited).map(|key| key.as_str().to_owned());
+        let limited = KeyRules {
+            max_length: 3,
+            ..rules()
+        };
+        let parse = |value: &str| {
+            IdempotencyKey::parse(value.as_bytes(), &limited).map(|key| key.as_str().to_owned())
+        };
         assert_eq!(parse("abc"), key("abc"));
         assert_eq!(parse("\"abc\""), key("abc"));
         assert_eq!(parse(r#""a\"b""#), key("a\"b"));
@@ -335,13 +410,21 @@ mod tests {
     #[test]
     fn default_length_limit_is_255() {
         assert_eq!(parse("k".repeat(255)), key(&"k".repeat(255)));
-        assert_eq!(parse("k".repeat(256)), Err(KeyError::TooLong { limit: 255 }));
+        assert_eq!(
+            parse("k".repeat(256)),
+            Err(KeyError::TooLong { limit: 255 })
+        );
     }
 
     #[test]
     fn pattern_must_match_whole_unquoted_key() {
-        let rules = KeyRules { pattern: Some(KeyPattern::new("[a-f0-9]{4}").unwrap()), ..rules() };
-        let parse = |value: &str| IdempotencyKey::parse(value.as_bytes(), &rules).map(|key| key.as_str().to_owned());
+        let rules = KeyRules {
+            pattern: Some(KeyPattern::new("[a-f0-9]{4}").unwrap()),
+            ..rules()
+        };
+        let parse = |value: &str| {
+            IdempotencyKey::parse(value.as_bytes(), &rules).map(|key| key.as_str().to_owned())
+        };
         assert_eq!(parse("00ff"), key("00ff"));
         assert_eq!(parse("\"00ff\""), key("00ff"));
         assert_eq!(parse("00ff0"), Err(KeyError::Pattern));
@@ -351,23 +434,41 @@ mod tests {
     #[test]
     fn header_may_be_absent_but_not_repeated() {
         let mut headers = HeaderMap::new();
-        assert_eq!(IdempotencyKey::from_header(&headers, &HEADER, &rules()), Ok(None));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Ok(None)
+        );
         headers.append("idempotency-key", HeaderValue::from_static("k"));
-        assert_eq!(IdempotencyKey::from_header(&headers, &HEADER, &rules()).unwrap().unwrap().as_str(), "k");
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules())
+                .unwrap()
+                .unwrap()
+                .as_str(),
+            "k"
+        );
         headers.append("idempotency-key", HeaderValue::from_static("k"));
-        assert_eq!(IdempotencyKey::from_header(&headers, &HEADER, &rules()), Err(KeyError::DuplicateHeader));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Err(KeyError::DuplicateHeader)
+        );
     }
 
     #[test]
     fn empty_header_is_an_error() {
         let mut headers = HeaderMap::new();
         headers.append("idempotency-key", HeaderValue::from_static(""));
-        assert_eq!(IdempotencyKey::from_header(&headers, &HEADER, &rules()), Err(KeyError::Empty));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Err(KeyError::Empty)
+        );
     }
 
     #[test]
     fn debug_output_omits_key() {
-        assert_eq!(format!("{:?}", IdempotencyKey::parse(b"secret", &rules()).unwrap()), "IdempotencyKey(…)");
+        assert_eq!(
+            format!("{:?}", IdempotencyKey::parse(b"secret", &rules()).unwrap()),
+            "IdempotencyKey(…)"
+        );
     }
 
     proptest! {

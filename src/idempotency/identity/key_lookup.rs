@@ -21,25 +21,31 @@ pub(crate) enum KeyLookup<'r> {
     NeedsBody,
 }
 
-/// Returns the key from the first source that is present. A source is one field, a combination of fields, or
-/// `request-hash`. `fingerprint` is used only for `request-hash`. `body` is `None` if it has not been read yet.
+/// Returns the key from the first source that is present. A source is one field, a combination of
+/// fields, or `request-hash`. `fingerprint` is used only for `request-hash`. `body` is `None` if it
+/// has not been read yet.
 ///
 /// # Errors
-/// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed, or if
-/// `request-hash` cannot normalize it.
+/// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed,
+/// or if `request-hash` cannot normalize it.
 pub(crate) fn find_key<'r>(
     rules: &'r KeyRules,
     fingerprint: &FingerprintRules,
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Result<KeyLookup<'r>, KeyError> {
-    // Whether the body was parsed for some field, and whether it was skipped for one that needs another format.
+    // Whether the body was parsed for some field, and whether it was skipped for one that needs
+    // another format.
     let (mut parsed_body, mut skipped_body) = (false, false);
     for source in &rules.sources {
         if matches!(source, KeySource::RequestHash) {
-            let Some(body) = body else { return Ok(KeyLookup::NeedsBody) };
-            // With a hash of the raw bytes, a retry that is encoded differently would execute again.
-            let hash = Fingerprint::compute_normalized(fingerprint, head, body).ok_or(KeyError::NotNormalized)?;
+            let Some(body) = body else {
+                return Ok(KeyLookup::NeedsBody);
+            };
+            // With a hash of the raw bytes, a retry that is encoded differently would execute
+            // again.
+            let hash = Fingerprint::compute_normalized(fingerprint, head, body)
+                .ok_or(KeyError::NotNormalized)?;
             let key = IdempotencyKey::request_hash(&hash.0);
             return Ok(KeyLookup::Found(key, source));
         }
@@ -47,15 +53,21 @@ pub(crate) fn find_key<'r>(
         let mut key: Option<IdempotencyKey> = None;
         for field in source.fields() {
             let part = match field {
-                FieldSource::Header(name) => IdempotencyKey::from_header(head.headers, name, rules)?,
+                FieldSource::Header(name) => {
+                    IdempotencyKey::from_header(head.headers, name, rules)?
+                }
                 _ if field.reads_body() && body.is_none() => return Ok(KeyLookup::NeedsBody),
-                FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Query(_) => {
+                FieldSource::Json(_)
+                | FieldSource::Xml(_)
+                | FieldSource::Form(_)
+                | FieldSource::Query(_) => {
                     match field.extract(&Message::request(head, body.unwrap_or_default())) {
                         Ok(value) => {
                             parsed_body |= field.reads_body();
                             match value {
-                                // Forms often send a field that does not apply as empty, so an empty part of a
-                                // combination counts as absent. An empty single field is an invalid key.
+                                // Forms often send a field that does not apply as empty, so an
+                                // empty part of a combination counts as absent. An empty single
+                                // field is an invalid key.
                                 Some(value) if value.is_empty() && is_combined => None,
                                 Some(value) => Some(IdempotencyKey::from_field(value, rules)?),
                                 None => None,
@@ -74,13 +86,18 @@ pub(crate) fn find_key<'r>(
                 key = None;
                 break;
             };
-            key = Some(if let Some(earlier) = key { earlier.combine(part) } else { part });
+            key = Some(if let Some(earlier) = key {
+                earlier.combine(part)
+            } else {
+                part
+            });
         }
         if let Some(key) = key {
             return Ok(KeyLookup::Found(key, source));
         }
     }
-    // No source could read this body. The upstream may still accept its format and find a key, so do not say `Absent`.
+    // No source could read this body. The upstream may still accept its format and find a key, so
+    // do not say `Absent`.
     if skipped_body && !parsed_body {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }

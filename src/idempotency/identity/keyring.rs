@@ -1,7 +1,8 @@
 //! The secrets in `store.encryption_key` and `store.hash_key`, and the keys derived from them.
 //!
-//! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of client data. Applying
-//! an HMAC to them prevents an attacker who can read the store from testing guesses of that data.
+//! Record IDs, fingerprints and caller tags (which cover the caller's credentials) are hashes of
+//! client data. Applying an HMAC to them prevents an attacker who can read the store from testing
+//! guesses of that data.
 
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
@@ -17,7 +18,8 @@ impl StoreKey {
         Self(bytes)
     }
 
-    /// Returns the public ID that refers to this secret in records, in logs and when instances compare their settings.
+    /// Returns the public ID that refers to this secret in records, in logs and when instances
+    /// compare their settings.
     pub fn id(&self) -> KeyId {
         let [a, b, c, d, e, f, g, h, ..] = mac(&self.0, "oncegate/key-id/v1", b"");
         KeyId([a, b, c, d, e, f, g, h])
@@ -35,7 +37,9 @@ impl StoreKey {
 }
 
 /// Identifies a [`StoreKey`] without revealing it.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug)]
+#[derive(
+    Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Display, derive_more::Debug,
+)]
 #[display("{}", hex::encode(_0))]
 #[debug("key:{}", hex::encode(_0))]
 pub struct KeyId(pub [u8; Self::LEN]);
@@ -54,26 +58,31 @@ impl HashKey {
     /// No key. Hashes are used unchanged.
     pub const PLAIN: Self = Self(None);
 
-    /// Returns the ID of the secret that this key is derived from, or `None` for [`PLAIN`](Self::PLAIN).
+    /// Returns the ID of the secret that this key is derived from, or `None` for
+    /// [`PLAIN`](Self::PLAIN).
     pub fn id(&self) -> Option<KeyId> {
         self.0.as_ref().map(|(id, _)| *id)
     }
 
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
     pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
-        self.0.as_ref().map_or(hash, |(_, key)| mac(key, domain, &hash))
+        self.0
+            .as_ref()
+            .map_or(hash, |(_, key)| mac(key, domain, &hash))
     }
 }
 
-/// The secrets in `store.encryption_key`, in order. The first encrypts new responses, and all are used for decryption.
+/// The secrets in `store.encryption_key`, in order. The first encrypts new responses, and all are
+/// used for decryption.
 ///
-/// An entry may be `None`, which accepts unencrypted records. This allows encryption to be enabled or disabled on a
-/// store that is in use.
+/// An entry may be `None`, which accepts unencrypted records. This allows encryption to be enabled
+/// or disabled on a store that is in use.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Keyring(Vec<Option<StoreKey>>);
 
 impl Keyring {
-    /// Creates a keyring, removing duplicates. `None` stands for plaintext, and an empty list is the same as `[None]`.
+    /// Creates a keyring, removing duplicates. `None` stands for plaintext, and an empty list is
+    /// the same as `[None]`.
     pub fn new(listed: impl IntoIterator<Item = Option<StoreKey>>) -> Self {
         let mut keys = Vec::new();
         for key in listed {
@@ -108,10 +117,11 @@ impl Keyring {
     }
 }
 
-/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`. Domain strings are frozen: changing one makes
-/// existing records unusable.
+/// Computes HMAC-SHA-256 over the length-prefixed `domain` and `message`. Domain strings are
+/// frozen: changing one makes existing records unusable.
 fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
-    let mut mac = Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
     for part in [domain.as_bytes(), message] {
         mac.update(&(part.len() as u64).to_be_bytes());
         mac.update(part);
@@ -128,15 +138,23 @@ mod tests {
         StoreKey::new([seed; 32])
     }
 
-    /// The expected values were computed independently: HMAC-SHA-256 over the domain and message, each prefixed with an
-    /// 8-byte length.
+    /// The expected values were computed independently: HMAC-SHA-256 over the domain and message,
+    /// each prefixed with an 8-byte length.
     #[test]
     fn derived_keys_are_stable_across_versions() {
         let bytes: Vec<u8> = (0..32).collect();
         let key = StoreKey::new(bytes.try_into().unwrap());
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+        let hex = |bytes: &[u8]| {
+            bytes
+                .iter()
+                .map(|byte| format!("{byte:02x}"))
+                .collect::<String>()
+        };
         assert_eq!(key.id().to_string(), "c5211bf8d94a91b6");
-        assert_eq!(hex(&key.encryption_key()), "d35526c3b5f7471a7447ba704c02f4098c63795fb7fcfb0a1afaa735772a8707");
+        assert_eq!(
+            hex(&key.encryption_key()),
+            "d35526c3b5f7471a7447ba704c02f4098c63795fb7fcfb0a1afaa735772a8707"
+        );
         let hash_key = key.hash_key();
         assert_eq!(
             RecordId([0x11; 32]).keyed(&hash_key).to_string(),
@@ -167,11 +185,20 @@ mod tests {
         assert_ne!(keyed.fingerprint, request.fingerprint);
         assert_ne!(keyed.caller, request.caller);
         assert_eq!(
-            ClaimRequest { id: request.id, fingerprint: request.fingerprint, caller: request.caller, ..keyed.clone() },
+            ClaimRequest {
+                id: request.id,
+                fingerprint: request.fingerprint,
+                caller: request.caller,
+                ..keyed.clone()
+            },
             request
         );
         let other = request.keyed(&key(2).hash_key());
-        assert!(other.id != keyed.id && other.fingerprint != keyed.fingerprint && other.caller != keyed.caller);
+        assert!(
+            other.id != keyed.id
+                && other.fingerprint != keyed.fingerprint
+                && other.caller != keyed.caller
+        );
     }
 
     #[test]
@@ -180,7 +207,10 @@ mod tests {
         let id = secret.id().to_string();
         assert_eq!(format!("{secret:?}"), format!("StoreKey({id})"));
         assert_eq!(format!("{:?}", secret.hash_key()), format!("HashKey({id})"));
-        assert_eq!(format!("{:?}", Keyring::new([Some(secret)])), format!("Keyring([Some(StoreKey({id}))])"));
+        assert_eq!(
+            format!("{:?}", Keyring::new([Some(secret)])),
+            format!("Keyring([Some(StoreKey({id}))])")
+        );
         assert_ne!(key(1).id(), key(2).id());
     }
 
@@ -191,7 +221,11 @@ mod tests {
         assert_eq!(ring.primary(), Some(&key(2)));
         assert!(ring.allows_plaintext());
         assert_eq!(ring.secrets().collect::<Vec<_>>(), [&key(2), &key(1)]);
-        assert_eq!(Keyring::new([None, Some(key(1))]).primary(), None, "a leading plaintext entry disables encryption");
+        assert_eq!(
+            Keyring::new([None, Some(key(1))]).primary(),
+            None,
+            "a leading plaintext entry disables encryption"
+        );
         assert!(!Keyring::new([Some(key(1))]).allows_plaintext());
     }
 }

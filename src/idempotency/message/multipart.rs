@@ -1,8 +1,8 @@
-//! Splits a multipart body (RFC 2046 §5.1.1) in constant memory, to read a field or to hash the body without its
-//! boundary, which most clients randomize on each attempt.
+//! Splits a multipart body (RFC 2046 §5.1.1) in constant memory, to read a field or to hash the
+//! body without its boundary, which most clients randomize on each attempt.
 //!
-//! Parsing is strict, so that a body is refused if different parsers could split it differently: delimiter lines must
-//! end in CRLF, and the delimiter must not appear anywhere else.
+//! Parsing is strict, so that a body is refused if different parsers could split it differently:
+//! delimiter lines must end in CRLF, and the delimiter must not appear anywhere else.
 
 use memchr::memmem::{Finder, find};
 
@@ -14,9 +14,13 @@ pub(crate) struct Envelope<'a> {
     pub(crate) epilogue: &'a [u8],
 }
 
-/// Calls `visit` with the raw headers and content of each part of `body`. Returns `None` if the body turns out to be
-/// malformed or ambiguous, possibly after some calls.
-pub(crate) fn split<'a>(body: &'a [u8], boundary: &[u8], mut visit: impl FnMut(&'a [u8])) -> Option<Envelope<'a>> {
+/// Calls `visit` with the raw headers and content of each part of `body`. Returns `None` if the
+/// body turns out to be malformed or ambiguous, possibly after some calls.
+pub(crate) fn split<'a>(
+    body: &'a [u8],
+    boundary: &[u8],
+    mut visit: impl FnMut(&'a [u8]),
+) -> Option<Envelope<'a>> {
     let delimiter = delimiter(boundary);
     let finder = Finder::new(&delimiter);
     let mut preamble = None;
@@ -25,7 +29,8 @@ pub(crate) fn split<'a>(body: &'a [u8], boundary: &[u8], mut visit: impl FnMut(&
     loop {
         let at = start + finder.find(body.get(start..)?)?;
         if at > 0 {
-            // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the previous delimiter.
+            // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the
+            // previous delimiter.
             let section = body.get(start..at)?.strip_suffix(b"\r\n")?;
             if start == 0 {
                 preamble = Some(section);
@@ -40,7 +45,8 @@ pub(crate) fn split<'a>(body: &'a [u8], boundary: &[u8], mut visit: impl FnMut(&
         }
         let epilogue = after.strip_prefix(b"--")?;
         let ends_line = matches!(epilogue, [] | [b'\n'] | [b'\r', b'\n', ..]);
-        return (ends_line && finder.find(epilogue).is_none()).then_some(Envelope { preamble, epilogue });
+        return (ends_line && finder.find(epilogue).is_none())
+            .then_some(Envelope { preamble, epilogue });
     }
 }
 
@@ -63,8 +69,14 @@ mod tests {
 
     fn pieces(body: &str, boundary: &str) -> Option<Pieces> {
         let mut parts = Vec::new();
-        let parsed = split(body.as_bytes(), boundary.as_bytes(), |part| parts.push(part.to_vec()))?;
-        Some((parsed.preamble.map(<[u8]>::to_vec), parts, parsed.epilogue.to_vec()))
+        let parsed = split(body.as_bytes(), boundary.as_bytes(), |part| {
+            parts.push(part.to_vec())
+        })?;
+        Some((
+            parsed.preamble.map(<[u8]>::to_vec),
+            parts,
+            parsed.epilogue.to_vec(),
+        ))
     }
 
     fn parts(parts: &[&str]) -> Vec<Vec<u8>> {
@@ -73,16 +85,25 @@ mod tests {
 
     #[test]
     fn body_is_split_into_parts() {
-        let body =
-            "--B\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--B\r\nX: y\r\n\r\n\r\n2\r\n\r\n--B--\r\n";
-        let expected = parts(&["Content-Disposition: form-data; name=\"a\"\r\n\r\n1", "X: y\r\n\r\n\r\n2\r\n"]);
+        let body = "--B\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--B\r\n\
+             X: y\r\n\r\n\r\n2\r\n\r\n--B--\r\n";
+        let expected = parts(&[
+            "Content-Disposition: form-data; name=\"a\"\r\n\r\n1",
+            "X: y\r\n\r\n\r\n2\r\n",
+        ]);
         assert_eq!(pieces(body, "B"), Some((None, expected, b"\r\n".to_vec())));
     }
 
     #[test]
     fn preamble_and_epilogue_are_preserved() {
-        assert_eq!(pieces("--B\r\n\r\n1\r\n--B--", "B"), Some((None, parts(&["\r\n1"]), Vec::new())));
-        assert_eq!(pieces("\r\n--B\r\n\r\n1\r\n--B--", "B"), Some((Some(Vec::new()), parts(&["\r\n1"]), Vec::new())));
+        assert_eq!(
+            pieces("--B\r\n\r\n1\r\n--B--", "B"),
+            Some((None, parts(&["\r\n1"]), Vec::new()))
+        );
+        assert_eq!(
+            pieces("\r\n--B\r\n\r\n1\r\n--B--", "B"),
+            Some((Some(Vec::new()), parts(&["\r\n1"]), Vec::new()))
+        );
         assert_eq!(
             pieces("hi\r\n--B\r\n\r\n1\r\n--B--\r\nbye", "B"),
             Some((Some(b"hi".to_vec()), parts(&["\r\n1"]), b"\r\nbye".to_vec()))
@@ -91,7 +112,10 @@ mod tests {
 
     #[test]
     fn empty_parts_and_zero_parts_are_valid() {
-        assert_eq!(pieces("--B\r\n\r\n--B\r\n\r\n--B--", "B"), Some((None, parts(&["", ""]), Vec::new())));
+        assert_eq!(
+            pieces("--B\r\n\r\n--B\r\n\r\n--B--", "B"),
+            Some((None, parts(&["", ""]), Vec::new()))
+        );
         assert_eq!(pieces("--B--", "B"), Some((None, Vec::new(), Vec::new())));
     }
 
@@ -103,14 +127,29 @@ mod tests {
             ("never closed", "--B\r\n\r\n1\r\n--B\r\n"),
             ("closed in the middle of a line", "--B\r\n\r\n1--B--"),
             ("bare line feeds", "--B\n\n1\n--B--\n"),
-            ("a bare line feed before a delimiter", "--B\r\n\r\n1\n--B\r\n\r\n2\r\n--B--"),
+            (
+                "a bare line feed before a delimiter",
+                "--B\r\n\r\n1\n--B\r\n\r\n2\r\n--B--",
+            ),
             ("a bare line feed after a delimiter", "--B\n\r\n1\r\n--B--"),
-            ("the boundary within a part", "--B\r\n\r\n--B is within\r\n--B--"),
-            ("a longer boundary", "--B\r\n\r\n1\r\n--BB\r\n\r\n2\r\n--B--"),
+            (
+                "the boundary within a part",
+                "--B\r\n\r\n--B is within\r\n--B--",
+            ),
+            (
+                "a longer boundary",
+                "--B\r\n\r\n1\r\n--BB\r\n\r\n2\r\n--B--",
+            ),
             ("padding", "--B \r\n\r\n1\r\n--B--"),
             ("text after the closing delimiter", "--B\r\n\r\n1\r\n--B--x"),
-            ("a delimiter in the epilogue", "--B\r\n\r\n1\r\n--B--\r\n--B\r\n\r\n2\r\n--B--"),
-            ("a delimiter in the preamble", "a --B\r\n--B\r\n\r\n1\r\n--B--"),
+            (
+                "a delimiter in the epilogue",
+                "--B\r\n\r\n1\r\n--B--\r\n--B\r\n\r\n2\r\n--B--",
+            ),
+            (
+                "a delimiter in the preamble",
+                "a --B\r\n--B\r\n\r\n1\r\n--B--",
+            ),
             ("one line end for two delimiters", "--B\r\n--B--"),
         ] {
             assert_eq!(pieces(body, "B"), None, "{case}");
@@ -120,8 +159,15 @@ mod tests {
     #[test]
     fn boundary_may_contain_hyphens() {
         let body = "-----x\r\n\r\n1\r\n-----x--\r\n";
-        assert_eq!(pieces(body, "---x"), Some((None, parts(&["\r\n1"]), b"\r\n".to_vec())));
-        let _ = (pieces("---\r\n\r\n---\r\n\r\n-----", "-"), pieces("------", "--"), pieces("-----", "-"));
+        assert_eq!(
+            pieces(body, "---x"),
+            Some((None, parts(&["\r\n1"]), b"\r\n".to_vec()))
+        );
+        let _ = (
+            pieces("---\r\n\r\n---\r\n\r\n-----", "-"),
+            pieces("------", "--"),
+            pieces("-----", "-"),
+        );
     }
 
     #[test]

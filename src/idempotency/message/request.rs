@@ -1,8 +1,8 @@
-//! The head of an HTTP request, and helpers for its headers: filtering, name aliases, whitespace, parameters and quoted
-//! strings (RFC 9110 §5.6).
+//! The head of an HTTP request, and helpers for its headers: filtering, name aliases, whitespace,
+//! parameters and quoted strings (RFC 9110 §5.6).
 //!
-//! Values are handled as bytes. Converting them to text and skipping failures would let an attacker hide a header by
-//! adding a non-ASCII byte.
+//! Values are handled as bytes. Converting them to text and skipping failures would let an attacker
+//! hide a header by adding a non-ASCII byte.
 
 use std::borrow::Cow;
 
@@ -13,8 +13,8 @@ use http::{HeaderMap, HeaderName, Method, header};
 pub struct RequestHead<'a> {
     /// The request method, as sent.
     pub method: &'a Method,
-    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`. Empty for
-    /// an HTTP/1.0 request without `Host`.
+    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`.
+    /// Empty for an HTTP/1.0 request without `Host`.
     pub authority: &'a str,
     /// Path and query, byte for byte as forwarded.
     pub target: &'a str,
@@ -29,7 +29,8 @@ impl<'a> RequestHead<'a> {
     }
 }
 
-/// Returns the headers whose name satisfies `keep`, in their original order, which `HeaderMap::remove` would change.
+/// Returns the headers whose name satisfies `keep`, in their original order, which
+/// `HeaderMap::remove` would change.
 pub(crate) fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
     let mut filtered = HeaderMap::with_capacity(headers.keys_len());
     for (name, value) in headers.iter().filter(|(name, _)| keep(name)) {
@@ -41,8 +42,15 @@ pub(crate) fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> 
 
 /// Removes the headers whose name satisfies `is_removed`, and keeps the order of the others.
 pub(crate) fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
-    let Some((index, name)) = headers.keys().enumerate().find(|(_, name)| is_removed(name)) else { return };
-    // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it removes the last.
+    let Some((index, name)) = headers
+        .keys()
+        .enumerate()
+        .find(|(_, name)| is_removed(name))
+    else {
+        return;
+    };
+    // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it
+    // removes the last.
     if index + 1 == headers.keys_len() {
         headers.remove(name.clone());
     } else {
@@ -50,14 +58,15 @@ pub(crate) fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&Heade
     }
 }
 
-/// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack and PHP do not
-/// distinguish such names (RFC 3875 §4.1.18).
+/// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack
+/// and PHP do not distinguish such names (RFC 3875 §4.1.18).
 pub(crate) fn is_same_name(one: &str, other: &str) -> bool {
     let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
     one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))
 }
 
-/// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the HTTP/2 parser does not.
+/// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the
+/// HTTP/2 parser does not.
 pub(crate) fn trim_ows(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] = value {
         value = rest;
@@ -68,8 +77,8 @@ pub(crate) fn trim_ows(mut value: &[u8]) -> &[u8] {
     value
 }
 
-/// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None` if a quoted string
-/// is unterminated.
+/// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None`
+/// if a quoted string is unterminated.
 pub(crate) fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
     let mut pieces = Vec::new();
     let (mut start, mut quoted, mut escaped) = (0, false, false);
@@ -146,8 +155,14 @@ mod tests {
     fn quoted_separator_is_ignored() {
         let split = |text: &'static str| split_unquoted(text.as_bytes(), b';');
         assert_eq!(split("a; b=c ;d"), Some(vec![&b"a"[..], b"b=c", b"d"]));
-        assert_eq!(split(r#"a;b="x;y";c"#), Some(vec![&b"a"[..], br#"b="x;y""#, b"c"]));
-        assert_eq!(split(r#"a;b="x\";y";c"#), Some(vec![&b"a"[..], br#"b="x\";y""#, b"c"]));
+        assert_eq!(
+            split(r#"a;b="x;y";c"#),
+            Some(vec![&b"a"[..], br#"b="x;y""#, b"c"])
+        );
+        assert_eq!(
+            split(r#"a;b="x\";y";c"#),
+            Some(vec![&b"a"[..], br#"b="x\";y""#, b"c"])
+        );
         assert_eq!(split(""), Some(vec![&b""[..]]));
         assert_eq!(split("a;"), Some(vec![&b"a"[..], b""]));
     }

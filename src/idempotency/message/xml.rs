@@ -1,7 +1,7 @@
 //! Finds an element or attribute in an XML 1.0 document.
 //!
-//! The whole document is checked, but no tree is built. A document type declaration is refused, because its entities
-//! and default attributes could change any value.
+//! The whole document is checked, but no tree is built. A document type declaration is refused,
+//! because its entities and default attributes could change any value.
 
 use std::{borrow::Cow, ops::Range};
 
@@ -23,8 +23,9 @@ const MAX_MARKUP_BYTES: usize = 1 << 20;
 const MAX_CONVERTED_BYTES: usize = 4 << 20;
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
-/// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as `/order/@id`. Each step
-/// is a local name, and matches in any namespace. The default path selects nothing.
+/// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
+/// `/order/@id`. Each step is a local name, and matches in any namespace. The default path selects
+/// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct XmlPath {
     text: String,
@@ -36,7 +37,8 @@ pub struct XmlPath {
 pub(super) struct Node {
     /// The position of the element with its tags, or of the attribute with its name.
     pub(super) range: Range<usize>,
-    /// The unescaped and trimmed text. An error if the node is repeated, has child elements or is too long.
+    /// The unescaped and trimmed text. An error if the node is repeated, has child elements or is
+    /// too long.
     pub(super) value: Result<String, ExtractError>,
 }
 
@@ -46,13 +48,25 @@ impl XmlPath {
     /// # Errors
     /// Fails unless `text` is an absolute path of names without prefixes.
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
-        let (path, attribute) = text.split_once("/@").map_or((text, None), |(path, name)| (path, Some(name)));
-        let elements = path.strip_prefix('/').ok_or(ParseSourceError::XmlPath)?.split('/');
+        let (path, attribute) = text
+            .split_once("/@")
+            .map_or((text, None), |(path, name)| (path, Some(name)));
+        let elements = path
+            .strip_prefix('/')
+            .ok_or(ParseSourceError::XmlPath)?
+            .split('/');
         if !elements.clone().chain(attribute).all(is_local_name) {
             return Err(ParseSourceError::XmlPath);
         }
-        let (elements, attribute) = (elements.map(str::to_owned).collect(), attribute.map(str::to_owned));
-        Ok(Self { text: text.to_owned(), elements, attribute })
+        let (elements, attribute) = (
+            elements.map(str::to_owned).collect(),
+            attribute.map(str::to_owned),
+        );
+        Ok(Self {
+            text: text.to_owned(),
+            elements,
+            attribute,
+        })
     }
 
     /// Returns the path as configured.
@@ -63,24 +77,40 @@ impl XmlPath {
     /// Returns the node that the path selects in `document`, which is a result of [`decode`].
     ///
     /// # Errors
-    /// Fails if the document is malformed or exceeds a limit, or if a step before the last is repeated.
+    /// Fails if the document is malformed or exceeds a limit, or if a step before the last is
+    /// repeated.
     pub(super) fn select(&self, document: &str) -> Result<Option<Node>, ExtractError> {
         let mut found: Option<Node> = None;
-        // How many elements are open, how many of those are on the path, and the most that have been.
+        // How many elements are open, how many of those are on the path, and the most that have
+        // been.
         let (mut depth, mut matched, mut deepest) = (0, 0, 0);
         for_each_event(document, |event, range| {
-            let is_inside = matched > 0 && matched == self.elements.len() && self.attribute.is_none();
+            let is_inside =
+                matched > 0 && matched == self.elements.len() && self.attribute.is_none();
             let text = match event {
                 Event::Start(tag) => {
-                    let is_next = |step: &String| matched == depth && tag.local_name().into_inner() == step.as_str();
+                    let is_next = |step: &String| {
+                        matched == depth && tag.local_name().into_inner() == step.as_str()
+                    };
                     let is_step = self.elements.get(depth).is_some_and(is_next);
                     depth += 1;
                     if is_step {
-                        let (is_last, is_repeated) = (depth == self.elements.len(), depth <= deepest);
+                        let (is_last, is_repeated) =
+                            (depth == self.elements.len(), depth <= deepest);
                         (matched, deepest) = (depth, deepest.max(depth));
                         match (&self.attribute, is_last, is_repeated) {
-                            (None, true, true) => found = Some(Node { range, value: Err(Ambiguous) }),
-                            (None, true, false) => found = Some(Node { range, value: Ok(String::new()) }),
+                            (None, true, true) => {
+                                found = Some(Node {
+                                    range,
+                                    value: Err(Ambiguous),
+                                })
+                            }
+                            (None, true, false) => {
+                                found = Some(Node {
+                                    range,
+                                    value: Ok(String::new()),
+                                })
+                            }
                             (_, _, true) => return Err(Ambiguous),
                             (Some(name), true, false) => found = attribute(document, tag, name)?,
                             (_, false, false) => {}
@@ -111,32 +141,55 @@ impl XmlPath {
             if let Some(node) = found.as_mut().filter(|_| is_inside) {
                 node.range.end = range.end;
                 match (&mut node.value, text) {
-                    (Ok(value), Ok(text)) if value.len() + text.len() <= MAX_VALUE_BYTES => value.push_str(&text),
+                    (Ok(value), Ok(text)) if value.len() + text.len() <= MAX_VALUE_BYTES => {
+                        value.push_str(&text)
+                    }
                     (Ok(_), text) => node.value = text.and(Err(TooLarge)),
                     (Err(_), _) => {}
                 }
             }
             Ok(())
         })?;
-        Ok(found.map(|node| Node { value: node.value.map(|text| text.trim_matches(WHITESPACE).to_owned()), ..node }))
+        Ok(found.map(|node| Node {
+            value: node
+                .value
+                .map(|text| text.trim_matches(WHITESPACE).to_owned()),
+            ..node
+        }))
     }
 }
 
 /// Returns the attribute with the local `name` of `tag`, which borrows from `document`.
-fn attribute(document: &str, tag: &BytesStart<'_>, name: &str) -> Result<Option<Node>, ExtractError> {
+fn attribute(
+    document: &str,
+    tag: &BytesStart<'_>,
+    name: &str,
+) -> Result<Option<Node>, ExtractError> {
     let mut named = tag.attributes().flatten().filter(|attribute| {
-        attribute.key.local_name().into_inner() == name && attribute.key.as_namespace_binding().is_none()
+        attribute.key.local_name().into_inner() == name
+            && attribute.key.as_namespace_binding().is_none()
     });
-    let Some(attribute) = named.next() else { return Ok(None) };
+    let Some(attribute) = named.next() else {
+        return Ok(None);
+    };
     let offset = |part: &str| part.as_ptr().addr() - document.as_ptr().addr();
     // This includes the space before the name, and the closing quote.
     let range = offset(attribute.key.0) - 1..offset(&attribute.value) + attribute.value.len() + 1;
-    let value = attribute.normalized_value(XmlVersion::Implicit1_0).map_err(|_| Malformed)?;
-    Ok(Some(Node { range, value: if named.next().is_some() { Err(Ambiguous) } else { Ok(value.into_owned()) } }))
+    let value = attribute
+        .normalized_value(XmlVersion::Implicit1_0)
+        .map_err(|_| Malformed)?;
+    Ok(Some(Node {
+        range,
+        value: if named.next().is_some() {
+            Err(Ambiguous)
+        } else {
+            Ok(value.into_owned())
+        },
+    }))
 }
 
-/// Calls `visit` with each event of `document` and its position. An empty element is a start and an end. Adds the
-/// well-formedness checks that quick-xml leaves to its caller.
+/// Calls `visit` with each event of `document` and its position. An empty element is a start and an
+/// end. Adds the well-formedness checks that quick-xml leaves to its caller.
 fn for_each_event(
     document: &str,
     mut visit: impl FnMut(&Event<'_>, Range<usize>) -> Result<(), ExtractError>,
@@ -144,13 +197,19 @@ fn for_each_event(
     let mut reader = Reader::from_str(document);
     reader.config_mut().check_comments = true;
     reader.config_mut().expand_empty_elements = true;
-    // `open_bytes` is the memory for the names of the open elements, and therefore 0 outside the root.
+    // `open_bytes` is the memory for the names of the open elements, and therefore 0 outside the
+    // root.
     let (mut start, mut open_bytes, mut has_root) = (0, 0, false);
     loop {
         // The parser copies names, so it must not see more of a tag than the limit.
         let rest = &document.as_bytes()[start..];
-        let is_cut = rest.len() > MAX_MARKUP_BYTES && rest.starts_with(b"<") && !rest.starts_with(b"<!");
-        let input = if is_cut { &rest[..MAX_MARKUP_BYTES] } else { rest };
+        let is_cut =
+            rest.len() > MAX_MARKUP_BYTES && rest.starts_with(b"<") && !rest.starts_with(b"<!");
+        let input = if is_cut {
+            &rest[..MAX_MARKUP_BYTES]
+        } else {
+            rest
+        };
         *reader.get_mut() = input;
         let event = reader.read_event().map_err(|_| Malformed)?;
         let range = start..start + input.len() - reader.get_ref().len();
@@ -158,7 +217,8 @@ fn for_each_event(
         let is_valid = match &event {
             Event::Start(tag) | Event::Empty(tag) => {
                 let is_second_root = has_root && open_bytes == 0;
-                (open_bytes, has_root) = (open_bytes + tag.name().0.len() + size_of::<usize>(), true);
+                (open_bytes, has_root) =
+                    (open_bytes + tag.name().0.len() + size_of::<usize>(), true);
                 !is_second_root && is_valid_tag(tag)
             }
             Event::End(tag) => {
@@ -169,11 +229,21 @@ fn for_each_event(
                 source.trim_matches(WHITESPACE).is_empty()
             }
             Event::Text(_) => !source.contains("]]>"),
-            Event::GeneralRef(_) => source.len() < 100 && unescape(source).is_ok_and(|text| is_text(&text)),
-            Event::Decl(declaration) => start == 0 && declaration.version().is_ok_and(|version| version == "1.0"),
+            Event::GeneralRef(_) => {
+                source.len() < 100 && unescape(source).is_ok_and(|text| is_text(&text))
+            }
+            Event::Decl(declaration) => {
+                start == 0 && declaration.version().is_ok_and(|version| version == "1.0")
+            }
             Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
             Event::DocType(_) => return Err(Doctype),
-            Event::Eof => return if has_root && open_bytes == 0 { Ok(()) } else { Err(Malformed) },
+            Event::Eof => {
+                return if has_root && open_bytes == 0 {
+                    Ok(())
+                } else {
+                    Err(Malformed)
+                };
+            }
         };
         if !is_valid || !is_text(source) {
             return Err(Malformed);
@@ -193,35 +263,56 @@ fn is_valid_tag(tag: &BytesStart<'_>) -> bool {
         && tag.attributes().all(|attribute| {
             attribute.is_ok_and(|attribute| {
                 is_name(attribute.key.0)
-                    && attribute.normalized_value(XmlVersion::Implicit1_0).is_ok_and(|value| is_text(&value))
+                    && attribute
+                        .normalized_value(XmlVersion::Implicit1_0)
+                        .is_ok_and(|value| is_text(&value))
             })
         })
 }
 
-/// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII character is accepted.
+/// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
+/// character is accepted.
 fn is_local_name(name: &str) -> bool {
     name.starts_with(|c: char| !c.is_ascii_digit() && !matches!(c, '-' | '.'))
-        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"-._".contains(&byte))
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"-._".contains(&byte))
 }
 
 /// Returns whether `text` is free of the control characters that XML 1.0 §2.2 forbids.
 fn is_text(text: &str) -> bool {
-    text.bytes().all(|byte| byte >= b' ' || matches!(byte, b'\t' | b'\r' | b'\n'))
+    text.bytes()
+        .all(|byte| byte >= b' ' || matches!(byte, b'\t' | b'\r' | b'\n'))
 }
 
-/// Returns the text of an XML `body`. The byte order mark, the `charset` parameter and the XML declaration can each
-/// name its encoding, and parsers disagree about their precedence, so they must not lead to different texts.
+/// Returns the text of an XML `body`. The byte order mark, the `charset` parameter and the XML
+/// declaration can each name its encoding, and parsers disagree about their precedence, so they
+/// must not lead to different texts.
 pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
     if !body.resembles_xml() {
-        return Err(if body.media_type.ends_with(b"xml") && !body.resembles_json() { Malformed } else { OtherFormat });
+        return Err(
+            if body.media_type.ends_with(b"xml") && !body.resembles_json() {
+                Malformed
+            } else {
+                OtherFormat
+            },
+        );
     }
-    let declared = match Reader::from_reader(&body.content[..body.content.len().min(1024)]).read_event() {
-        Ok(Event::Decl(declaration)) => declaration.encoding().transpose().map_err(|_| Malformed)?.map(String::from),
-        Err(_) if body.content.starts_with(b"<?xml") => return Err(Malformed),
-        Ok(_) | Err(_) => None,
-    };
+    let declared =
+        match Reader::from_reader(&body.content[..body.content.len().min(1024)]).read_event() {
+            Ok(Event::Decl(declaration)) => declaration
+                .encoding()
+                .transpose()
+                .map_err(|_| Malformed)?
+                .map(String::from),
+            Err(_) if body.content.starts_with(b"<?xml") => return Err(Malformed),
+            Ok(_) | Err(_) => None,
+        };
     let (mut is_utf8, mut is_latin1) = (body.has_byte_order_mark, false);
-    for label in declared.into_iter().chain(parameter(body.parameters, "charset")?) {
+    for label in declared
+        .into_iter()
+        .chain(parameter(body.parameters, "charset")?)
+    {
         match label.to_ascii_lowercase().as_str() {
             "utf-8" | "utf8" => is_utf8 = true,
             "iso-8859-1" | "latin1" => is_latin1 = true,
@@ -237,19 +328,34 @@ pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> 
     }
 }
 
-/// Returns the text of `body` without the nodes at the `ignored` paths. Fails if any of them cannot be located.
+/// Returns the text of `body` without the nodes at the `ignored` paths. Fails if any of them cannot
+/// be located.
 pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
     let document = decode(body)?;
     let mut ranges = Vec::new();
     // The default path checks the document even if nothing is ignored.
-    for path in ignored.iter().filter_map(|path| XmlPath::parse(path).ok()).chain([XmlPath::default()]) {
+    for path in ignored
+        .iter()
+        .filter_map(|path| XmlPath::parse(path).ok())
+        .chain([XmlPath::default()])
+    {
         match path.select(&document)? {
-            Some(Node { value: Err(Ambiguous), .. }) => return Err(Ambiguous),
+            Some(Node {
+                value: Err(Ambiguous),
+                ..
+            }) => return Err(Ambiguous),
             node => ranges.extend(node.map(|node| node.range)),
         }
     }
     ranges.sort_by_key(|range| range.start);
-    let (mut kept, mut position) = (String::from(if body.has_byte_order_mark { "\u{feff}" } else { "" }), 0);
+    let (mut kept, mut position) = (
+        String::from(if body.has_byte_order_mark {
+            "\u{feff}"
+        } else {
+            ""
+        }),
+        0,
+    );
     for range in ranges {
         // The range is reversed if this node is inside the previous one.
         kept += document.get(position..range.start).unwrap_or_default();
@@ -266,9 +372,17 @@ mod tests {
     use super::*;
     use crate::idempotency::message::{FieldSource, Message};
 
-    fn read_as(content_type: &str, path: &str, body: &[u8]) -> Result<Option<String>, ExtractError> {
+    fn read_as(
+        content_type: &str,
+        path: &str,
+        body: &[u8],
+    ) -> Result<Option<String>, ExtractError> {
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, content_type.parse().unwrap())]);
-        FieldSource::Xml(XmlPath::parse(path).unwrap()).extract(&Message { headers: &headers, query: "", body })
+        FieldSource::Xml(XmlPath::parse(path).unwrap()).extract(&Message {
+            headers: &headers,
+            query: "",
+            body,
+        })
     }
 
     fn read(path: &str, body: &str) -> Result<Option<String>, ExtractError> {
@@ -281,7 +395,12 @@ mod tests {
 
     fn remove(ignored: &[&str], body: &[u8]) -> Result<Option<String>, ExtractError> {
         let ignored: Vec<String> = ignored.iter().map(ToString::to_string).collect();
-        Message { headers: &HeaderMap::new(), query: "", body }.read_body(|body| without(body, &ignored).map(Some))
+        Message {
+            headers: &HeaderMap::new(),
+            query: "",
+            body,
+        }
+        .read_body(|body| without(body, &ignored).map(Some))
     }
 
     #[test]
@@ -289,8 +408,21 @@ mod tests {
         for text in ["/a", "/a/b-c.d/_é1", "/a/@b"] {
             assert_eq!(XmlPath::parse(text).unwrap().as_str(), text);
         }
-        for text in ["", "/", "a", "/a/", "//a", "/s:a", "/a/*", "/a[1]", "/a/0", "/@a", "/a/@", "/a/@b/c", "/a/text()"]
-        {
+        for text in [
+            "",
+            "/",
+            "a",
+            "/a/",
+            "//a",
+            "/s:a",
+            "/a/*",
+            "/a[1]",
+            "/a/0",
+            "/@a",
+            "/a/@",
+            "/a/@b/c",
+            "/a/text()",
+        ] {
             assert!(XmlPath::parse(text).is_err(), "{text}");
         }
     }
@@ -300,10 +432,15 @@ mod tests {
         for (path, body, expected) in [
             (
                 "/r/k",
-                "<?xml version='1.0'?>\n<s:r xmlns:s='u'><x><k>1</k></x><t:k xmlns:t='v'>2</t:k></s:r>\n",
+                "<?xml version='1.0'?>\n\
+                 <s:r xmlns:s='u'><x><k>1</k></x><t:k xmlns:t='v'>2</t:k></s:r>\n",
                 found("2"),
             ),
-            ("/r/k", "<r><k>\n a&amp;&#xE9;<![CDATA[<&lt;]]><!-- c --><?p?>\r\nb </k>c</r>", found("a&é<&lt;\nb")),
+            (
+                "/r/k",
+                "<r><k>\n a&amp;&#xE9;<![CDATA[<&lt;]]><!-- c --><?p?>\r\nb </k>c</r>",
+                found("a&é<&lt;\nb"),
+            ),
             ("/r/k", "<r><k/></r>", found("")),
             ("/r/k", "<r><K>1</K><!--<k>1</k>--></r>", Ok(None)),
             ("/r/k", "<x><k>1</k></x>", Ok(None)),
@@ -311,7 +448,11 @@ mod tests {
             ("/r/k", "<r><a:k>1</a:k><b:k>1</b:k></r>", Err(Ambiguous)),
             ("/r/a/k", "<r><a/><a><k>1</k></a></r>", Err(Ambiguous)),
             ("/r/a/k", "<r><x/><x/><a><k>1</k></a></r>", found("1")),
-            ("/r/@k", "<r xmlns:k='u' p:k=' a&lt;\tb'><x k='2'/></r>", found("a< b")),
+            (
+                "/r/@k",
+                "<r xmlns:k='u' p:k=' a&lt;\tb'><x k='2'/></r>",
+                found("a< b"),
+            ),
             ("/r/@k", "<r><k>1</k></r>", Ok(None)),
             ("/r/@k", "<r k='1' p:k='1'/>", Err(Ambiguous)),
             ("/r/a/@k", "<r><a k='1'/><a/></r>", Err(Ambiguous)),
@@ -343,9 +484,16 @@ mod tests {
             "<!-- -- --></r>",
             "<?xml version='1.0'?></r>",
         ] {
-            assert_eq!(read("/r/k", &format!("<r><k>1</k>{rest}")), Err(Malformed), "{rest}");
+            assert_eq!(
+                read("/r/k", &format!("<r><k>1</k>{rest}")),
+                Err(Malformed),
+                "{rest}"
+            );
         }
-        assert_eq!(read("/r", "<!DOCTYPE r [<!ENTITY e '1'>]><r>&e;</r>"), Err(Doctype));
+        assert_eq!(
+            read("/r", "<!DOCTYPE r [<!ENTITY e '1'>]><r>&e;</r>"),
+            Err(Doctype)
+        );
         assert_eq!(read("/r", "r=1"), Err(Malformed));
         assert_eq!(read_as("text/plain", "/r", b"r=1"), Err(OtherFormat));
         assert_eq!(read_as("application/json", "/r", b"<r>1</r>"), found("1"));
@@ -354,23 +502,59 @@ mod tests {
     #[test]
     fn encoding_must_be_unambiguous() {
         let declared = |encoding: &str, text: &[u8]| {
-            [format!("<?xml version='1.0' encoding='{encoding}'?><r>").as_bytes(), text, b"</r>"].concat()
+            [
+                format!("<?xml version='1.0' encoding='{encoding}'?><r>").as_bytes(),
+                text,
+                b"</r>",
+            ]
+            .concat()
         };
-        let utf16: Vec<u8> = "\u{feff}<r>1</r>".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16: Vec<u8> = "\u{feff}<r>1</r>"
+            .encode_utf16()
+            .flat_map(u16::to_le_bytes)
+            .collect();
         for (content_type, body, expected) in [
             ("text/xml", "\u{feff}<r>é</r>".into(), found("é")),
             ("text/xml", declared("ISO-8859-1", b"\xE9"), found("é")),
-            ("text/xml", declared("ISO-8859-1", "é".as_bytes()), found("Ã©")),
-            ("text/xml; charset=iso-8859-1", b"<r>\xE9</r>".to_vec(), found("é")),
-            ("text/xml; charset=utf-8", declared("ISO-8859-1", b"\xE9"), found("é")),
-            ("text/xml; charset=utf-8", declared("ISO-8859-1", "é".as_bytes()), Err(Encoded)),
+            (
+                "text/xml",
+                declared("ISO-8859-1", "é".as_bytes()),
+                found("Ã©"),
+            ),
+            (
+                "text/xml; charset=iso-8859-1",
+                b"<r>\xE9</r>".to_vec(),
+                found("é"),
+            ),
+            (
+                "text/xml; charset=utf-8",
+                declared("ISO-8859-1", b"\xE9"),
+                found("é"),
+            ),
+            (
+                "text/xml; charset=utf-8",
+                declared("ISO-8859-1", "é".as_bytes()),
+                Err(Encoded),
+            ),
             ("text/xml", b"<r>\xE9</r>".to_vec(), Err(Encoded)),
             ("text/xml", declared("UTF-7", b"1"), Err(Encoded)),
-            ("text/xml; charset=utf-16", b"<r>1</r>".to_vec(), Err(Encoded)),
+            (
+                "text/xml; charset=utf-16",
+                b"<r>1</r>".to_vec(),
+                Err(Encoded),
+            ),
             ("text/plain", utf16, Err(Encoded)),
-            ("text/xml", declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]), Err(TooLarge)),
+            (
+                "text/xml",
+                declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]),
+                Err(TooLarge),
+            ),
         ] {
-            assert_eq!(read_as(content_type, "/r", &body), expected, "{content_type}");
+            assert_eq!(
+                read_as(content_type, "/r", &body),
+                expected,
+                "{content_type}"
+            );
         }
     }
 
@@ -379,22 +563,38 @@ mod tests {
         let long = "x".repeat(MAX_VALUE_BYTES + 1);
         let nested = |depth: usize| format!("{}{}", "<x>".repeat(depth), "</x>".repeat(depth));
         for (content, expected) in [
-            (format!("<x>{long}<![CDATA[{long}]]></x><k>1</k><x/><!--{long}-->"), found("1")),
+            (
+                format!("<x>{long}<![CDATA[{long}]]></x><k>1</k><x/><!--{long}-->"),
+                found("1"),
+            ),
             (format!("{}<k>1</k>", nested(100_000)), found("1")),
             (nested(120_000), Err(TooLarge)),
             (format!("<k>{long}</k>"), Err(TooLarge)),
-            (format!("<k>{0}&amp;{0}</k>", &long[..600_000]), Err(TooLarge)),
+            (
+                format!("<k>{0}&amp;{0}</k>", &long[..600_000]),
+                Err(TooLarge),
+            ),
             (format!("<{long}/>"), Err(Malformed)),
         ] {
-            assert_eq!(read("/r/k", &format!("<r>{content}</r>")), expected, "{content:.20}");
+            assert_eq!(
+                read("/r/k", &format!("<r>{content}</r>")),
+                expected,
+                "{content:.20}"
+            );
         }
     }
 
     #[test]
     fn ignored_nodes_are_removed_and_all_other_bytes_are_kept() {
         let body = b"<r at = \"1\" b=''> <s:h><n>1</n><e/></s:h>&#32;<e /></r>";
-        assert_eq!(remove(&["/r/h/n", "/r/e", "/r/h", "/r/@at", "/r/x"], body), found("<r b=''> &#32;</r>"));
-        assert_eq!(remove(&["/r/h/e", "/r/@b"], body), found("<r at = \"1\"> <s:h><n>1</n></s:h>&#32;<e /></r>"));
+        assert_eq!(
+            remove(&["/r/h/n", "/r/e", "/r/h", "/r/@at", "/r/x"], body),
+            found("<r b=''> &#32;</r>")
+        );
+        assert_eq!(
+            remove(&["/r/h/e", "/r/@b"], body),
+            found("<r at = \"1\"> <s:h><n>1</n></s:h>&#32;<e /></r>")
+        );
         assert_eq!(remove(&["/r/e"], b"<r><e/><e/></r>"), Err(Ambiguous));
         assert_eq!(remove(&[], b"<r>"), Err(Malformed));
     }

@@ -1,10 +1,12 @@
-//! Conditions on a request or response, as in `when`, `outcome.release_if` and `outcome.unknown_if`.
+//! Conditions on a request or response, as in `when`, `outcome.release_if` and
+//! `outcome.unknown_if`.
 
 use std::{fmt, str::FromStr};
 
 use crate::idempotency::message::{ExtractError, FieldSource, Message};
 
-/// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this syntax.
+/// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this
+/// syntax.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The field to test.
@@ -27,12 +29,19 @@ impl Condition {
 
     /// Returns whether the two conditions require different values of one field.
     pub fn contradicts(&self, other: &Self) -> bool {
-        self.field == other.field && self.value.is_some() && other.value.is_some() && self.value != other.value
+        self.field == other.field
+            && self.value.is_some()
+            && other.value.is_some()
+            && self.value != other.value
     }
 
-    /// Returns whether `other` holds whenever this condition does. A JSON `false` has a value, but counts as absent.
+    /// Returns whether `other` holds whenever this condition does. A JSON `false` has a value, but
+    /// counts as absent.
     pub fn implies(&self, other: &Self) -> bool {
-        self == other || (self.field == other.field && other.value.is_none() && self.value.as_deref() != Some("false"))
+        self == other
+            || (self.field == other.field
+                && other.value.is_none()
+                && self.value.as_deref() != Some("false"))
     }
 }
 
@@ -40,19 +49,33 @@ impl FromStr for Condition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (field, value) = text.split_once('=').map_or((text, None), |(field, value)| (field, Some(value)));
-        if field.trim() != field || value.is_some_and(|value| value.is_empty() || value.trim() != value) {
-            return Err("expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded".to_owned());
+        let (field, value) = text
+            .split_once('=')
+            .map_or((text, None), |(field, value)| (field, Some(value)));
+        if field.trim() != field
+            || value.is_some_and(|value| value.is_empty() || value.trim() != value)
+        {
+            return Err(
+                "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded"
+                    .to_owned(),
+            );
         }
-        let field = field.parse::<FieldSource>().map_err(|error| error.to_string())?;
-        Ok(Self { field, value: value.map(str::to_owned) })
+        let field = field
+            .parse::<FieldSource>()
+            .map_err(|error| error.to_string())?;
+        Ok(Self {
+            field,
+            value: value.map(str::to_owned),
+        })
     }
 }
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.field)?;
-        self.value.iter().try_for_each(|value| write!(f, "={value}"))
+        self.value
+            .iter()
+            .try_for_each(|value| write!(f, "={value}"))
     }
 }
 
@@ -63,7 +86,11 @@ mod tests {
     use super::{ExtractError::*, *};
 
     fn holds(condition: &str, content: &str) -> Result<bool, ExtractError> {
-        let message = Message { headers: &HeaderMap::new(), query: content, body: content.as_bytes() };
+        let message = Message {
+            headers: &HeaderMap::new(),
+            query: content,
+            body: content.as_bytes(),
+        };
         condition.parse::<Condition>().unwrap().holds(&message)
     }
 
@@ -84,17 +111,29 @@ mod tests {
             ("query:a=x y", "a=x+y", Ok(true)),
             ("query:a=x", "a=x&a=x", Err(Ambiguous)),
         ] {
-            assert_eq!(holds(condition, content), expected, "{condition} in {content}");
+            assert_eq!(
+                holds(condition, content),
+                expected,
+                "{condition} in {content}"
+            );
         }
     }
 
     #[test]
     fn only_null_false_and_an_empty_array_are_absent() {
         for value in ["null", "false", "[]", "[ \n]"] {
-            assert_eq!(holds("json:/a", &format!(r#"{{"a": {value}}}"#)), Ok(false), "{value}");
+            assert_eq!(
+                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
+                Ok(false),
+                "{value}"
+            );
         }
         for value in ["true", "0", r#""""#, r#""false""#, "{}", "[null]", "[[]]"] {
-            assert_eq!(holds("json:/a", &format!(r#"{{"a": {value}}}"#)), Ok(true), "{value}");
+            assert_eq!(
+                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
+                Ok(true),
+                "{value}"
+            );
         }
         for (condition, content, expected) in [
             ("json:/a", "{}", Ok(false)),
@@ -107,7 +146,11 @@ mod tests {
             ("query:a", "a=%FF", Ok(true)),
             ("query:a", "a&a", Err(Ambiguous)),
         ] {
-            assert_eq!(holds(condition, content), expected, "{condition} in {content}");
+            assert_eq!(
+                holds(condition, content),
+                expected,
+                "{condition} in {content}"
+            );
         }
     }
 
@@ -124,16 +167,34 @@ mod tests {
             ("json:/a=x", "json:/b", false, false),
         ] {
             let [one, other] = [one, other].map(|text| text.parse::<Condition>().unwrap());
-            assert_eq!((one.contradicts(&other), one.implies(&other)), (contradicts, implies), "{one}, {other}");
+            assert_eq!(
+                (one.contradicts(&other), one.implies(&other)),
+                (contradicts, implies),
+                "{one}, {other}"
+            );
         }
     }
 
     #[test]
     fn conditions_round_trip_and_invalid_ones_are_refused() {
-        for text in ["json:/a", "json:/a=x=y", "header:a=\"b\"", "xml:/a/@b=c:d", "form:a"] {
+        for text in [
+            "json:/a",
+            "json:/a=x=y",
+            "header:a=\"b\"",
+            "xml:/a/@b=c:d",
+            "form:a",
+        ] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
         }
-        for text in ["", "json:/a=", "json:/a = x", "json:/a ", "json:a=x", "header:=x", "a=x"] {
+        for text in [
+            "",
+            "json:/a=",
+            "json:/a = x",
+            "json:/a ",
+            "json:a=x",
+            "header:=x",
+            "a=x",
+        ] {
             assert!(text.parse::<Condition>().is_err(), "{text}");
         }
     }

@@ -29,7 +29,9 @@ impl Default for KeyRules {
     /// Returns the defaults of the configuration file.
     fn default() -> Self {
         Self {
-            sources: vec![KeySource::header(HeaderName::from_static("idempotency-key"))],
+            sources: vec![KeySource::header(HeaderName::from_static(
+                "idempotency-key",
+            ))],
             window: Duration::from_secs(10),
             required: false,
             per_path: false,
@@ -43,7 +45,13 @@ impl Default for KeyRules {
 impl KeyRules {
     /// Returns the headers that may contain the key.
     pub fn headers(&self) -> impl Iterator<Item = &HeaderName> {
-        self.fields().filter_map(|field| if let FieldSource::Header(name) = field { Some(name) } else { None })
+        self.fields().filter_map(|field| {
+            if let FieldSource::Header(name) = field {
+                Some(name)
+            } else {
+                None
+            }
+        })
     }
 
     /// Returns the places in which a client can send a key or a part of one.
@@ -51,10 +59,21 @@ impl KeyRules {
         self.sources.iter().flat_map(KeySource::fields)
     }
 
-    /// Lists the sources for a message, as in `a or b and c`, naming each field with `describe`. Omits `request-hash`.
+    /// Lists the sources for a message, as in `a or b and c`, naming each field with `describe`.
+    /// Omits `request-hash`.
     pub fn describe(&self, describe: impl Fn(&FieldSource) -> String) -> String {
-        let sources = self.sources.iter().map(KeySource::fields).filter(|fields| !fields.is_empty());
-        let sources = sources.map(|fields| fields.iter().map(&describe).collect::<Vec<_>>().join(" and "));
+        let sources = self
+            .sources
+            .iter()
+            .map(KeySource::fields)
+            .filter(|fields| !fields.is_empty());
+        let sources = sources.map(|fields| {
+            fields
+                .iter()
+                .map(&describe)
+                .collect::<Vec<_>>()
+                .join(" and ")
+        });
         sources.collect::<Vec<_>>().join(" or ")
     }
 
@@ -82,13 +101,17 @@ impl KeyPattern {
     /// # Errors
     /// Fails if `source` is not a valid regular expression.
     pub fn new(source: &str) -> Result<Self, regex::Error> {
-        // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring group.
+        // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring
+        // group.
         regex::Regex::new(source)?;
-        // In verbose mode (`(?x)`), a trailing `#` comment would include the closing parenthesis. Retry with a newline
-        // before it.
+        // In verbose mode (`(?x)`), a trailing `#` comment would include the closing parenthesis.
+        // Retry with a newline before it.
         let anchored = regex::Regex::new(&format!(r"\A(?:{source})\z"))
             .or_else(|_| regex::Regex::new(&format!("\\A(?:{source}\n)\\z")))?;
-        Ok(Self { source: source.to_owned(), anchored })
+        Ok(Self {
+            source: source.to_owned(),
+            anchored,
+        })
     }
 
     /// Returns whether the whole of `key` matches.
@@ -108,7 +131,8 @@ impl PartialEq for KeyPattern {
     }
 }
 
-/// A place where a request may have its idempotency key. `FromStr` and `Display` use the configuration syntax.
+/// A place where a request may have its idempotency key. `FromStr` and `Display` use the
+/// configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
 pub enum KeySource {
     /// A value that the client sends.
@@ -149,7 +173,11 @@ impl FromStr for KeySource {
     type Err = ParseSourceError;
 
     fn from_str(text: &str) -> Result<Self, ParseSourceError> {
-        if text == "request-hash" { Ok(Self::RequestHash) } else { text.parse().map(Self::Field) }
+        if text == "request-hash" {
+            Ok(Self::RequestHash)
+        } else {
+            text.parse().map(Self::Field)
+        }
     }
 }
 
@@ -225,7 +253,16 @@ mod tests {
 
     #[test]
     fn unbalanced_pattern_is_rejected() {
-        for pattern in ["a)(b", ")", "(", "(?:a", "a|b)|(c", "[a", "(?x) a # )\n)(", "a\\"] {
+        for pattern in [
+            "a)(b",
+            ")",
+            "(",
+            "(?:a",
+            "a|b)|(c",
+            "[a",
+            "(?x) a # )\n)(",
+            "a\\",
+        ] {
             assert!(KeyPattern::new(pattern).is_err(), "{pattern:?}");
         }
     }

@@ -1,13 +1,16 @@
-//! Recognizes a redirect that only corrects a trailing slash. It releases the key although its status is stored.
+//! Recognizes a redirect that only corrects a trailing slash. It releases the key although its
+//! status is stored.
 
 use http::{HeaderMap, StatusCode, header};
 
 use crate::idempotency::{Policy, RequestHead, message::request::normalize_authority};
 
-/// Returns whether a response releases the key because it is a 301 to the request's own URL, except for a
-/// trailing slash. Such a response comes from a router, such as Django's, before any handler has run.
+/// Returns whether a response releases the key because it is a 301 to the request's own URL, except
+/// for a trailing slash. Such a response comes from a router, such as Django's, before any handler
+/// has run.
 ///
-/// A 302 never counts, because a handler sends it too: it saves `POST /orders` and redirects to the list `/orders/`.
+/// A 302 never counts, because a handler sends it too: it saves `POST /orders` and redirects to the
+/// list `/orders/`.
 pub(crate) fn is_slash_redirect(
     policy: &Policy,
     request: &RequestHead<'_>,
@@ -19,9 +22,14 @@ pub(crate) fn is_slash_redirect(
         return false;
     }
     let mut lines = headers.get_all(header::LOCATION).iter();
-    let (Some(Ok(location)), None) = (lines.next().map(|line| line.to_str()), lines.next()) else { return false };
-    // Ignore the scheme of an absolute URL: behind a TLS terminator, the request's own scheme is not known.
-    let (authority, target) = match ["http://", "https://", "//"].iter().find_map(|start| location.strip_prefix(start))
+    let (Some(Ok(location)), None) = (lines.next().map(|line| line.to_str()), lines.next()) else {
+        return false;
+    };
+    // Ignore the scheme of an absolute URL: behind a TLS terminator, the request's own scheme is
+    // not known.
+    let (authority, target) = match ["http://", "https://", "//"]
+        .iter()
+        .find_map(|start| location.strip_prefix(start))
     {
         Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
         None => (request.authority, location),
@@ -31,7 +39,8 @@ pub(crate) fn is_slash_redirect(
     normalize_authority(authority) == normalize_authority(request.authority)
         && old_query == new_query
         && new_path.starts_with('/')
-        && (new_path.strip_suffix('/') == Some(old_path) || old_path.strip_suffix('/') == Some(new_path))
+        && (new_path.strip_suffix('/') == Some(old_path)
+            || old_path.strip_suffix('/') == Some(new_path))
 }
 
 #[cfg(test)]
@@ -58,10 +67,22 @@ mod tests {
             ("/a", &["/a/", "/a/"], false),
             ("/a", &[], false),
         ] {
-            let request =
-                RequestHead { method: &Method::POST, authority: "api.test", target, headers: &HeaderMap::new() };
-            let headers = locations.iter().map(|location| (header::LOCATION, location.parse().unwrap())).collect();
-            let found = is_slash_redirect(&samples::policy(), &request, StatusCode::MOVED_PERMANENTLY, &headers);
+            let request = RequestHead {
+                method: &Method::POST,
+                authority: "api.test",
+                target,
+                headers: &HeaderMap::new(),
+            };
+            let headers = locations
+                .iter()
+                .map(|location| (header::LOCATION, location.parse().unwrap()))
+                .collect();
+            let found = is_slash_redirect(
+                &samples::policy(),
+                &request,
+                StatusCode::MOVED_PERMANENTLY,
+                &headers,
+            );
             assert_eq!(found, expected, "{target} to {locations:?}");
         }
     }

@@ -38,8 +38,8 @@ pub struct StatusClasses {
     lists: Vec<(StatusPattern, StatusClass)>,
 }
 
-/// A set of statuses in the configuration. If patterns overlap, the most specific one wins. `FromStr` and `Display` use
-/// the configuration syntax.
+/// A set of statuses in the configuration. If patterns overlap, the most specific one wins.
+/// `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum StatusPattern {
     /// One status.
@@ -97,7 +97,10 @@ impl FromStr for StatusPattern {
         if let Some((first, last)) = text.split_once('-') {
             let (first, last) = (status(first)?, status(last)?);
             if first > last {
-                return Err((format!("the range `{text}` is reversed"), format!("did you mean \"{last}-{first}\"?")));
+                return Err((
+                    format!("the range `{text}` is reversed"),
+                    format!("did you mean \"{last}-{first}\"?"),
+                ));
             }
             return Ok(Self::Range(first, last));
         }
@@ -127,7 +130,10 @@ impl StatusClasses {
     /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
         (200..=999).try_for_each(|status| configured_class(lists, status).map(drop))?;
-        Ok(Self { preset: None, lists: lists.to_vec() })
+        Ok(Self {
+            preset: None,
+            lists: lists.to_vec(),
+        })
     }
 
     /// Returns whether the route uses [`Preset::Webhook`].
@@ -137,17 +143,24 @@ impl StatusClasses {
 
     /// Returns the class of a response with this `status` and these `headers`.
     pub fn class(&self, status: StatusCode, headers: &HeaderMap) -> StatusClass {
-        self.chosen_class(status).unwrap_or_else(|| default_class(status, headers))
+        self.chosen_class(status)
+            .unwrap_or_else(|| default_class(status, headers))
     }
 
-    /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing slash.
+    /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing
+    /// slash.
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {
         status == StatusCode::MOVED_PERMANENTLY && self.chosen_class(status).is_none()
     }
 
-    /// Returns the class that the route's preset or lists give `status`, or `None` if the default applies.
+    /// Returns the class that the route's preset or lists give `status`, or `None` if the default
+    /// applies.
     fn chosen_class(&self, status: StatusCode) -> Option<StatusClass> {
-        let Some(preset) = self.preset else { return configured_class(&self.lists, status.as_u16()).ok().flatten() };
+        let Some(preset) = self.preset else {
+            return configured_class(&self.lists, status.as_u16())
+                .ok()
+                .flatten();
+        };
         Some(match (preset, status.as_u16()) {
             (Preset::Stripe, 401 | 403 | 409 | 429) => StatusClass::Release,
             (Preset::Stripe, _) => StatusClass::Store,
@@ -162,7 +175,10 @@ impl StatusClasses {
 
 impl From<Preset> for StatusClasses {
     fn from(preset: Preset) -> Self {
-        Self { preset: Some(preset), lists: Vec::new() }
+        Self {
+            preset: Some(preset),
+            lists: Vec::new(),
+        }
     }
 }
 
@@ -172,22 +188,43 @@ fn configured_class(
     status: u16,
 ) -> Result<Option<StatusClass>, StatusConflict> {
     let covering = || lists.iter().filter(|(pattern, _)| pattern.covers(status));
-    let Some(specificity) = covering().map(|(pattern, _)| pattern.specificity()).max() else { return Ok(None) };
-    let mut classes = covering().filter(|(pattern, _)| pattern.specificity() == specificity).map(|&(_, class)| class);
-    let Some(first) = classes.next() else { return Ok(None) };
+    let Some(specificity) = covering().map(|(pattern, _)| pattern.specificity()).max() else {
+        return Ok(None);
+    };
+    let mut classes = covering()
+        .filter(|(pattern, _)| pattern.specificity() == specificity)
+        .map(|&(_, class)| class);
+    let Some(first) = classes.next() else {
+        return Ok(None);
+    };
     match classes.find(|&class| class != first) {
-        Some(second) => Err(StatusConflict { status, first, second }),
+        Some(second) => Err(StatusConflict {
+            status,
+            first,
+            second,
+        }),
         None => Ok(Some(first)),
     }
 }
 
-/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown, and stores the
-/// rest.
+/// Releases the key for statuses that are sent before processing, treats gateway errors as unknown,
+/// and stores the rest.
 fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
     match status.as_u16() {
-        307 | 308 | 401 | 403..=405 | 407..=409 | 411..=415 | 417 | 421 | 423 | 425 | 426 | 428 | 429 | 431 => {
-            StatusClass::Release
-        }
+        307
+        | 308
+        | 401
+        | 403..=405
+        | 407..=409
+        | 411..=415
+        | 417
+        | 421
+        | 423
+        | 425
+        | 426
+        | 428
+        | 429
+        | 431 => StatusClass::Release,
         // Laravel refused an expired CSRF token.
         419 => StatusClass::Release,
         // Cloudflare could not connect to the origin.
@@ -222,8 +259,8 @@ mod tests {
 
     /// Statuses that release the key by default (503 only with `Retry-After`).
     const RELEASED: [u16; 28] = [
-        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423, 425, 426, 428, 429,
-        431, 521, 523, 525, 526, 503,
+        307, 308, 401, 403, 404, 405, 407, 408, 409, 411, 412, 413, 414, 415, 417, 419, 421, 423,
+        425, 426, 428, 429, 431, 521, 523, 525, 526, 503,
     ];
 
     /// Statuses that leave the outcome unknown by default.
@@ -248,7 +285,9 @@ mod tests {
     #[test]
     fn other_final_statuses_are_stored_by_default() {
         let classes = StatusClasses::default();
-        for status in (200..=599).filter(|status| !RELEASED.contains(status) && !UNKNOWN.contains(status)) {
+        for status in
+            (200..=599).filter(|status| !RELEASED.contains(status) && !UNKNOWN.contains(status))
+        {
             assert_eq!(class(&classes, status), Store, "{status}");
         }
     }
@@ -256,15 +295,25 @@ mod tests {
     #[test]
     fn informational_status_is_unknown() {
         for status in 100..=199 {
-            assert_eq!(class(&StatusClasses::default(), status), Unknown, "{status}");
+            assert_eq!(
+                class(&StatusClasses::default(), status),
+                Unknown,
+                "{status}"
+            );
         }
     }
 
     #[test]
     fn status_503_releases_only_with_retry_after() {
         let classes = StatusClasses::default();
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Release);
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), Unknown);
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
+            Release
+        );
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
+            Unknown
+        );
     }
 
     #[test]
@@ -272,32 +321,61 @@ mod tests {
         let classes = StatusClasses::default();
         for status in (100..=999).filter(|&status| status != 503) {
             let status = StatusCode::from_u16(status).unwrap();
-            assert_eq!(classes.class(status, &retry_after()), classes.class(status, &HeaderMap::new()), "{status}");
+            assert_eq!(
+                classes.class(status, &retry_after()),
+                classes.class(status, &HeaderMap::new()),
+                "{status}"
+            );
         }
     }
 
     #[test]
     fn configured_503_ignores_retry_after() {
-        for (pattern, listed) in
-            [(Exact(503), Unknown), (Range(500, 510), Store), (Class(5), Store), (Exact(503), Release)]
-        {
+        for (pattern, listed) in [
+            (Exact(503), Unknown),
+            (Range(500, 510), Store),
+            (Class(5), Store),
+            (Exact(503), Release),
+        ] {
             let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
-            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), listed, "{pattern:?}");
-            assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), listed, "{pattern:?}");
+            assert_eq!(
+                classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
+                listed,
+                "{pattern:?}"
+            );
+            assert_eq!(
+                classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
+                listed,
+                "{pattern:?}"
+            );
         }
     }
 
     #[test]
     fn unrelated_patterns_preserve_503_rule() {
-        let classes =
-            StatusClasses::new(&[(Exact(500), Release), (Class(4), Store), (Range(504, 599), Store)]).unwrap();
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Release);
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()), Unknown);
+        let classes = StatusClasses::new(&[
+            (Exact(500), Release),
+            (Class(4), Store),
+            (Range(504, 599), Store),
+        ])
+        .unwrap();
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
+            Release
+        );
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
+            Unknown
+        );
     }
 
     #[test]
     fn most_specific_pattern_wins() {
-        let mut lists = [(Class(4), Release), (Range(402, 410), Unknown), (Exact(404), Store)];
+        let mut lists = [
+            (Class(4), Release),
+            (Range(402, 410), Unknown),
+            (Exact(404), Store),
+        ];
         for _ in 0..lists.len() {
             lists.rotate_left(1);
             for lists in [lists, [lists[2], lists[1], lists[0]]] {
@@ -315,10 +393,17 @@ mod tests {
 
     #[test]
     fn pattern_bounds_are_inclusive() {
-        let classes = StatusClasses::new(&[(Range(500, 501), Release), (Class(2), Release)]).unwrap();
-        for (status, expected) in
-            [(499, Store), (500, Release), (501, Release), (502, Unknown), (200, Release), (299, Release), (300, Store)]
-        {
+        let classes =
+            StatusClasses::new(&[(Range(500, 501), Release), (Class(2), Release)]).unwrap();
+        for (status, expected) in [
+            (499, Store),
+            (500, Release),
+            (501, Release),
+            (502, Unknown),
+            (200, Release),
+            (299, Release),
+            (300, Store),
+        ] {
             assert_eq!(class(&classes, status), expected, "{status}");
         }
     }
@@ -328,27 +413,47 @@ mod tests {
         let conflict = |lists: &[_]| StatusClasses::new(lists).unwrap_err();
         assert_eq!(
             conflict(&[(Exact(404), Store), (Exact(404), Release)]),
-            StatusConflict { status: 404, first: Store, second: Release }
+            StatusConflict {
+                status: 404,
+                first: Store,
+                second: Release
+            }
         );
         assert_eq!(
             conflict(&[(Range(400, 410), Store), (Range(410, 420), Unknown)]),
-            StatusConflict { status: 410, first: Store, second: Unknown }
+            StatusConflict {
+                status: 410,
+                first: Store,
+                second: Unknown
+            }
         );
         assert_eq!(
             conflict(&[(Class(5), Store), (Class(5), Unknown)]),
-            StatusConflict { status: 500, first: Store, second: Unknown }
+            StatusConflict {
+                status: 500,
+                first: Store,
+                second: Unknown
+            }
         );
     }
 
     #[test]
     fn status_may_repeat_in_one_list() {
-        let classes = StatusClasses::new(&[(Exact(404), Release), (Exact(404), Release), (Range(400, 410), Release)]);
+        let classes = StatusClasses::new(&[
+            (Exact(404), Release),
+            (Exact(404), Release),
+            (Range(400, 410), Release),
+        ]);
         assert_eq!(class(&classes.unwrap(), 404), Release);
     }
 
     #[test]
     fn more_specific_pattern_resolves_conflict() {
-        let mut lists = [(Range(404, 404), Release), (Range(400, 404), Store), (Exact(404), Unknown)];
+        let mut lists = [
+            (Range(404, 404), Release),
+            (Range(400, 404), Store),
+            (Exact(404), Unknown),
+        ];
         for _ in 0..lists.len() {
             lists.rotate_left(1);
             assert_eq!(class(&StatusClasses::new(&lists).unwrap(), 404), Unknown);
@@ -359,10 +464,17 @@ mod tests {
     fn stripe_preset() {
         let classes = StatusClasses::from(Preset::Stripe);
         for status in 200..=599 {
-            let expected = if [401, 403, 409, 429].contains(&status) { Release } else { Store };
+            let expected = if [401, 403, 409, 429].contains(&status) {
+                Release
+            } else {
+                Store
+            };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Store);
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
+            Store
+        );
     }
 
     #[test]
@@ -376,22 +488,32 @@ mod tests {
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()), Unknown);
+        assert_eq!(
+            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
+            Unknown
+        );
     }
 
     #[test]
     fn webhook_preset() {
         let classes = StatusClasses::from(Preset::Webhook);
         for status in 100..=999 {
-            assert_eq!(class(&classes, status), if status / 100 == 2 { Store } else { Release }, "{status}");
+            assert_eq!(
+                class(&classes, status),
+                if status / 100 == 2 { Store } else { Release },
+                "{status}"
+            );
         }
     }
 
     #[test]
     fn patterns_round_trip_and_invalid_ones_are_refused() {
-        for (text, pattern) in
-            [("404", Exact(404)), ("4xx", Class(4)), ("411-415", Range(411, 415)), ("404-404", Range(404, 404))]
-        {
+        for (text, pattern) in [
+            ("404", Exact(404)),
+            ("4xx", Class(4)),
+            ("411-415", Range(411, 415)),
+            ("404-404", Range(404, 404)),
+        ] {
             assert_eq!(text.parse(), Ok(pattern));
             assert_eq!(pattern.to_string(), text);
         }

@@ -17,7 +17,8 @@ use crate::idempotency::{
     },
 };
 
-/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a [`Claim`].
+/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a
+/// [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimRequest {
     /// See [`Claim::id`].
@@ -41,14 +42,27 @@ pub struct ClaimRequest {
 }
 
 impl ClaimRequest {
-    /// Creates a claim attempt. `token` must never have been used before. See also [`Claim::previous`].
+    /// Creates a claim attempt. `token` must never have been used before. See also
+    /// [`Claim::previous`].
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
-        let Self { id, fingerprint, caller, ref route, started_at, lease, retention, window, ref details } = *self;
+        let Self {
+            id,
+            fingerprint,
+            caller,
+            ref route,
+            started_at,
+            lease,
+            retention,
+            window,
+            ref details,
+        } = *self;
         // A retry may omit headers, so fill in missing details from the record that it takes over.
         let details = match (details, &previous) {
             (Some(details), Some(previous)) => {
                 let earlier = previous.details.clone().unwrap_or_default();
-                Some(Arc::new(details.inheriting(&earlier, previous.first_attempt().started_at.0)))
+                Some(Arc::new(
+                    details.inheriting(&earlier, previous.first_attempt().started_at.0),
+                ))
             }
             (details, _) => details.clone(),
         };
@@ -79,7 +93,8 @@ impl ClaimRequest {
     }
 }
 
-/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final outcome.
+/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final
+/// outcome.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     /// The ID of the record to claim.
@@ -98,12 +113,13 @@ pub struct Claim {
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
-    /// For a `request-hash` key, the retention of the completed record. Other states keep `retention`, so that neither
-    /// a long execution nor an unknown outcome expires early.
+    /// For a `request-hash` key, the retention of the completed record. Other states keep
+    /// `retention`, so that neither a long execution nor an unknown outcome expires early.
     pub window: Option<Duration>,
     /// See [`Record::details`].
     pub details: Option<Arc<RequestDetails>>,
-    /// The unknown-outcome record that this claim replaces. It is restored if the claim is released.
+    /// The unknown-outcome record that this claim replaces. It is restored if the claim is
+    /// released.
     pub previous: Option<Box<Record>>,
 }
 
@@ -119,7 +135,10 @@ impl Claim {
             started_at: self.started_at,
             route: self.route.clone(),
             details: match state {
-                State::Completed(_) => self.details.as_deref().and_then(RequestDetails::after_completion),
+                State::Completed(_) => self
+                    .details
+                    .as_deref()
+                    .and_then(RequestDetails::after_completion),
                 State::Claimed | State::Unknown { .. } => self.details.clone(),
             },
             state,
@@ -136,12 +155,16 @@ impl Claim {
         Write::Renew(self.record(State::Claimed))
     }
 
-    /// Returns the write that ends the claim by storing the response, releasing the key or marking the outcome unknown.
+    /// Returns the write that ends the claim by storing the response, releasing the key or marking
+    /// the outcome unknown.
     pub fn finish(&self, disposition: Disposition) -> Write {
         match disposition {
             Disposition::Complete(response) => {
                 let retention = self.window.unwrap_or(self.retention);
-                Write::Complete(Record { retention, ..self.record(State::Completed(response)) })
+                Write::Complete(Record {
+                    retention,
+                    ..self.record(State::Completed(response))
+                })
             }
             Disposition::Release => self.release(),
             Disposition::Unknown { reason, response } => {
@@ -150,8 +173,8 @@ impl Claim {
         }
     }
 
-    /// Returns the write that releases a claim whose request was not executed. If the claim replaced a record with an
-    /// unknown outcome, the write restores that record.
+    /// Returns the write that releases a claim whose request was not executed. If the claim
+    /// replaced a record with an unknown outcome, the write restores that record.
     pub fn release(&self) -> Write {
         match &self.previous {
             None => Write::Delete,
@@ -178,8 +201,8 @@ pub enum Disposition {
 
 /// A public identifier of a claim, which does not reveal its token.
 ///
-/// A record ID stays the same when a key is released and executed again. An operator's verdict is about one attempt,
-/// so it must not be applied to a later attempt whose outcome is also unknown.
+/// A record ID stays the same when a key is released and executed again. An operator's verdict is
+/// about one attempt, so it must not be applied to a later attempt whose outcome is also unknown.
 ///
 /// The prefix of its text form keeps a spreadsheet from converting it to a number or a date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
@@ -200,11 +223,15 @@ impl Attempt {
         let mut digest = Digest::new("oncegate/attempt/v1");
         digest.part(&token.0);
         let [a, b, c, d, e, f, g, h, ..] = digest.finish();
-        Self { started_at, token_hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]) }
+        Self {
+            started_at,
+            token_hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+        }
     }
 
-    /// Returns whether both attempts have the same start time. Unlike equality, this still holds after resolving a
-    /// record has replaced its token. It relies on wall clocks, so use it only for reporting.
+    /// Returns whether both attempts have the same start time. Unlike equality, this still holds
+    /// after resolving a record has replaced its token. It relies on wall clocks, so use it only
+    /// for reporting.
     pub(crate) fn is_same_request(self, other: Self) -> bool {
         self.started_at == other.started_at
     }
@@ -214,10 +241,20 @@ impl FromStr for Attempt {
     type Err = InvalidAttempt;
 
     fn from_str(text: &str) -> Result<Self, InvalidAttempt> {
-        let (time, hash) = text.strip_prefix("at_").and_then(|rest| rest.split_once('_')).ok_or(InvalidAttempt)?;
+        let (time, hash) = text
+            .strip_prefix("at_")
+            .and_then(|rest| rest.split_once('_'))
+            .ok_or(InvalidAttempt)?;
         let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| InvalidAttempt);
-        let attempt = Self { started_at: WallMillis(number(time)?), token_hash: number(hash)? };
-        if attempt.to_string() == text { Ok(attempt) } else { Err(InvalidAttempt) }
+        let attempt = Self {
+            started_at: WallMillis(number(time)?),
+            token_hash: number(hash)?,
+        };
+        if attempt.to_string() == text {
+            Ok(attempt)
+        } else {
+            Err(InvalidAttempt)
+        }
     }
 }
 
@@ -229,12 +266,25 @@ mod tests {
     #[test]
     fn window_shortens_only_the_retention_of_a_completed_record() {
         let window = Duration::from_secs(5);
-        let claim = Claim { window: Some(window), ..samples::claim(1, &samples::policy()) };
-        let response = StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
+        let claim = Claim {
+            window: Some(window),
+            ..samples::claim(1, &samples::policy())
+        };
+        let response = StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::NotLoaded,
+        };
         for (write, retention) in [
             (claim.acquire(), claim.retention),
             (claim.renew(), claim.retention),
-            (claim.finish(Disposition::Unknown { reason: UnknownReason::Shutdown, response: None }), claim.retention),
+            (
+                claim.finish(Disposition::Unknown {
+                    reason: UnknownReason::Shutdown,
+                    response: None,
+                }),
+                claim.retention,
+            ),
             (claim.finish(Disposition::Complete(response)), window),
         ] {
             assert_eq!(write.record().unwrap().retention, retention, "{write:?}");
@@ -243,10 +293,19 @@ mod tests {
 
     #[test]
     fn attempt_has_one_text_form() {
-        let attempt = Attempt { started_at: WallMillis(0x1a), token_hash: 0xb };
+        let attempt = Attempt {
+            started_at: WallMillis(0x1a),
+            token_hash: 0xb,
+        };
         assert_eq!(attempt.to_string(), "at_1a_000000000000000b");
         assert_eq!("at_1a_000000000000000b".parse(), Ok(attempt));
-        for text in ["", "at_1a", "at_1a_b", "at_1A_000000000000000b", "at_+1a_000000000000000b"] {
+        for text in [
+            "",
+            "at_1a",
+            "at_1a_b",
+            "at_1A_000000000000000b",
+            "at_+1a_000000000000000b",
+        ] {
             assert_eq!(text.parse::<Attempt>(), Err(InvalidAttempt), "{text}");
         }
     }

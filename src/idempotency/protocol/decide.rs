@@ -1,6 +1,7 @@
 //! The idempotency rules, as pure functions whose results the proxy carries out.
 //!
-//! - [`admit`] decides whether a request is protected. Other modules share its header tests, such as [`is_grpc`].
+//! - [`admit`] decides whether a request is protected. Other modules share its header tests, such
+//!   as [`is_grpc`].
 //! - [`on_existing`] handles a request whose key already has a record.
 //! - [`on_outcome`] maps the result of the upstream call to a change of the record.
 //! - [`StoreFailure`] classifies a claim attempt that failed in the store.
@@ -42,7 +43,8 @@ pub enum Admission {
     Protect(IdempotencyKey),
     /// Reject the request.
     Reject(Rejection),
-    /// Forward the request unprotected, in shadow mode. Contains the key or rejection that enforce mode would produce.
+    /// Forward the request unprotected, in shadow mode. Contains the key or rejection that enforce
+    /// mode would produce.
     Shadow(Result<IdempotencyKey, Rejection>),
     /// The key depends on the body. Call [`admit`] again with the body.
     NeedsBody,
@@ -57,7 +59,8 @@ pub enum PassthroughReason {
     Method,
     /// A CORS preflight (Fetch §3.2.2), which browsers send without credentials or custom headers.
     Preflight,
-    /// A gRPC request. gRPC streams its bodies and reports the outcome in trailers, so it is not supported.
+    /// A gRPC request. gRPC streams its bodies and reports the outcome in trailers, so it is not
+    /// supported.
     Grpc,
     /// The request has no key and the route does not require one.
     NoKey,
@@ -73,43 +76,53 @@ pub(crate) fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>
         Mode::Shadow => match admit_enforcing(policy, head, body) {
             Admission::Protect(key) => Admission::Shadow(Ok(key)),
             Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
-            admission @ (Admission::Passthrough(_) | Admission::Shadow(_) | Admission::NeedsBody) => admission,
+            admission @ (Admission::Passthrough(_)
+            | Admission::Shadow(_)
+            | Admission::NeedsBody) => admission,
         },
     }
 }
 
 fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-    let RequestHead { method, headers, .. } = *head;
+    let RequestHead {
+        method, headers, ..
+    } = *head;
     if !policy.has_method(method) {
         return Admission::Passthrough(PassthroughReason::Method);
     }
     if is_preflight(method, headers) {
         return Admission::Passthrough(PassthroughReason::Preflight);
     }
-    // Headers listed in `Connection` are not forwarded. Check this first, so that the code below never relies on a
-    // header that the upstream will not receive.
+    // Headers listed in `Connection` are not forwarded. Check this first, so that the code below
+    // never relies on a header that the upstream will not receive.
     if connection_lists(headers, |name| is_essential_header(policy, name)) {
         return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
     }
     let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
-    // With two `Content-Type` headers the upstream could use either, so the meaning of the body is ambiguous.
+    // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
+    // ambiguous.
     if headers.get_all(header::CONTENT_TYPE).iter().count() > 1
         && (policy.key.required || lookup != Ok(KeyLookup::Absent))
     {
-        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http("more than one Content-Type header")));
+        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http(
+            "more than one Content-Type header",
+        )));
     }
     if is_grpc(headers) {
         return if policy.key.required {
             Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc))
         } else if policy.key.has_body_field() {
             // An upstream that ignores `Content-Type` could find a key in the body.
-            Admission::Reject(Rejection::KeyInvalid(KeyError::Unreadable(ExtractError::OtherFormat)))
+            Admission::Reject(Rejection::KeyInvalid(KeyError::Unreadable(
+                ExtractError::OtherFormat,
+            )))
         } else {
             Admission::Passthrough(PassthroughReason::Grpc)
         };
     }
     match lookup {
-        // This covers caller headers that are not listed in `scope`, which matter only if the request has a key.
+        // This covers caller headers that are not listed in `scope`, which matter only if the
+        // request has a key.
         Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
             Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
         }
@@ -128,20 +141,26 @@ pub(crate) fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
         && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// Returns whether the content type is unambiguously gRPC (`application/grpc`, `application/grpc+proto`,
-/// `application/grpc-web` and so on).
+/// Returns whether the content type is unambiguously gRPC (`application/grpc`,
+/// `application/grpc+proto`, `application/grpc-web` and so on).
 ///
-/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce from them (RFC 9110
-/// §5.3).
+/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce
+/// from them (RFC 9110 §5.3).
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     const PREFIX: &[u8] = b"application/grpc";
     let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
-    let (Some(value), None) = (lines.next(), lines.next()) else { return false };
+    let (Some(value), None) = (lines.next(), lines.next()) else {
+        return false;
+    };
     let value = value.as_bytes().trim_ascii_start();
-    value.get(..PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(PREFIX)) && !value.contains(&b',')
+    value
+        .get(..PREFIX.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+        && !value.contains(&b',')
 }
 
-/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are passed in lowercase.
+/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are
+/// passed in lowercase.
 ///
 /// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
 pub(crate) fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
@@ -152,35 +171,50 @@ pub(crate) fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> 
     })
 }
 
-/// Returns whether the header `name` affects the key, caller, fingerprint, routing or framing. A client must not be
-/// able to strip such a header by declaring it hop-by-hop.
+/// Returns whether the header `name` affects the key, caller, fingerprint, routing or framing. A
+/// client must not be able to strip such a header by declaring it hop-by-hop.
 fn is_essential_header(policy: &Policy, name: &str) -> bool {
-    const ALWAYS: [&str; 5] = ["host", "content-length", "transfer-encoding", "content-type", "content-encoding"];
+    const ALWAYS: [&str; 5] = [
+        "host",
+        "content-length",
+        "transfer-encoding",
+        "content-type",
+        "content-encoding",
+    ];
     policy.key.headers().any(|header| header.as_str() == name)
         || ALWAYS.contains(&name)
         || is_method_override(name)
-        || policy.fingerprint.headers.iter().any(|listed| listed.as_str() == name)
+        || policy
+            .fingerprint
+            .headers
+            .iter()
+            .any(|listed| listed.as_str() == name)
         || policy.scope.sources.iter().any(|source| match source {
-            ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => header.as_str() == name,
+            ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => {
+                header.as_str() == name
+            }
             ScopeSource::Cookie(_) => name == "cookie",
             ScopeSource::Jwt(_) => name == "authorization",
             ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
         })
 }
 
-/// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the caller without
-/// reaching the upstream.
+/// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the
+/// caller without reaching the upstream.
 fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
     connection_lists(headers, |name| {
         headers.contains_key(name)
-            && name.parse::<http::HeaderName>().is_ok_and(|name| is_caller_header(&policy.scope, &name))
+            && name
+                .parse::<http::HeaderName>()
+                .is_ok_and(|name| is_caller_header(&policy.scope, &name))
     })
 }
 
 /// The next step after a claim attempt conflicts with the current record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Take over the record with this precondition. Its outcome is unknown, and the route allows executing again.
+    /// Take over the record with this precondition. Its outcome is unknown, and the route allows
+    /// executing again.
     TryClaim(Expect),
     /// Wait for the execution in progress (`in_flight = "wait"`).
     Wait,
@@ -188,22 +222,28 @@ pub enum Decision {
     Replay(StoredResponse),
     /// Reject the request.
     Reject(Rejection),
-    /// The lease expired and the route does not allow executing again. Mark the record unknown, then reject the
-    /// request.
+    /// The lease expired and the route does not allow executing again. Mark the record unknown,
+    /// then reject the request.
     MarkUnknown,
     /// The outcome is unknown. Query the upstream with the route's probe.
     Probe {
-        /// How long the outcome has been unknown, or `None` unless `probe.settle` has passed. Until then the upstream
-        /// may still be processing the request, so a "not executed" result cannot be trusted.
+        /// How long the outcome has been unknown, or `None` unless `probe.settle` has passed. Until
+        /// then the upstream may still be processing the request, so a "not executed" result cannot
+        /// be trusted.
         unknown_for: Option<Duration>,
     },
 }
 
 /// Decides the next step for a request that found another request's record.
 ///
-/// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's state matters only
-/// if both match, except with `outcome = "webhook"`.
-pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint, current: &StoredRecord) -> Decision {
+/// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's
+/// state matters only if both match, except with `outcome = "webhook"`.
+pub fn on_existing(
+    policy: &Policy,
+    caller: CallerTag,
+    fingerprint: Fingerprint,
+    current: &StoredRecord,
+) -> Decision {
     let record = &current.record;
     if (record.caller != caller || record.fingerprint != fingerprint)
         && let Some(decision) = on_differing_webhook(policy, current)
@@ -219,38 +259,54 @@ pub fn on_existing(policy: &Policy, caller: CallerTag, fingerprint: Fingerprint,
     match &record.state {
         State::Completed(response) => match response.body {
             // The status is `None` if an operator resolved the record without a response.
-            StoredBody::Full { .. } if response.status.is_some() => Decision::Replay(response.clone()),
+            StoredBody::Full { .. } if response.status.is_some() => {
+                Decision::Replay(response.clone())
+            }
             StoredBody::Full { .. } | StoredBody::NotStored(_) | StoredBody::NotLoaded => {
-                Decision::Reject(Rejection::ResponseNotStored { original_status: response.status })
+                Decision::Reject(Rejection::ResponseNotStored {
+                    original_status: response.status,
+                })
             }
         },
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
         State::Claimed | State::Unknown { .. } => match &policy.unknown {
             OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown,
-            OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown { since: Some(record.started_at) }),
+            OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown {
+                since: Some(record.started_at),
+            }),
             OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
-            // Do not mark an expired lease as unknown here: that write would restart the `probe.settle` period.
+            // Do not mark an expired lease as unknown here: that write would restart the
+            // `probe.settle` period.
             OnUnknown::Probe(plan) => {
-                let has_settled = |time: &Duration| plan.settle.is_some_and(|settle| *time >= settle);
-                Decision::Probe { unknown_for: current.unknown_for().filter(has_settled) }
+                let has_settled =
+                    |time: &Duration| plan.settle.is_some_and(|settle| *time >= settle);
+                Decision::Probe {
+                    unknown_for: current.unknown_for().filter(has_settled),
+                }
             }
         },
     }
 }
 
-/// Handles a webhook delivery whose caller or fingerprint differs from that of the record. Returns `None` if the
-/// difference must be rejected as usual, as on other routes or once the upstream has responded to the earlier delivery.
+/// Handles a webhook delivery whose caller or fingerprint differs from that of the record. Returns
+/// `None` if the difference must be rejected as usual, as on other routes or once the upstream has
+/// responded to the earlier delivery.
 ///
-/// Until then the earlier delivery may be forged, and must not block the real one. Nothing is replayed here.
+/// Until then the earlier delivery may be forged, and must not block the real one. Nothing is
+/// replayed here.
 fn on_differing_webhook(policy: &Policy, current: &StoredRecord) -> Option<Decision> {
     let record = &current.record;
     match &record.state {
-        State::Completed(_) | State::Unknown { response: Some(_), .. } => None,
+        State::Completed(_)
+        | State::Unknown {
+            response: Some(_), ..
+        } => None,
         State::Claimed | State::Unknown { .. } if !policy.outcome.is_webhook() => None,
-        State::Claimed if !current.is_outcome_unknown() => Some(on_in_flight(policy, record.started_at)),
-        State::Claimed | State::Unknown { .. } => {
-            (policy.unknown == OnUnknown::Retry).then_some(Decision::TryClaim(Expect::OutcomeUnknown(record.token)))
+        State::Claimed if !current.is_outcome_unknown() => {
+            Some(on_in_flight(policy, record.started_at))
         }
+        State::Claimed | State::Unknown { .. } => (policy.unknown == OnUnknown::Retry)
+            .then_some(Decision::TryClaim(Expect::OutcomeUnknown(record.token))),
     }
 }
 
@@ -274,21 +330,30 @@ pub enum LocalExecution {
 }
 
 impl Decision {
-    /// Adjusts how a duplicate is handled while this instance is still executing the original request, whose lease may
-    /// have expired during a store outage.
+    /// Adjusts how a duplicate is handled while this instance is still executing the original
+    /// request, whose lease may have expired during a store outage.
     ///
-    /// The duplicate never takes over the original's claim. If the original only has to store its result, it is
-    /// reported as in progress rather than unknown.
+    /// The duplicate never takes over the original's claim. If the original only has to store its
+    /// result, it is reported as in progress rather than unknown.
     #[must_use]
-    pub fn with_local_execution(self, policy: &Policy, current: &StoredRecord, local: LocalExecution) -> Self {
+    pub fn with_local_execution(
+        self,
+        policy: &Policy,
+        current: &StoredRecord,
+        local: LocalExecution,
+    ) -> Self {
         let is_in_progress = match &self {
             Self::TryClaim(_) => true,
-            Self::MarkUnknown | Self::Probe { .. } | Self::Reject(Rejection::OutcomeUnknown { .. }) => {
-                local == LocalExecution::Persisting
-            }
+            Self::MarkUnknown
+            | Self::Probe { .. }
+            | Self::Reject(Rejection::OutcomeUnknown { .. }) => local == LocalExecution::Persisting,
             Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
-        if is_in_progress { on_in_flight(policy, current.record.started_at) } else { self }
+        if is_in_progress {
+            on_in_flight(policy, current.record.started_at)
+        } else {
+            self
+        }
     }
 }
 
@@ -301,8 +366,8 @@ pub enum Outcome<'a> {
         status: StatusCode,
         /// All response headers, including those that are not stored.
         headers: &'a HeaderMap,
-        /// The complete body without content coding, for `outcome.release_if` and `outcome.unknown_if`. `None` if they
-        /// do not read it, or if it is unreadable.
+        /// The complete body without content coding, for `outcome.release_if` and
+        /// `outcome.unknown_if`. `None` if they do not read it, or if it is unreadable.
         content: Option<&'a [u8]>,
         /// The storable part of the response, with the same status.
         response: StoredResponse,
@@ -315,40 +380,81 @@ pub enum Outcome<'a> {
 
 /// Decides how to record the outcome of executing `request`.
 ///
-/// A response is classified by its status, even if its body is too large, streamed or incomplete. If that status is
-/// stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash redirect can override it.
+/// A response is classified by its status, even if its body is too large, streamed or incomplete.
+/// If that status is stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash
+/// redirect can override it.
 pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Disposition {
     let (status, headers, content, response) = match outcome {
         Outcome::NotSent => return Disposition::Release,
-        Outcome::Lost(reason) => return Disposition::Unknown { reason, response: None },
-        Outcome::Responded { status, headers, content, response } => (status, headers, content, response),
+        Outcome::Lost(reason) => {
+            return Disposition::Unknown {
+                reason,
+                response: None,
+            };
+        }
+        Outcome::Responded {
+            status,
+            headers,
+            content,
+            response,
+        } => (status, headers, content, response),
     };
     let class = match policy.outcome.class(status, headers) {
         StatusClass::Store => class_by_conditions(policy, headers, content)
-            .or_else(|| is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release))
+            .or_else(|| {
+                is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
+            })
             .unwrap_or(StatusClass::Store),
         class @ (StatusClass::Release | StatusClass::Unknown) => class,
     };
     match class {
         StatusClass::Store => Disposition::Complete(response),
         StatusClass::Release => Disposition::Release,
-        StatusClass::Unknown => {
-            Disposition::Unknown { reason: UnknownReason::UpstreamStatus(status), response: Some(response) }
-        }
+        StatusClass::Unknown => Disposition::Unknown {
+            reason: UnknownReason::UpstreamStatus(status),
+            response: Some(response),
+        },
     }
 }
 
-/// Returns the class of a response that matches `outcome.release_if` or `outcome.unknown_if`. A condition with a value
-/// is more specific than one without. Among equals, the class that cannot cause a duplicate wins.
-fn class_by_conditions(policy: &Policy, headers: &HeaderMap, content: Option<&[u8]>) -> Option<StatusClass> {
+/// Returns the class of a response that matches `outcome.release_if` or `outcome.unknown_if`. A
+/// condition with a value is more specific than one without. Among equals, the class that cannot
+/// cause a duplicate wins.
+fn class_by_conditions(
+    policy: &Policy,
+    headers: &HeaderMap,
+    content: Option<&[u8]>,
+) -> Option<StatusClass> {
     let matches = |condition: &&Condition| {
         // `content` is already decoded, so it is read without `Content-Encoding`.
-        let content_type = || headers.get(header::CONTENT_TYPE).map(|value| (header::CONTENT_TYPE, value.clone()));
-        let headers = if condition.field.reads_body() { &HeaderMap::from_iter(content_type()) } else { headers };
-        condition.holds(&Message { headers, query: "", body: content.unwrap_or_default() }) == Ok(true)
+        let content_type = || {
+            headers
+                .get(header::CONTENT_TYPE)
+                .map(|value| (header::CONTENT_TYPE, value.clone()))
+        };
+        let headers = if condition.field.reads_body() {
+            &HeaderMap::from_iter(content_type())
+        } else {
+            headers
+        };
+        condition.holds(&Message {
+            headers,
+            query: "",
+            body: content.unwrap_or_default(),
+        }) == Ok(true)
     };
-    let unknown = policy.unknown_if.iter().filter(matches).map(|condition| condition.value.is_some()).max();
-    if unknown != Some(true) && policy.release_if.iter().any(|condition| matches(&condition)) {
+    let unknown = policy
+        .unknown_if
+        .iter()
+        .filter(matches)
+        .map(|condition| condition.value.is_some())
+        .max();
+    if unknown != Some(true)
+        && policy
+            .release_if
+            .iter()
+            .any(|condition| matches(&condition))
+    {
         return Some(StatusClass::Release);
     }
     unknown.map(|_| StatusClass::Unknown)
@@ -357,11 +463,14 @@ fn class_by_conditions(policy: &Policy, headers: &HeaderMap, content: Option<&[u
 /// A store failure, classified by its effect on a claim attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreFailure {
-    /// Nothing was sent, because the store cannot be reached. It showed no record, and no quarantine is running.
+    /// Nothing was sent, because the store cannot be reached. It showed no record, and no
+    /// quarantine is running.
     Unreachable,
-    /// No claim was created, for any other reason. For example, the store is full, read-only or overloaded.
+    /// No claim was created, for any other reason. For example, the store is full, read-only or
+    /// overloaded.
     Refused,
-    /// The claim was written, but the store may have lost an earlier record of the key. It must be released unused.
+    /// The claim was written, but the store may have lost an earlier record of the key. It must be
+    /// released unused.
     UnsafeClaim,
     /// The claim may or may not have been written.
     Indeterminate,
@@ -378,7 +487,9 @@ impl StoreFailure {
         match self {
             Self::MemoryLimit => Rejection::Overloaded(Overload::BodyMemory),
             Self::Unreadable => Rejection::OutcomeUnknown { since: None },
-            Self::Unreachable | Self::Refused | Self::UnsafeClaim | Self::Indeterminate => Rejection::StoreUnavailable,
+            Self::Unreachable | Self::Refused | Self::UnsafeClaim | Self::Indeterminate => {
+                Rejection::StoreUnavailable
+            }
         }
     }
 }

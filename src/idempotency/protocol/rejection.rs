@@ -1,7 +1,7 @@
 //! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
 //!
-//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style `error` member that
-//! the proxy and the admin API both add to a problem's JSON body.
+//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style
+//! `error` member that the proxy and the admin API both add to a problem's JSON body.
 
 use std::time::Duration;
 
@@ -18,7 +18,8 @@ pub enum Rejection {
     KeyMissing,
     /// The key is invalid or ambiguous, or the body that may contain it cannot be parsed.
     KeyInvalid(KeyError),
-    /// The request has none of the credentials listed in `scope`, and the route does not accept it as anonymous.
+    /// The request has none of the credentials listed in `scope`, and the route does not accept it
+    /// as anonymous.
     CallerUnknown,
     /// The route requires a verified JWT, and the request has no acceptable one.
     #[strum(serialize = "caller-unknown")]
@@ -75,8 +76,8 @@ pub enum TokenRejection {
 /// The way in which a request is malformed or ambiguous.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidRequest {
-    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing header or a fingerprinted
-    /// header.
+    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing
+    /// header or a fingerprinted header.
     HopByHopAbuse,
     /// A header or cookie listed in `scope` appears more than once.
     DuplicateCredential,
@@ -86,7 +87,8 @@ pub enum InvalidRequest {
     Grpc,
     /// The body is truncated or its framing is invalid.
     BodyBroken,
-    /// The target, authority or framing is not valid HTTP. The message never includes data from the client.
+    /// The target, authority or framing is not valid HTTP. The message never includes data from the
+    /// client.
     Http(&'static str),
 }
 
@@ -103,27 +105,29 @@ pub enum Overload {
     NewKeys,
     /// The request matches no route, and the rest of the store is reserved for requests that do.
     StoreSpace,
-    /// The key was claimed several times, but each time too little of the lease was left to send the request.
+    /// The key was claimed several times, but each time too little of the lease was left to send
+    /// the request.
     StaleClaims,
 }
 
 impl Rejection {
-    /// Returns the name used in logs and metrics, which matches the problem type sent to the client.
+    /// Returns the name used in logs and metrics, which matches the problem type sent to the
+    /// client.
     pub fn label(&self) -> &'static str {
         self.into()
     }
 }
 
-/// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age itself, clamped between
-/// 1 and 30.
+/// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age
+/// itself, clamped between 1 and 30.
 pub(crate) fn retry_after(age: Duration) -> u64 {
     age.as_secs().clamp(1, 30)
 }
 
 /// The `error` member of a problem response.
 ///
-/// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors). stripe-node treats any
-/// JSON body without this member as a success, whatever its status.
+/// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors).
+/// stripe-node treats any JSON body without this member as a success, whatever its status.
 #[derive(Serialize)]
 pub(crate) struct SdkError<'a> {
     #[serde(rename = "type")]
@@ -146,6 +150,10 @@ pub(crate) enum SdkCategory {
 
 impl From<StatusCode> for SdkCategory {
     fn from(status: StatusCode) -> Self {
-        if status.is_server_error() { Self::Api } else { Self::InvalidRequest }
+        if status.is_server_error() {
+            Self::Api
+        } else {
+            Self::InvalidRequest
+        }
     }
 }

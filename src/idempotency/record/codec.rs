@@ -1,6 +1,7 @@
 //! The binary record format.
 //!
-//! A record starts with a fixed-size header, so that a backend can evaluate a condition without decoding the rest:
+//! A record starts with a fixed-size header, so that a backend can evaluate a condition without
+//! decoding the rest:
 //!
 //! ```text
 //! 0..1      the oldest format version that can read the record
@@ -19,12 +20,13 @@
 //! if U      unknown reason, then 0, or 1 and a response
 //! ```
 //!
-//! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a full body, its bytes
-//! and trailers. Fixed-size integers are big-endian; lengths and counts are LEB128. Each plain record has exactly one
-//! representation. The time of the last write is not encoded: each backend tracks it separately.
+//! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a
+//! full body, its bytes and trailers. Fixed-size integers are big-endian; lengths and counts are
+//! LEB128. Each plain record has exactly one representation. The time of the last write is not
+//! encoded: each backend tracks it separately.
 //!
-//! The format is frozen. A later release may append fields to the request details, which this one keeps without reading
-//! them. Any other change needs a higher first byte. See `docs/upgrading.md`.
+//! The format is frozen. A later release may append fields to the request details, which this one
+//! keeps without reading them. Any other change needs a higher first byte. See `docs/upgrading.md`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -46,13 +48,15 @@ use crate::idempotency::{
     protocol::swap::{Header, RecordPhase},
 };
 
-/// The format version that this build writes, and the highest that it reads. `write.lua` repeats it.
+/// The format version that this build writes, and the highest that it reads. `write.lua` repeats
+/// it.
 pub(crate) const VERSION: u8 = 1;
 
 /// Length in bytes of the fixed header, which a store may read without decoding the rest.
 pub const HEADER_LEN: usize = 123;
 
-/// A prefix length that is sufficient for [`decode_summary`], even with the longest encrypted references.
+/// A prefix length that is sufficient for [`decode_summary`], even with the longest encrypted
+/// references.
 pub(crate) const SUMMARY_LEN: usize = 4096;
 
 /// The room that [`SUMMARY_LEN`] leaves for [`RequestDetails::later_fields`], in bytes.
@@ -69,11 +73,12 @@ pub(crate) const ID_PREFIX_LEN: usize = 16;
 /// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
 pub(crate) const MAX_MILLIS: u64 = 1 << 48;
 
-/// The retention of a copied record whose header is invalid. Its expiry is not known, so it stays until it is released.
+/// The retention of a copied record whose header is invalid. Its expiry is not known, so it stays
+/// until it is released.
 pub(crate) const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
 
-/// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it: HTTP/1.1 is limited to
-/// 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
+/// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it:
+/// HTTP/1.1 is limited to 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
 const MAX_HEADERS: usize = 8192;
 
 /// An error from decoding a record.
@@ -89,17 +94,20 @@ pub enum DecodeError {
     #[error("the record was written for a different record ID")]
     WrongId,
     /// The response is encrypted with a key that is not configured.
-    #[error("the stored response is encrypted with key {0}, which is not listed in store.encryption_key")]
+    #[error(
+        "the stored response is encrypted with key {0}, which is not listed in store.encryption_key"
+    )]
     MissingKey(KeyId),
     /// The encrypted response failed authentication.
     #[error(
-        "cannot decrypt the stored response with key {0}: the record was modified or written for a different record ID"
+        "cannot decrypt the stored response with key {0}: the record was modified or written for a \
+         different record ID"
     )]
     DecryptionFailed(KeyId),
     /// The response is in plaintext, but the configuration requires encryption.
     #[error(
-        "the stored response is not encrypted, but store.encryption_key is set (add an empty string to the end of \
-         that list to accept unencrypted records)"
+        "the stored response is not encrypted, but store.encryption_key is set (add an empty \
+         string to the end of that list to accept unencrypted records)"
     )]
     NotEncrypted,
 }
@@ -138,14 +146,22 @@ pub(crate) fn id_prefix(id: &RecordId) -> &[u8] {
 /// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
 pub(crate) fn millis(duration: Duration) -> u64 {
     let rounded_up = duration.as_nanos().div_ceil(1_000_000);
-    u64::try_from(rounded_up).unwrap_or(MAX_MILLIS).clamp(1, MAX_MILLIS)
+    u64::try_from(rounded_up)
+        .unwrap_or(MAX_MILLIS)
+        .clamp(1, MAX_MILLIS)
 }
 
 /// Encodes `record` for storage under `id`.
 pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
-    let details = record.details.as_deref().map(encode_details).unwrap_or_default();
+    let details = record
+        .details
+        .as_deref()
+        .map(encode_details)
+        .unwrap_or_default();
     // The constants allow for the route name and the length prefixes.
-    let response_len = record.state.response().map_or(0, |response| response.size() + 4 * response.headers.len() + 32);
+    let response_len = record.state.response().map_or(0, |response| {
+        response.size() + 4 * response.headers.len() + 32
+    });
     let mut out = Vec::with_capacity(HEADER_LEN + 64 + details.len() + response_len);
     out.push(VERSION);
     out.push(match record.state {
@@ -175,7 +191,8 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
 
 /// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
 ///
-/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input length.
+/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
+/// length.
 ///
 /// # Errors
 /// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
@@ -184,46 +201,95 @@ pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
     if Encoding::of(bytes) != Some(Encoding::Plain) {
         return Err(INVALID_ENCODING);
     }
-    let response = if reader.has_response(kind)? { Some(reader.response()?) } else { None };
+    let response = if reader.has_response(kind)? {
+        Some(reader.response()?)
+    } else {
+        None
+    };
     if reader.rest.has_remaining() {
         return Err(TRAILING_BYTES);
     }
-    Ok(Record { state: build_state(kind, response)?, ..record })
+    Ok(Record {
+        state: build_state(kind, response)?,
+        ..record
+    })
 }
 
-/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as [`StoredBody::NotLoaded`].
+/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as
+/// [`StoredBody::NotLoaded`].
 ///
 /// # Errors
-/// Fails if the bytes before the response are invalid. Also fails if the record's state has no response: `prefix` must
-/// come from a longer value, and without a response the remaining bytes indicate corruption.
-pub(crate) fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+/// Fails if the bytes before the response are invalid. Also fails if the record's state has no
+/// response: `prefix` must come from a longer value, and without a response the remaining bytes
+/// indicate corruption.
+pub(crate) fn decode_without_response(
+    id: &RecordId,
+    prefix: &Bytes,
+) -> Result<Record, DecodeError> {
     let (record, kind, mut reader) = decode_metadata(id, prefix)?;
     if !reader.has_response(kind)? {
         return Err(TRAILING_BYTES);
     }
-    let response = StoredResponse { status: None, headers: Vec::new(), body: StoredBody::NotLoaded };
-    Ok(Record { state: build_state(kind, Some(response))?, ..record })
+    let response = StoredResponse {
+        status: None,
+        headers: Vec::new(),
+        body: StoredBody::NotLoaded,
+    };
+    Ok(Record {
+        state: build_state(kind, Some(response))?,
+        ..record
+    })
 }
 
-/// Returns the offset of the response in a record of any encoding, or `None` if the record has no response.
+/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
+/// response.
 ///
 /// # Errors
 /// Fails if the bytes before the response are invalid.
 pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
     let (_, kind, mut reader) = decode_metadata(id, bytes)?;
-    Ok(reader.has_response(kind)?.then(|| bytes.len() - reader.rest.len()))
+    Ok(reader
+        .has_response(kind)?
+        .then(|| bytes.len() - reader.rest.len()))
 }
 
-/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt references.
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
+/// references.
 ///
 /// `idle` is the time since the record's last write.
 ///
 /// # Errors
 /// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
-pub(crate) fn decode_summary(id: &RecordId, bytes: &Bytes, idle: Duration) -> Result<RecordSummary, DecodeError> {
-    let (Record { lease, retention, started_at, route, token, caller, details, .. }, state, _) =
-        decode_metadata(id, bytes)?;
-    Ok(RecordSummary { state, lease, retention, started_at, route, token, caller, details, idle })
+pub(crate) fn decode_summary(
+    id: &RecordId,
+    bytes: &Bytes,
+    idle: Duration,
+) -> Result<RecordSummary, DecodeError> {
+    let (
+        Record {
+            lease,
+            retention,
+            started_at,
+            route,
+            token,
+            caller,
+            details,
+            ..
+        },
+        state,
+        _,
+    ) = decode_metadata(id, bytes)?;
+    Ok(RecordSummary {
+        state,
+        lease,
+        retention,
+        started_at,
+        route,
+        token,
+        caller,
+        details,
+        idle,
+    })
 }
 
 fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {
@@ -257,33 +323,67 @@ pub(crate) fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, Decod
         millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
         _ => Err(DecodeError::Corrupt("duration out of range")),
     };
-    let header = Header { phase, token, lease: duration()?, retention: duration()? };
-    if fields.starts_with(id_prefix(id)) { Ok(header) } else { Err(DecodeError::WrongId) }
+    let header = Header {
+        phase,
+        token,
+        lease: duration()?,
+        retention: duration()?,
+    };
+    if fields.starts_with(id_prefix(id)) {
+        Ok(header)
+    } else {
+        Err(DecodeError::WrongId)
+    }
 }
 
-/// Decodes the fields before the response. Returns the record with `State::Claimed` as a placeholder, the kind of its
-/// actual state, and a reader for the remaining bytes.
-fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Record, StateKind, Reader), DecodeError> {
-    let Header { phase, token, lease, retention } = decode_header(id, bytes)?;
-    let mut reader = Reader { rest: bytes.slice(FINGERPRINT_OFFSET..) };
+/// Decodes the fields before the response. Returns the record with `State::Claimed` as a
+/// placeholder, the kind of its actual state, and a reader for the remaining bytes.
+fn decode_metadata(
+    id: &RecordId,
+    bytes: &Bytes,
+) -> Result<(Record, StateKind, Reader), DecodeError> {
+    let Header {
+        phase,
+        token,
+        lease,
+        retention,
+    } = decode_header(id, bytes)?;
+    let mut reader = Reader {
+        rest: bytes.slice(FINGERPRINT_OFFSET..),
+    };
     let fingerprint = Fingerprint(reader.array()?);
     let caller = CallerTag(reader.array()?);
     let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
     Encoding::from_repr(reader.byte()?).ok_or(INVALID_ENCODING)?;
     let route = reader.bytes()?;
-    let route = std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
+    let route =
+        std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
     let route = RouteName::from(route);
-    let details = reader.optional()?.map(decode_details).transpose()?.map(Arc::new);
+    let details = reader
+        .optional()?
+        .map(decode_details)
+        .transpose()?
+        .map(Arc::new);
     let kind = match phase {
         RecordPhase::Completed => StateKind::Completed,
         RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
         // Of these, `decode_header` returns only `Running`.
-        RecordPhase::Absent | RecordPhase::Released | RecordPhase::Running | RecordPhase::LeaseExpired => {
-            StateKind::Claimed
-        }
+        RecordPhase::Absent
+        | RecordPhase::Released
+        | RecordPhase::Running
+        | RecordPhase::LeaseExpired => StateKind::Claimed,
     };
-    let record =
-        Record { token, fingerprint, caller, lease, retention, started_at, route, details, state: State::Claimed };
+    let record = Record {
+        token,
+        fingerprint,
+        caller,
+        lease,
+        retention,
+        started_at,
+        route,
+        details,
+        state: State::Claimed,
+    };
     Ok((record, kind, reader))
 }
 
@@ -322,7 +422,12 @@ fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
 }
 
 fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
-    out.extend_from_slice(&response.status.map_or(0, |status| status.as_u16()).to_be_bytes());
+    out.extend_from_slice(
+        &response
+            .status
+            .map_or(0, |status| status.as_u16())
+            .to_be_bytes(),
+    );
     put_headers(out, &response.headers);
     match &response.body {
         StoredBody::Full { bytes, trailers } => {
@@ -332,7 +437,8 @@ fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
         }
         StoredBody::NotStored(NotStored::TooLarge) => out.push(BODY_TOO_LARGE),
         StoredBody::NotStored(NotStored::Streamed) => out.push(BODY_STREAMED),
-        // `NotLoaded` should never be written. If it is, it must not decode as a replayable response.
+        // `NotLoaded` should never be written. If it is, it must not decode as a replayable
+        // response.
         StoredBody::NotStored(NotStored::Broken) | StoredBody::NotLoaded => out.push(BODY_BROKEN),
         StoredBody::NotStored(NotStored::Resolved) => out.push(BODY_RESOLVED),
     }
@@ -406,14 +512,17 @@ impl Reader {
 
     /// Like `bytes`, where an empty value stands for `None`.
     fn optional(&mut self) -> Result<Option<Bytes>, DecodeError> {
-        self.bytes().map(|bytes| (!bytes.is_empty()).then_some(bytes))
+        self.bytes()
+            .map(|bytes| (!bytes.is_empty()).then_some(bytes))
     }
 
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
         match u16::from_be_bytes(self.array()?) {
             0 => Ok(None),
             code if code < 200 => Err(DecodeError::Corrupt("status below 200")),
-            code => StatusCode::from_u16(code).map(Some).map_err(|_| DecodeError::Corrupt("status out of range")),
+            code => StatusCode::from_u16(code)
+                .map(Some)
+                .map_err(|_| DecodeError::Corrupt("status out of range")),
         }
     }
 
@@ -421,19 +530,24 @@ impl Reader {
         match self.byte()? {
             REASON_RESPONSE_LOST => Ok(UnknownReason::ResponseLost),
             REASON_UPSTREAM_TIMEOUT => Ok(UnknownReason::UpstreamTimeout),
-            REASON_UPSTREAM_STATUS => {
-                self.status()?.map(UnknownReason::UpstreamStatus).ok_or(DecodeError::Corrupt("missing upstream status"))
-            }
+            REASON_UPSTREAM_STATUS => self
+                .status()?
+                .map(UnknownReason::UpstreamStatus)
+                .ok_or(DecodeError::Corrupt("missing upstream status")),
             REASON_LEASE_EXPIRED => Ok(UnknownReason::LeaseExpired),
             REASON_SHUTDOWN => Ok(UnknownReason::Shutdown),
             REASON_INTERNAL_ERROR => Ok(UnknownReason::InternalError),
-            _ => Err(DecodeError::Corrupt("invalid reason for an unknown outcome")),
+            _ => Err(DecodeError::Corrupt(
+                "invalid reason for an unknown outcome",
+            )),
         }
     }
 
     /// Returns whether a response follows. Only an unknown outcome has a flag byte for this.
     fn has_response(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
-        let StateKind::Unknown(_) = kind else { return Ok(kind == StateKind::Completed) };
+        let StateKind::Unknown(_) = kind else {
+            return Ok(kind == StateKind::Completed);
+        };
         match self.byte()? {
             0 => Ok(false),
             1 => Ok(true),
@@ -445,18 +559,25 @@ impl Reader {
         let status = self.status()?;
         let headers = self.headers()?;
         let body = match self.byte()? {
-            BODY_FULL => StoredBody::Full { bytes: self.bytes()?, trailers: self.headers()? },
+            BODY_FULL => StoredBody::Full {
+                bytes: self.bytes()?,
+                trailers: self.headers()?,
+            },
             BODY_TOO_LARGE => StoredBody::NotStored(NotStored::TooLarge),
             BODY_STREAMED => StoredBody::NotStored(NotStored::Streamed),
             BODY_BROKEN => StoredBody::NotStored(NotStored::Broken),
             BODY_RESOLVED => StoredBody::NotStored(NotStored::Resolved),
             _ => return Err(DecodeError::Corrupt("invalid body kind")),
         };
-        Ok(StoredResponse { status, headers, body })
+        Ok(StoredResponse {
+            status,
+            headers,
+            body,
+        })
     }
 
-    /// Reads headers or trailers. They are validated like network input, so that an attacker with write access to the
-    /// store cannot inject a line break into a replay.
+    /// Reads headers or trailers. They are validated like network input, so that an attacker with
+    /// write access to the store cannot inject a line break into a replay.
     fn headers(&mut self) -> Result<HeaderList, DecodeError> {
         // Each header takes at least three bytes. Check the count before allocating for it.
         let count = self.length()?;
@@ -492,15 +613,39 @@ const REFERENCES_ENCRYPTED: u8 = 1;
 /// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ flag │ references │ later fields
 /// ```
 ///
-/// Each part before the flag has a length prefix, and is empty if the value is absent. The flag says whether the
-/// references are encrypted. They have a length prefix too, as do the source and the value of each plain one.
+/// Each part before the flag has a length prefix, and is empty if the value is absent. The flag
+/// says whether the references are encrypted. They have a length prefix too, as do the source and
+/// the value of each plain one.
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
     let mut out = Vec::with_capacity(128);
-    put_bytes(&mut out, details.method.as_ref().map_or("", Method::as_str).as_bytes());
-    put_bytes(&mut out, details.request_id.as_deref().unwrap_or_default().as_bytes());
+    put_bytes(
+        &mut out,
+        details
+            .method
+            .as_ref()
+            .map_or("", Method::as_str)
+            .as_bytes(),
+    );
+    put_bytes(
+        &mut out,
+        details.request_id.as_deref().unwrap_or_default().as_bytes(),
+    );
     put_bytes(&mut out, details.trace_id.as_slice().as_flattened());
-    put_bytes(&mut out, &details.stamp.map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat()).unwrap_or_default());
-    put_bytes(&mut out, details.first_started_at.map(u64::to_be_bytes).as_slice().as_flattened());
+    put_bytes(
+        &mut out,
+        &details
+            .stamp
+            .map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat())
+            .unwrap_or_default(),
+    );
+    put_bytes(
+        &mut out,
+        details
+            .first_started_at
+            .map(u64::to_be_bytes)
+            .as_slice()
+            .as_flattened(),
+    );
     let (flag, references) = match &details.references {
         References::Plain(references) => (REFERENCES_PLAIN, &encode_references(references)),
         References::Encrypted(bytes) => (REFERENCES_ENCRYPTED, bytes),
@@ -513,12 +658,23 @@ fn encode_details(details: &RequestDetails) -> Vec<u8> {
 
 fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     let mut reader = Reader { rest: bytes };
-    let method = reader.optional()?.map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)).transpose()?;
+    let method = reader
+        .optional()?
+        .map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS))
+        .transpose()?;
     let request_id = reader.optional()?.map(|bytes| text(&bytes)).transpose()?;
     let trace_id = reader.optional()?.as_deref().map(exact).transpose()?;
     let stamp = reader.optional()?.as_deref().map(exact::<20>).transpose()?;
-    let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp { uuid, field_hash: [a, b, c, d] });
-    let first_started_at = reader.optional()?.as_deref().map(exact).transpose()?.map(u64::from_be_bytes);
+    let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp {
+        uuid,
+        field_hash: [a, b, c, d],
+    });
+    let first_started_at = reader
+        .optional()?
+        .as_deref()
+        .map(exact)
+        .transpose()?
+        .map(u64::from_be_bytes);
     let references = match reader.byte()? {
         REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
         REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
@@ -528,7 +684,15 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
         return Err(INVALID_DETAILS);
     }
     let later_fields = reader.rest.to_vec();
-    Ok(RequestDetails { method, request_id, trace_id, references, stamp, first_started_at, later_fields })
+    Ok(RequestDetails {
+        method,
+        request_id,
+        trace_id,
+        references,
+        stamp,
+        first_started_at,
+        later_fields,
+    })
 }
 
 fn exact<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {
@@ -550,7 +714,10 @@ pub(crate) fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeEr
         if references.len() == MAX_REFERENCES {
             return Err(INVALID_DETAILS);
         }
-        references.push(Reference { source: text(&reader.bytes()?)?, value: text(&reader.bytes()?)? });
+        references.push(Reference {
+            source: text(&reader.bytes()?)?,
+            value: text(&reader.bytes()?)?,
+        });
     }
     Ok(references)
 }

@@ -1,7 +1,8 @@
 //! Stored responses, and the rules for which headers are replayed.
 //!
-//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`]. Their names start
-//! with [`METADATA_PREFIX`], so a later release can add some that this one does not replay.
+//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`].
+//! Their names start with [`METADATA_PREFIX`], so a later release can add some that this one does
+//! not replay.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
@@ -37,8 +38,9 @@ pub enum StoredBody {
     /// The body was not stored, so the response cannot be replayed.
     #[debug("NotStored({})", _0.label())]
     NotStored(NotStored),
-    /// A refused write returned this record, and the store did not load the response because the writer does not need
-    /// it ([`Write::needs_response`]). The status and headers are missing too. This variant is never written.
+    /// A refused write returned this record, and the store did not load the response because the
+    /// writer does not need it ([`Write::needs_response`]). The status and headers are missing too.
+    /// This variant is never written.
     ///
     /// [`Write::needs_response`]: crate::idempotency::Write::needs_response
     NotLoaded,
@@ -48,7 +50,8 @@ pub enum StoredBody {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
 #[strum(serialize_all = "kebab-case")]
 pub enum NotStored {
-    /// The body exceeded `max_response_body` or the available memory budget, or the store was short of space.
+    /// The body exceeded `max_response_body` or the available memory budget, or the store was short
+    /// of space.
     TooLarge,
     /// The body was still arriving when the outcome was stored, for example after `max_execution`.
     Streamed,
@@ -65,23 +68,28 @@ impl NotStored {
     }
 }
 
-/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying them would save
-/// little memory.
+/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying
+/// them would save little memory.
 const MAX_DETACHED_BODY: usize = 64 << 10;
 
 impl StoredResponse {
     /// Returns the total size in bytes of the headers, body and trailers.
     pub fn size(&self) -> usize {
-        let size_of =
-            |list: &HeaderList| list.iter().map(|(name, value)| name.as_str().len() + value.len()).sum::<usize>();
+        let size_of = |list: &HeaderList| {
+            list.iter()
+                .map(|(name, value)| name.as_str().len() + value.len())
+                .sum::<usize>()
+        };
         match &self.body {
-            StoredBody::Full { bytes, trailers } => size_of(&self.headers) + bytes.len() + size_of(trailers),
+            StoredBody::Full { bytes, trailers } => {
+                size_of(&self.headers) + bytes.len() + size_of(trailers)
+            }
             StoredBody::NotStored(_) | StoredBody::NotLoaded => size_of(&self.headers),
         }
     }
 
-    /// Copies header values and small bodies into their own allocations. Otherwise they would keep the connection's
-    /// entire read buffer alive.
+    /// Copies header values and small bodies into their own allocations. Otherwise they would keep
+    /// the connection's entire read buffer alive.
     pub fn detach(&mut self) {
         let copy_values = |headers: &mut HeaderList| {
             for (_, value) in headers {
@@ -114,7 +122,8 @@ pub(crate) fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> He
 
 /// Returns whether the header `name` is included in replays.
 pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
-    // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot override this list.
+    // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot
+    // override this list.
     const NEVER: [&str; 10] = [
         "connection",
         "keep-alive",
@@ -127,7 +136,9 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
         STATUS_HEADER,
         REPLAYED_HEADER,
     ];
-    if NEVER.contains(&name.as_str()) || name.as_str().starts_with(METADATA_PREFIX) || rules.drop_headers.contains(name)
+    if NEVER.contains(&name.as_str())
+        || name.as_str().starts_with(METADATA_PREFIX)
+        || rules.drop_headers.contains(name)
     {
         return false;
     }
@@ -137,8 +148,8 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
 /// Headers that start like this are never stored from the upstream and never replayed.
 const METADATA_PREFIX: &str = "oncegate.";
 
-/// The header name under which a record stores the original request's `traceparent`, so that a replay's span can link
-/// to that trace. If present, it is the first stored header.
+/// The header name under which a record stores the original request's `traceparent`, so that a
+/// replay's span can link to that trace. If present, it is the first stored header.
 pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
 
 /// Inserts [`TRACE_LINK_HEADER`] as the first header.
@@ -146,20 +157,26 @@ pub(crate) fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue)
     headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
 }
 
-/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be treated as untrusted.
+/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be
+/// treated as untrusted.
 pub(crate) fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
-    headers.first().filter(|(name, _)| name == TRACE_LINK_HEADER).map(|(_, value)| value)
+    headers
+        .first()
+        .filter(|(name, _)| name == TRACE_LINK_HEADER)
+        .map(|(_, value)| value)
 }
 
-/// The header name under which a record stores a short hash of the request body, on a route that does not compare
-/// bodies. It is used only to report replays to a request with a different body.
+/// The header name under which a record stores a short hash of the request body, on a route that
+/// does not compare bodies. It is used only to report replays to a request with a different body.
 pub(crate) const BODY_HASH_HEADER: &str = "oncegate.body-hash";
 
-/// The header name that marks a stored response whose content coding the first request did not accept. The upstream
-/// sends that coding regardless of `Accept-Encoding`, so a replay never decodes it.
+/// The header name that marks a stored response whose content coding the first request did not
+/// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
+/// decodes it.
 pub(crate) const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
 
-/// The header name under which a record stores the reason phrase, unless that is the standard one for the status.
+/// The header name under which a record stores the reason phrase, unless that is the standard one
+/// for the status.
 pub(crate) const REASON_HEADER: &str = "oncegate.reason";
 
 /// The response header that reports how a request with an idempotency key was handled.
@@ -167,7 +184,8 @@ pub(crate) const STATUS_HEADER: &str = "idempotency-status";
 /// The response header that marks a replay.
 pub(crate) const REPLAYED_HEADER: &str = "idempotent-replayed";
 
-/// Returns whether a header applies to a single response only, and would be wrong in a later replay.
+/// Returns whether a header applies to a single response only, and would be wrong in a later
+/// replay.
 fn is_per_response(name: &str) -> bool {
     const EXACT: [&str; 11] = [
         "age",
@@ -192,8 +210,8 @@ mod tests {
     use http::{HeaderMap, HeaderName, HeaderValue};
 
     use super::{
-        NotStored, StoredBody, StoredResponse, TRACE_LINK_HEADER, is_replayable, replayable_headers, set_trace_link,
-        trace_link,
+        NotStored, StoredBody, StoredResponse, TRACE_LINK_HEADER, is_replayable,
+        replayable_headers, set_trace_link, trace_link,
     };
     use crate::idempotency::policy::ReplayRules;
 
@@ -253,7 +271,11 @@ mod tests {
             "Idempotent-Replayed",
         ] {
             assert!(!replayed_by_default(header), "{header}");
-            let keep = ReplayRules { keep_headers: names(&[header]), drop_headers: Vec::new(), authorize: None };
+            let keep = ReplayRules {
+                keep_headers: names(&[header]),
+                drop_headers: Vec::new(),
+                authorize: None,
+            };
             assert!(!is_replayable(&name(header), &keep), "{header}");
         }
     }
@@ -301,7 +323,11 @@ mod tests {
 
     #[test]
     fn drop_headers_overrides_defaults() {
-        let rules = ReplayRules { keep_headers: Vec::new(), drop_headers: names(&["ETag"]), authorize: None };
+        let rules = ReplayRules {
+            keep_headers: Vec::new(),
+            drop_headers: names(&["ETag"]),
+            authorize: None,
+        };
         assert!(!is_replayable(&name("etag"), &rules));
         assert!(is_replayable(&name("location"), &rules));
     }
@@ -330,10 +356,16 @@ mod tests {
             ("link", "<1>"),
             ("x-a", ""),
         ] {
-            headers.append(name(header), HeaderValue::from_bytes(value.as_bytes()).unwrap());
+            headers.append(
+                name(header),
+                HeaderValue::from_bytes(value.as_bytes()).unwrap(),
+            );
         }
         let stored = replayable_headers(&headers, &ReplayRules::default());
-        let stored: Vec<(&str, &[u8])> = stored.iter().map(|(name, value)| (name.as_str(), value.as_bytes())).collect();
+        let stored: Vec<(&str, &[u8])> = stored
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_bytes()))
+            .collect();
         assert_eq!(
             stored,
             [
@@ -352,22 +384,34 @@ mod tests {
         let stored = StoredResponse {
             status: None,
             headers: vec![(name("location"), HeaderValue::from_static("/secret"))],
-            body: StoredBody::Full { bytes: Bytes::from_static(b"secret"), trailers: Vec::new() },
+            body: StoredBody::Full {
+                bytes: Bytes::from_static(b"secret"),
+                trailers: Vec::new(),
+            },
         };
         assert_eq!(
             format!("{stored:?}"),
             "StoredResponse { status: None, headers: 1 lines, body: 6 bytes, 0 trailers }"
         );
-        assert_eq!(format!("{:?}", StoredBody::NotStored(NotStored::Streamed)), "NotStored(streamed)");
+        assert_eq!(
+            format!("{:?}", StoredBody::NotStored(NotStored::Streamed)),
+            "NotStored(streamed)"
+        );
     }
 
     #[test]
     fn trace_link_is_never_replayed() {
         let header = HeaderName::from_static(TRACE_LINK_HEADER);
-        let rules = ReplayRules { keep_headers: vec![header.clone()], ..ReplayRules::default() };
-        assert!(!is_replayable(&header, &rules) && !is_replayable(&header, &ReplayRules::default()));
+        let rules = ReplayRules {
+            keep_headers: vec![header.clone()],
+            ..ReplayRules::default()
+        };
+        assert!(
+            !is_replayable(&header, &rules) && !is_replayable(&header, &ReplayRules::default())
+        );
         // The upstream cannot forge a trace link either.
-        let forged = HeaderMap::from_iter([(header.clone(), HeaderValue::from_static("00-forged"))]);
+        let forged =
+            HeaderMap::from_iter([(header.clone(), HeaderValue::from_static("00-forged"))]);
         assert!(replayable_headers(&forged, &rules).is_empty());
     }
 
@@ -377,7 +421,10 @@ mod tests {
         let mut lines = vec![line.clone()];
         assert_eq!(trace_link(&lines), None);
         set_trace_link(&mut lines, HeaderValue::from_static("00-trace"));
-        assert_eq!(trace_link(&lines), Some(&HeaderValue::from_static("00-trace")));
+        assert_eq!(
+            trace_link(&lines),
+            Some(&HeaderValue::from_static("00-trace"))
+        );
         lines.insert(0, line);
         assert_eq!(trace_link(&lines), None);
         assert_eq!(trace_link(&Vec::new()), None);
@@ -390,7 +437,10 @@ mod tests {
         let response = StoredResponse {
             status: None,
             headers: vec![(name("content-type"), value(0..10))],
-            body: StoredBody::Full { bytes: buffer.slice(11..16), trailers: vec![(name("x-sum"), value(17..19))] },
+            body: StoredBody::Full {
+                bytes: buffer.slice(11..16),
+                trailers: vec![(name("x-sum"), value(17..19))],
+            },
         };
         let mut detached = response.clone();
         detached.detach();

@@ -17,8 +17,9 @@ use crate::{
     idempotency::{InvalidRequest, Rejection},
 };
 
-/// Reads `upload` until it ends, exceeds `limit` or the budget, or `timeout` has passed. Discards its trailers. Unlike
-/// [`buffer_request`](super::buffer_request), this never loses data, so the request can be forwarded in any case.
+/// Reads `upload` until it ends, exceeds `limit` or the budget, or `timeout` has passed. Discards
+/// its trailers. Unlike [`buffer_request`](super::buffer_request), this never loses data, so the
+/// request can be forwarded in any case.
 ///
 /// # Errors
 /// Fails if the body is truncated.
@@ -28,8 +29,13 @@ pub(in crate::proxy) async fn peek(
     timeout: Duration,
     memory: &MemoryBudget,
 ) -> Result<Bytes, Rejection> {
-    let (mut bytes, mut reservation, deadline) = (Vec::new(), memory.reserve(), Instant::now() + timeout);
-    while upload.size_hint().lower().saturating_add(bytes.len() as u64) <= limit
+    let (mut bytes, mut reservation, deadline) =
+        (Vec::new(), memory.reserve(), Instant::now() + timeout);
+    while upload
+        .size_hint()
+        .lower()
+        .saturating_add(bytes.len() as u64)
+        <= limit
         && let Ok(Some(frame)) = timeout_at(deadline, upload.frame()).await
     {
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
@@ -50,7 +56,10 @@ pub(in crate::proxy) struct Resumed<U> {
 
 impl<U> Resumed<U> {
     pub(in crate::proxy) fn new(start: Option<Bytes>, rest: U) -> Self {
-        Self { start: start.filter(|bytes| !bytes.is_empty()), rest }
+        Self {
+            start: start.filter(|bytes| !bytes.is_empty()),
+            rest,
+        }
     }
 }
 
@@ -64,7 +73,10 @@ impl<U: Upload> http_body::Body for Resumed<U> {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match self.start.take() {
             Some(start) => Poll::Ready(Some(Ok(Frame::data(start)))),
             None => Pin::new(&mut self.rest).poll_frame(cx),
@@ -76,8 +88,16 @@ impl<U: Upload> http_body::Body for Resumed<U> {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let Some(start) = &self.start else { return self.rest.size_hint() };
-        let rest = if self.rest.is_fully_read() { Some(0) } else { self.rest.size_hint().exact() };
-        rest.map_or_else(SizeHint::new, |rest| SizeHint::with_exact(rest.saturating_add(start.len() as u64)))
+        let Some(start) = &self.start else {
+            return self.rest.size_hint();
+        };
+        let rest = if self.rest.is_fully_read() {
+            Some(0)
+        } else {
+            self.rest.size_hint().exact()
+        };
+        rest.map_or_else(SizeHint::new, |rest| {
+            SizeHint::with_exact(rest.saturating_add(start.len() as u64))
+        })
     }
 }

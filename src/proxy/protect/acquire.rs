@@ -1,7 +1,8 @@
 //! Claims a request's record, or finds that the request must be replayed or rejected.
 //!
-//! The pure state machine [`Acquire`] chooses each [`Step`]. `protect` runs it through an [`Acquirer`], which performs
-//! the step with [`RecordIo`] and reports the result to the state machine as an [`Event`].
+//! The pure state machine [`Acquire`] chooses each [`Step`]. `protect` runs it through an
+//! [`Acquirer`], which performs the step with [`RecordIo`] and reports the result to the state
+//! machine as an [`Event`].
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Expect, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult, UnknownReason, Write,
+        Expect, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult,
+        UnknownReason, Write,
         protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
         record::{FirstAttempt, Resolver},
     },
@@ -40,8 +42,8 @@ pub(super) enum Acquired {
     Bypass,
 }
 
-/// Drives the state machine for one request. The request restarts, by calling [`Self::acquire`] again, if its claim
-/// became too old to use before the request was sent.
+/// Drives the state machine for one request. The request restarts, by calling [`Self::acquire`]
+/// again, if its claim became too old to use before the request was sent.
 pub(super) struct Acquirer<'a> {
     operation: &'a Operation<'a>,
     machine: Acquire,
@@ -68,7 +70,8 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    /// Runs the state machine to a result. Dropping this future releases any claim that it has written.
+    /// Runs the state machine to a result. Dropping this future releases any claim that it has
+    /// written.
     pub(super) async fn acquire(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
         let (started, external_before) = (Instant::now(), access.timings.external());
         let result = self.run(access).await;
@@ -90,7 +93,13 @@ impl<'a> Acquirer<'a> {
     async fn run(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
         let (operation, mut event) = (self.operation, Event::Start);
         let read_started = self.last_transition;
-        let mut io = RecordIo { operation, read_started, held: None, waiter: None, probe_guard: None };
+        let mut io = RecordIo {
+            operation,
+            read_started,
+            held: None,
+            waiter: None,
+            probe_guard: None,
+        };
         let mut unknown_for = None;
         loop {
             if let Event::Found(current) = &event {
@@ -149,17 +158,24 @@ impl<'a> Acquirer<'a> {
 
     /// Returns the limit that a new execution would exceed, if any.
     fn exceeded_limit(&self) -> Option<Overload> {
-        let Operation { context: RequestContext { proxy, config, .. }, route, .. } = *self.operation;
+        let Operation {
+            context: RequestContext { proxy, config, .. },
+            route,
+            ..
+        } = *self.operation;
         let caller = self.operation.claim_request.caller;
-        if proxy.executions.is_full(&route.name, route.policy.max_executions) {
+        if proxy
+            .executions
+            .is_full(&route.name, route.policy.max_executions)
+        {
             return Some(Overload::Executions);
         }
         if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }
         let limit = config.settings.new_keys_per_caller;
-        let has_capacity =
-            self.key_quota == KeyQuota::Exempt || proxy.new_keys.has_capacity(caller, limit, Instant::now());
+        let has_capacity = self.key_quota == KeyQuota::Exempt
+            || proxy.new_keys.has_capacity(caller, limit, Instant::now());
         (!has_capacity).then_some(Overload::NewKeys)
     }
 }
@@ -173,7 +189,8 @@ struct RecordIo<'a> {
     held: Option<(Box<ClaimGuard>, Expect)>,
     /// Set by the first wait. The permit counts this request among the waiters of its route.
     waiter: Option<(Waiter<'a>, ExecutionPermit)>,
-    /// Held until the next claim or read, so that requests waiting for the probe find its result in the store.
+    /// Held until the next claim or read, so that requests waiting for the probe find its result in
+    /// the store.
     probe_guard: Option<ProbeGuard<'a>>,
 }
 
@@ -182,16 +199,24 @@ impl RecordIo<'_> {
         &self.operation.claim_request.id
     }
 
-    async fn claim(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Result<Event, Overload> {
+    async fn claim(
+        &mut self,
+        expect: Expect,
+        previous: Option<Box<Record>>,
+    ) -> Result<Event, Overload> {
         let Operation { context, route, .. } = *self.operation;
-        let claim = self.operation.claim_request.to_claim(claim::random_token(), previous);
+        let claim = self
+            .operation
+            .claim_request
+            .to_claim(claim::random_token(), previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
-        // Get the `max_executions` permit before replacing an existing record. Undoing the replacement for lack of a
-        // permit would reset the record's age.
+        // Get the `max_executions` permit before replacing an existing record. Undoing the
+        // replacement for lack of a permit would reset the record's age.
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
-        // `UnknownFor` is the precondition for replacing an unknown outcome that a probe found to be not executed.
+        // `UnknownFor` is the precondition for replacing an unknown outcome that a probe found to
+        // be not executed.
         if let Expect::UnknownFor(..) = expect {
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
@@ -200,9 +225,13 @@ impl RecordIo<'_> {
         }
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
-        // `UnsafeClaim` means that the claim was written but must not be used, because the store may have lost an
-        // earlier record of the key. Keep such a claim too, for the `Release` step that follows.
-        let is_written = matches!(event, Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim));
+        // `UnsafeClaim` means that the claim was written but must not be used, because the store
+        // may have lost an earlier record of the key. Keep such a claim too, for the `Release` step
+        // that follows.
+        let is_written = matches!(
+            event,
+            Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim)
+        );
         self.held = is_written.then_some((guard, expect));
         self.probe_guard = None;
         Ok(event)
@@ -221,7 +250,8 @@ impl RecordIo<'_> {
         }
     }
 
-    /// Asks the request in this process that holds the claim to renew it, which recreates a record that was lost.
+    /// Asks the request in this process that holds the claim to renew it, which recreates a record
+    /// that was lost.
     async fn renew_local_claim(&self) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         if let Some(holder) = proxy.in_flight.holder(self.id()) {
@@ -230,12 +260,24 @@ impl RecordIo<'_> {
         Event::Done
     }
 
-    /// Waits for the record to change. The first call only registers the waiter: the execution may have finished before
-    /// that, so the state machine must check the record once more before waiting.
-    async fn wait(&mut self, timeout: Duration, access: &mut AccessLog) -> Result<Event, ProxyError> {
-        let RequestContext { proxy, config, client, .. } = self.operation.context;
+    /// Waits for the record to change. The first call only registers the waiter: the execution may
+    /// have finished before that, so the state machine must check the record once more before
+    /// waiting.
+    async fn wait(
+        &mut self,
+        timeout: Duration,
+        access: &mut AccessLog,
+    ) -> Result<Event, ProxyError> {
+        let RequestContext {
+            proxy,
+            config,
+            client,
+            ..
+        } = self.operation.context;
         let route = self.operation.route;
-        let Some((waiter, _)) = &mut self.waiter else { return Ok(self.register_waiter()) };
+        let Some((waiter, _)) = &mut self.waiter else {
+            return Ok(self.register_waiter());
+        };
         let _gauge = GaugeGuard::increment(&config.route_metrics(route).waiting);
         let wait_started = Instant::now();
         tokio::select! {
@@ -256,11 +298,18 @@ impl RecordIo<'_> {
     fn register_waiter(&mut self) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let (route, settings) = (self.operation.route, &config.settings);
-        // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than `max_executions`.
-        let route_limit =
-            if proxy.in_flight.waiters() < settings.waiters / 2 { UNLIMITED } else { route.policy.max_executions };
+        // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than
+        // `max_executions`.
+        let route_limit = if proxy.in_flight.waiters() < settings.waiters / 2 {
+            UNLIMITED
+        } else {
+            route.policy.max_executions
+        };
         if let Some(permit) = proxy.waiting.try_acquire(&route.name, route_limit)
-            && let Some(waiter) = proxy.in_flight.add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)
+            && let Some(waiter) =
+                proxy
+                    .in_flight
+                    .add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)
         {
             self.waiter = Some((waiter, permit));
             return Event::Done;
@@ -271,9 +320,15 @@ impl RecordIo<'_> {
 
     async fn mark_expired(&self, record: &Record) -> Event {
         let Operation { context, route, .. } = *self.operation;
-        let event = self.replace_unknown(record, Write::MarkUnknown(record.with_lease_expired())).await;
+        let event = self
+            .replace_unknown(record, Write::MarkUnknown(record.with_lease_expired()))
+            .await;
         if event == Event::Done {
-            context.config.route_metrics(route).unknown.inc(UnknownReason::LeaseExpired);
+            context
+                .config
+                .route_metrics(route)
+                .unknown
+                .inc(UnknownReason::LeaseExpired);
             tracing::warn!(
                 record_id = %self.id(), route = %record.route,
                 "outcome unknown: the lease expired before an outcome was stored"
@@ -296,12 +351,26 @@ impl RecordIo<'_> {
 
     async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
         let Operation { context, route, .. } = *self.operation;
-        // As after any execution, a `request-hash` key must be free for an intentional repeat once its window is over.
-        let retention = self.operation.claim_request.window.unwrap_or(record.retention);
-        let resolved = Record { retention, ..record.resolved(claim::resolution_token(Resolver::Probe), response) };
-        let event = self.replace_unknown(record, Write::Complete(resolved)).await;
+        // As after any execution, a `request-hash` key must be free for an intentional repeat once
+        // its window is over.
+        let retention = self
+            .operation
+            .claim_request
+            .window
+            .unwrap_or(record.retention);
+        let resolved = Record {
+            retention,
+            ..record.resolved(claim::resolution_token(Resolver::Probe), response)
+        };
+        let event = self
+            .replace_unknown(record, Write::Complete(resolved))
+            .await;
         if event == Event::Done {
-            context.config.route_metrics(route).resolved.inc(ResolvedBy::Probe);
+            context
+                .config
+                .route_metrics(route)
+                .resolved
+                .inc(ResolvedBy::Probe);
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
                 "probe found that the operation was executed; stored the probe's response"
@@ -314,7 +383,15 @@ impl RecordIo<'_> {
     async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let expect = Expect::OutcomeUnknown(record.token);
-        match swap_with_retry(&proxy.store, self.id(), expect, &write, config.settings.store_timeout).await {
+        match swap_with_retry(
+            &proxy.store,
+            self.id(),
+            expect,
+            &write,
+            config.settings.store_timeout,
+        )
+        .await
+        {
             Ok(reply) if matches!(reply.swapped, SwapResult::Conflict { .. }) => Event::Conflict,
             Ok(_) => Event::Done,
             Err(error) => {
@@ -324,8 +401,8 @@ impl RecordIo<'_> {
         }
     }
 
-    /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the `Release` step and
-    /// returns the event that says why.
+    /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the
+    /// `Release` step and returns the event that says why.
     fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Result<Box<ClaimGuard>, Event> {
         let (mut guard, expect) = self.held.take().ok_or(Event::Conflict)?;
         if let Err(refusal) = self.register_claim(&mut guard, expect, key_quota) {
@@ -342,13 +419,24 @@ impl RecordIo<'_> {
         Event::Done
     }
 
-    /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first, because other
-    /// requests may have reached them while the claim was being written. The error says why it must not be executed.
-    fn register_claim(&self, guard: &mut ClaimGuard, expect: Expect, key_quota: &mut KeyQuota) -> Result<(), Event> {
-        let Operation { context: RequestContext { proxy, config, .. }, route, .. } = *self.operation;
+    /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first,
+    /// because other requests may have reached them while the claim was being written. The error
+    /// says why it must not be executed.
+    fn register_claim(
+        &self,
+        guard: &mut ClaimGuard,
+        expect: Expect,
+        key_quota: &mut KeyQuota,
+    ) -> Result<(), Event> {
+        let Operation {
+            context: RequestContext { proxy, config, .. },
+            route,
+            ..
+        } = *self.operation;
         let caller = self.operation.claim_request.caller;
         guard.ensure_permit(route).map_err(Event::LimitReached)?;
-        // Set this for a takeover too: a restart may find the record deleted, but the key is still not new.
+        // Set this for a takeover too: a restart may find the record deleted, but the key is still
+        // not new.
         let is_due = std::mem::replace(key_quota, KeyQuota::Exempt) == KeyQuota::Due;
         let kind = if expect == Expect::Absent {
             let limit = config.settings.new_keys_per_caller;
@@ -358,25 +446,49 @@ impl RecordIo<'_> {
             ClaimKind::New
         } else {
             let is_after_probe = matches!(expect, Expect::UnknownFor(..));
-            let resolver = if is_after_probe { ResolvedBy::Probe } else { ResolvedBy::Retry };
+            let resolver = if is_after_probe {
+                ResolvedBy::Probe
+            } else {
+                ResolvedBy::Retry
+            };
             config.route_metrics(route).resolved.inc(resolver);
             ClaimKind::Takeover
         };
-        // This fails if this process is already executing the key, which means that the store has lost its record.
-        if guard.register(kind) { Ok(()) } else { Err(Event::Conflict) }
+        // This fails if this process is already executing the key, which means that the store has
+        // lost its record.
+        if guard.register(kind) {
+            Ok(())
+        } else {
+            Err(Event::Conflict)
+        }
     }
 
-    /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the latest read.
+    /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the
+    /// latest read.
     fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
         // Tell the requests that wait for this request's probe that the outcome is still unknown.
-        if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) = (&rejection, self.probe_guard.take()) {
+        if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) =
+            (&rejection, self.probe_guard.take())
+        {
             probe_guard.finish_inconclusive();
         }
-        // The upstream may still be processing the first request until `probe.settle` has passed, so a probe that finds
-        // nothing cannot allow an execution before then. Tell the client how long to wait.
-        match (&rejection, self.operation.route.policy.probe().and_then(|plan| plan.settle), unknown_for) {
+        // The upstream may still be processing the first request until `probe.settle` has passed,
+        // so a probe that finds nothing cannot allow an execution before then. Tell the client how
+        // long to wait.
+        match (
+            &rejection,
+            self.operation
+                .route
+                .policy
+                .probe()
+                .and_then(|plan| plan.settle),
+            unknown_for,
+        ) {
             (Rejection::OutcomeUnknown { .. }, Some(settle), Some(time)) if time < settle => {
-                ProxyError::Settling(rejection, settle.saturating_sub(time + self.read_started.elapsed()))
+                ProxyError::Settling(
+                    rejection,
+                    settle.saturating_sub(time + self.read_started.elapsed()),
+                )
             }
             _ => rejection.into(),
         }
@@ -406,9 +518,21 @@ mod tests {
             request_hash: None,
         };
         let winner = claim::tests::written(&fixture).await;
-        let mut io = RecordIo { operation, read_started: BootTime::now(), held: None, waiter: None, probe_guard: None };
-        assert!(matches!(io.claim(Expect::Absent, None).await, Ok(Event::Found(Some(_)))));
-        assert_eq!(io.take_claim(&mut KeyQuota::Due).err(), Some(Event::Conflict));
+        let mut io = RecordIo {
+            operation,
+            read_started: BootTime::now(),
+            held: None,
+            waiter: None,
+            probe_guard: None,
+        };
+        assert!(matches!(
+            io.claim(Expect::Absent, None).await,
+            Ok(Event::Found(Some(_)))
+        ));
+        assert_eq!(
+            io.take_claim(&mut KeyQuota::Due).err(),
+            Some(Event::Conflict)
+        );
         assert_eq!(io.release().await, Event::Done);
         assert_eq!(io.renew_local_claim().await, Event::Done);
         let running = winner.claim().record(State::Claimed);

@@ -1,5 +1,5 @@
-//! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize` and `forward-auth`
-//! share this mechanism, and probes use the same credentials.
+//! Sends a bodiless request to the upstream to check a client's credentials. `replay.authorize` and
+//! `forward-auth` share this mechanism, and probes use the same credentials.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use tokio::time::timeout;
 use crate::{
     BoxError,
     idempotency::{
-        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers, policy::AuthorizeRequest,
+        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
+        policy::AuthorizeRequest,
     },
     proxy::{
         body::{self, Reservation, ResponseBuffer},
@@ -58,11 +59,19 @@ pub(crate) struct AuthResponse {
 impl AuthResponse {
     /// Converts a response that rejects the client's credentials into the reply for that client.
     pub(super) fn into_denial(self, context: &RequestContext) -> Reply {
-        let Self { mut head, body, reservation } = self;
+        let Self {
+            mut head,
+            body,
+            reservation,
+        } = self;
         reply::strip_idempotency_headers(&mut head.headers);
         let body = reservation.attach_to(body);
         let response = reply::buffered(head, body, &Vec::new(), &context.inbound.parts.method);
-        Reply { response, status: IdempotencyStatus::NotExecuted, outcome: RequestOutcome::Denied }
+        Reply {
+            response,
+            status: IdempotencyStatus::NotExecuted,
+            outcome: RequestOutcome::Denied,
+        }
     }
 }
 
@@ -72,14 +81,23 @@ pub(super) fn build(
     policy: &Policy,
     endpoint: &AuthorizeRequest,
 ) -> Result<request::Parts, AuthError> {
-    let RequestContext { proxy, config, inbound, .. } = context;
+    let RequestContext {
+        proxy,
+        config,
+        inbound,
+        ..
+    } = context;
     with_credentials(&inbound.parts, policy, endpoint)
-        .and_then(|head| inbound.rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected).ok())
+        .and_then(|head| {
+            inbound
+                .rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected)
+                .ok()
+        })
         .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
 }
 
-/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and forwarding headers of
-/// `client`. Returns `None` if the credentials make the target too long.
+/// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and
+/// forwarding headers of `client`. Returns `None` if the credentials make the target too long.
 pub(super) fn with_credentials(
     client: &request::Parts,
     policy: &Policy,
@@ -88,16 +106,19 @@ pub(super) fn with_credentials(
     let mut head = client.clone();
     head.method = endpoint.method.clone();
     let query = client.uri.query().unwrap_or_default();
-    head.uri = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query).parse().ok()?;
+    head.uri = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query)
+        .parse()
+        .ok()?;
     let credentials = caller::credential_headers(policy, &head.headers);
-    let is_included =
-        |name: &HeaderName| *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name);
+    let is_included = |name: &HeaderName| {
+        *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name)
+    };
     head.headers = filter_headers(&head.headers, is_included);
     Some(head)
 }
 
-/// Sends the request and waits up to `response_timeout`. Buffers up to `limit` bytes of the response body if
-/// `needs_body` accepts the status, and discards the body otherwise.
+/// Sends the request and waits up to `response_timeout`. Buffers up to `limit` bytes of the
+/// response body if `needs_body` accepts the status, and discards the body otherwise.
 ///
 /// # Errors
 /// Fails if there is no final response, or if a needed body is truncated or too large.
@@ -110,9 +131,14 @@ pub(super) async fn send(
 ) -> Result<AuthResponse, AuthError> {
     let upstream = &context.config.upstream;
     let call = async {
-        let permit = upstream.acquire_permit(context.config.permit_share(route)).await.ok_or(AuthError::Overloaded)?;
+        let permit = upstream
+            .acquire_permit(context.config.permit_share(route))
+            .await
+            .ok_or(AuthError::Overloaded)?;
         let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response = passthrough::send(upstream, Some(&permit), request).await.map_err(AuthError::failed)?;
+        let response = passthrough::send(upstream, Some(&permit), request)
+            .await
+            .map_err(AuthError::failed)?;
         let limit = needs_body(response.status()).then_some(limit);
         read(context, response, limit).await
     };
@@ -130,20 +156,37 @@ async fn read(
 ) -> Result<AuthResponse, AuthError> {
     let (head, body) = response.into_parts();
     if head.status < StatusCode::OK {
-        return Err(AuthError::failed(format!("unexpected informational status {}", head.status.as_u16())));
+        return Err(AuthError::failed(format!(
+            "unexpected informational status {}",
+            head.status.as_u16()
+        )));
     }
     let memory = &context.proxy.memory;
     let Some(limit) = limit else {
         drop(
-            timeout(DRAIN_TIMEOUT, ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory).read_to_end(DRAIN_TIMEOUT)).await,
+            timeout(
+                DRAIN_TIMEOUT,
+                ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory).read_to_end(DRAIN_TIMEOUT),
+            )
+            .await,
         );
-        return Ok(AuthResponse { head, body: Bytes::new(), reservation: memory.reserve() });
+        return Ok(AuthResponse {
+            head,
+            body: Bytes::new(),
+            reservation: memory.reserve(),
+        });
     };
     let stall_timeout = context.config.upstream.settings().response_timeout;
     let mut buffer = ResponseBuffer::new(body, limit, memory);
     match buffer.read_to_end(stall_timeout).await {
-        Ok(()) => Ok(AuthResponse { head, body: buffer.take_bytes(), reservation: buffer.reservation }),
+        Ok(()) => Ok(AuthResponse {
+            head,
+            body: buffer.take_bytes(),
+            reservation: buffer.reservation,
+        }),
         Err(NotStored::Broken) => Err(AuthError::failed("response body was truncated")),
-        Err(_) => Err(AuthError::failed(format!("response body exceeds {limit} bytes or limits.body_memory"))),
+        Err(_) => Err(AuthError::failed(format!(
+            "response body exceeds {limit} bytes or limits.body_memory"
+        ))),
     }
 }

@@ -1,10 +1,11 @@
 //! [`ClaimGuard`], the owner of a claim from before it is written until its outcome is stored.
 //!
-//! A claim is the exclusive right to execute one operation. However its request ends, including by cancellation or
-//! panic, dropping the guard leaves the record in a safe state.
+//! A claim is the exclusive right to execute one operation. However its request ends, including by
+//! cancellation or panic, dropping the guard leaves the record in a safe state.
 //!
-//! A *delayed write* is a store write that was never acknowledged. It may still be applied, even after the claim was
-//! released, and would then recreate the claim. This file also generates the random tokens that identify claims.
+//! A *delayed write* is a store write that was never acknowledged. It may still be applied, even
+//! after the claim was released, and would then recreate the claim. This file also generates the
+//! random tokens that identify claims.
 
 mod lease;
 mod persist;
@@ -25,10 +26,13 @@ use self::{
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
     idempotency::{
-        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason, Write,
-        protocol::acquire::Event, record::Resolver,
+        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
+        Write, protocol::acquire::Event, record::Resolver,
     },
-    proxy::{Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus, request::RequestContext},
+    proxy::{
+        Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus,
+        request::RequestContext,
+    },
     routes::Route,
     runtime::boot_time::BootTime,
     store::{
@@ -38,11 +42,13 @@ use crate::{
     telemetry::metrics::{RouteEvent, RouteMetrics},
 };
 
-/// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of in-flight executions.
+/// Owns a claim, its lease, its `max_executions` permit and its entry in this process's table of
+/// in-flight executions.
 ///
-/// The normal sequence is [`write`](Self::write), [`register`](Self::register), [`dispatch`](Self::dispatch) and
-/// [`finish`](Self::finish). Dropping the guard before `dispatch` releases the claim, or restores the record that it
-/// took over. Dropping it between `dispatch` and the end of `finish` stores an unknown outcome.
+/// The normal sequence is [`write`](Self::write), [`register`](Self::register),
+/// [`dispatch`](Self::dispatch) and [`finish`](Self::finish). Dropping the guard before `dispatch`
+/// releases the claim, or restores the record that it took over. Dropping it between `dispatch` and
+/// the end of `finish` stores an unknown outcome.
 pub(super) struct ClaimGuard {
     proxy: Arc<Proxy>,
     route_metrics: Arc<RouteMetrics>,
@@ -53,7 +59,8 @@ pub(super) struct ClaimGuard {
     permit: Option<ExecutionPermit>,
     /// Whether the claim is in the store, or a delayed write could still put it there.
     needs_cleanup: bool,
-    /// Whether the request may have been executed. Atomic because renewals borrow the guard during the upstream call.
+    /// Whether the request may have been executed. Atomic because renewals borrow the guard during
+    /// the upstream call.
     is_dispatched: AtomicBool,
 }
 
@@ -77,14 +84,20 @@ impl ClaimGuard {
         &self.claim
     }
 
-    /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`] if it is now held.
+    /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`]
+    /// if it is now held.
     pub(super) async fn write(&mut self, expect: Expect) -> Event {
-        // Set this first: if the request is cancelled during the swap, the claim may still be written.
+        // Set this first: if the request is cancelled during the swap, the claim may still be
+        // written.
         self.needs_cleanup = true;
         match self.swap(expect, &self.claim.acquire()).await {
-            Ok(RetriedSwap { swapped, delayed_write }) => {
+            Ok(RetriedSwap {
+                swapped,
+                delayed_write,
+            }) => {
                 let event = Event::from_claim(&self.claim, swapped);
-                // Even after a conflict, a delayed copy of a resent write could still create the claim.
+                // Even after a conflict, a delayed copy of a resent write could still create the
+                // claim.
                 self.needs_cleanup = event == Event::Done || delayed_write;
                 if delayed_write {
                     self.lease.set_delayed_write();
@@ -93,8 +106,12 @@ impl ClaimGuard {
             }
             Err(error) => {
                 log_failed_claim(&self.claim, &error);
-                // `UnsafeClaim`: the claim was written but must not be used, as the store may have lost a prior record.
-                self.needs_cleanup = matches!(error.failure(), StoreFailure::Indeterminate | StoreFailure::UnsafeClaim);
+                // `UnsafeClaim`: the claim was written but must not be used, as the store may have
+                // lost a prior record.
+                self.needs_cleanup = matches!(
+                    error.failure(),
+                    StoreFailure::Indeterminate | StoreFailure::UnsafeClaim
+                );
                 // The error does not show whether an earlier attempt is still in transit.
                 if self.needs_cleanup {
                     self.lease.set_delayed_write();
@@ -107,7 +124,10 @@ impl ClaimGuard {
     /// Acquires a `max_executions` permit, unless the guard has one.
     pub(super) fn ensure_permit(&mut self, route: &Route) -> Result<(), Overload> {
         if self.permit.is_none() {
-            let permit = self.proxy.executions.try_acquire(&route.name, route.policy.max_executions);
+            let permit = self
+                .proxy
+                .executions
+                .try_acquire(&route.name, route.policy.max_executions);
             self.permit = Some(permit.ok_or(Overload::Executions)?);
         }
         Ok(())
@@ -118,7 +138,8 @@ impl ClaimGuard {
         self.permit.take()
     }
 
-    /// Adds the in-flight entry. Returns `false` if another execution in this process holds the key.
+    /// Adds the in-flight entry. Returns `false` if another execution in this process holds the
+    /// key.
     pub(super) fn register(&mut self, kind: ClaimKind) -> bool {
         self.in_flight = self.proxy.in_flight.register(self.claim.id, kind);
         self.in_flight.is_some()
@@ -127,15 +148,32 @@ impl ClaimGuard {
     /// Renews the lease until `work` completes.
     pub(super) async fn renew_during<T>(&self, work: Pin<&mut impl Future<Output = T>>) -> T {
         // An unregistered claim cannot be dispatched, so it needs no renewal.
-        let Some(in_flight) = &self.in_flight else { return work.await };
-        let Self { proxy, claim, lease, route_metrics, .. } = self;
-        Renewer { store: &proxy.store, claim, lease, route_metrics, in_flight }.renew_during(work).await
+        let Some(in_flight) = &self.in_flight else {
+            return work.await;
+        };
+        let Self {
+            proxy,
+            claim,
+            lease,
+            route_metrics,
+            ..
+        } = self;
+        Renewer {
+            store: &proxy.store,
+            claim,
+            lease,
+            route_metrics,
+            in_flight,
+        }
+        .renew_during(work)
+        .await
     }
 
-    /// Returns whether enough of the lease remains to send the request. If so, marks the request as possibly executed.
+    /// Returns whether enough of the lease remains to send the request. If so, marks the request as
+    /// possibly executed.
     ///
-    /// Call this after connection checkout, just before each send. Checkout can be slow, and an expired claim may
-    /// have been taken over by another request.
+    /// Call this after connection checkout, just before each send. Checkout can be slow, and an
+    /// expired claim may have been taken over by another request.
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
         // Never reset the flag: a refused second attempt does not undo the first dispatch.
@@ -143,31 +181,36 @@ impl ClaimGuard {
         may_send
     }
 
-    /// Releases a claim that was never dispatched. Unlike dropping the guard, this waits for the store, so that an
-    /// immediate retry finds the key free.
+    /// Releases a claim that was never dispatched. Unlike dropping the guard, this waits for the
+    /// store, so that an immediate retry finds the key free.
     pub(super) async fn release(mut self: Box<Self>) {
         // Other requests may use the permit while this one waits for the store.
         self.permit = None;
-        let released = self.swap(Expect::HeldBy(self.claim.token), &self.claim.release()).await;
+        let released = self
+            .swap(Expect::HeldBy(self.claim.token), &self.claim.release())
+            .await;
         self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
     }
 
-    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried in the background,
-    /// where it continues to hold the response's memory `reservation`.
+    /// Stores the outcome and returns the `Idempotency-Status` to report. A failed write is retried
+    /// in the background, where it continues to hold the response's memory `reservation`.
     pub(super) async fn finish(
         mut self: Box<Self>,
         disposition: Disposition,
         reservation: Option<Arc<Reservation>>,
     ) -> IdempotencyStatus {
         let (if_stored, otherwise) = match disposition {
-            Disposition::Complete(_) => (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded),
+            Disposition::Complete(_) => {
+                (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded)
+            }
             Disposition::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
             Disposition::Unknown { reason, .. } => {
                 self.route_metrics.unknown.inc(reason);
                 (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
             }
         };
-        // Tell duplicates in this process before the write, because a release may delete the record.
+        // Tell duplicates in this process before the write, because a release may delete the
+        // record.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
@@ -194,7 +237,8 @@ impl ClaimGuard {
         if is_stored { if_stored } else { otherwise }
     }
 
-    /// Returns whether the outcome `write` took effect, and reports a record that was missing or replaced.
+    /// Returns whether the outcome `write` took effect, and reports a record that was missing or
+    /// replaced.
     fn check_stored(&self, write: &Write, reply: RetriedSwap) -> bool {
         match reply.swapped {
             SwapResult::Applied => true,
@@ -212,17 +256,27 @@ impl ClaimGuard {
         }
     }
 
-    /// Retries `write` in a background task. The key stays in the in-flight table until that task ends, so that
-    /// `store_down = "bypass"` does not forward a duplicate request.
+    /// Retries `write` in a background task. The key stays in the in-flight table until that task
+    /// ends, so that `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
         let already_reserved = reservation.as_deref().map_or(0, Reservation::bytes);
-        let overhead = self.proxy.memory.reserve_for_retry(write.response_size().saturating_sub(already_reserved));
+        let overhead = self
+            .proxy
+            .memory
+            .reserve_for_retry(write.response_size().saturating_sub(already_reserved));
         let guards = (reservation, overhead, self.in_flight.take());
         persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {
-        swap_with_retry(&self.proxy.store, &self.claim.id, expect, write, self.store_timeout).await
+        swap_with_retry(
+            &self.proxy.store,
+            &self.claim.id,
+            expect,
+            write,
+            self.store_timeout,
+        )
+        .await
     }
 }
 
@@ -234,7 +288,13 @@ impl Drop for ClaimGuard {
         if *self.is_dispatched.get_mut() {
             let reason = UnknownReason::InternalError;
             self.route_metrics.unknown.inc(reason);
-            self.persist_in_background(self.claim.finish(Disposition::Unknown { reason, response: None }), None);
+            self.persist_in_background(
+                self.claim.finish(Disposition::Unknown {
+                    reason,
+                    response: None,
+                }),
+                None,
+            );
         } else {
             release_in_background(&self.proxy, self.claim.clone());
         }
@@ -265,8 +325,8 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
 /// # Panics
 /// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
 pub(crate) fn random_token() -> ClaimToken {
-    // Read from the OS on every call. With buffered randomness, two VMs cloned from one snapshot would generate the
-    // same tokens, and each would treat the other's claims as its own.
+    // Read from the OS on every call. With buffered randomness, two VMs cloned from one snapshot
+    // would generate the same tokens, and each would treat the other's claims as its own.
     let mut token = [0; 16];
     getrandom::fill(&mut token).expect("the OS provides random bytes");
     ClaimToken(token)
@@ -311,7 +371,14 @@ pub(super) mod tests {
 
     async fn state(fixture: &Fixture) -> Option<State> {
         let id = samples::claim(1, &fixture.route().policy).id;
-        fixture.context.proxy.store.read(&id).await.unwrap().map(|stored| stored.record.state)
+        fixture
+            .context
+            .proxy
+            .store
+            .read(&id)
+            .await
+            .unwrap()
+            .map(|stored| stored.record.state)
     }
 
     #[tokio::test]
@@ -319,7 +386,10 @@ pub(super) mod tests {
         let fixture = Fixture::new(head()).await;
         let guard = Box::new(written(&fixture).await);
         assert!(!guard.renew_during(pin!(async { guard.dispatch() })).await);
-        assert_eq!(guard.finish(Disposition::Release, None).await, IdempotencyStatus::Released);
+        assert_eq!(
+            guard.finish(Disposition::Release, None).await,
+            IdempotencyStatus::Released
+        );
         assert_eq!(state(&fixture).await, None);
     }
 

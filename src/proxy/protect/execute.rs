@@ -1,13 +1,15 @@
 //! Executes a claimed request: calls the upstream, stores the outcome, then replies to the client.
 //!
-//! Each execution runs in its own task. A client disconnect, response timeout or reload therefore cannot cancel it
-//! between sending the request and storing the outcome.
+//! Each execution runs in its own task. A client disconnect, response timeout or reload therefore
+//! cannot cancel it between sending the request and storing the outcome.
 //!
 //! `upstream_call` sends the request. The response then reaches the client in one of three ways:
 //!
 //! - Normally it is buffered, stored, and then sent.
-//! - If it is slow, `recording` sends it while it is being buffered. Only its end, the *tail*, waits for the store.
-//! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards the body.
+//! - If it is slow, `recording` sends it while it is being buffered. Only its end, the *tail*,
+//!   waits for the store.
+//! - If it cannot be buffered, the outcome is stored without a body, and `streaming` then forwards
+//!   the body.
 
 mod recording;
 mod streaming;
@@ -28,7 +30,8 @@ use super::{claim::ClaimGuard, operation::Operation, probe};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        Disposition, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody, StoredResponse, UnknownReason,
+        Disposition, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody, StoredResponse,
+        UnknownReason,
         probe::shape::Sample,
         protocol::decide,
         record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
@@ -55,14 +58,15 @@ use crate::{
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
-    /// The request was not sent, because less than half of the claim's lease remained. The claim was released, and the
-    /// caller can claim the key again.
+    /// The request was not sent, because less than half of the claim's lease remained. The claim
+    /// was released, and the caller can claim the key again.
     StaleLease,
 }
 
 type ReplySender = oneshot::Sender<(Result<Executed, ProxyError>, Timings)>;
 
-/// Spawns the execution task and waits for its reply. Dropping this future does not cancel the task.
+/// Spawns the execution task and waits for its reply. Dropping this future does not cancel the
+/// task.
 pub(super) async fn execute(
     operation: &Operation<'_>,
     guard: Box<ClaimGuard>,
@@ -70,9 +74,18 @@ pub(super) async fn execute(
 ) -> Result<Executed, ProxyError> {
     let context = operation.context;
     // The claim has the stamp to send, which after a takeover is that of the first attempt.
-    let stamp = operation.insertion.as_ref().zip(guard.claim().details.as_ref().and_then(|details| details.stamp));
+    let stamp = operation.insertion.as_ref().zip(
+        guard
+            .claim()
+            .details
+            .as_ref()
+            .and_then(|details| details.stamp),
+    );
     if stamp.is_none() && operation.route.policy.stamp.is_some() {
-        context.config.route_metrics(operation.route).record(RouteEvent::Unstamped);
+        context
+            .config
+            .route_metrics(operation.route)
+            .record(RouteEvent::Unstamped);
     }
     let request = match context.outbound_head(RequestKind::Protected) {
         Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),
@@ -95,10 +108,15 @@ pub(super) async fn execute(
     };
     let (sender, receiver) = oneshot::channel();
     // Boxed because spawning moves the future several times.
-    context.proxy.outcome_tasks.spawn(Box::pin(execution.run(guard, request, sender)));
+    context
+        .proxy
+        .outcome_tasks
+        .spawn(Box::pin(execution.run(guard, request, sender)));
 
     // The channel closes if the task panics. The guard then cleans up the record.
-    let (mut result, timings) = receiver.await.map_err(|_| ProxyError::NoResponse(UnknownReason::InternalError))?;
+    let (mut result, timings) = receiver
+        .await
+        .map_err(|_| ProxyError::NoResponse(UnknownReason::InternalError))?;
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
     if let Ok(Executed::Reply(reply)) = &mut result {
@@ -106,7 +124,8 @@ pub(super) async fn execute(
         let body = reply.response.body_mut();
         // A body of unknown length may still be streaming, and may never be stored for replay.
         if body.size_hint().exact().is_none() {
-            *body = context.abort_on_disconnect(std::mem::take(body), HalfCloseGrace::ResponseTimeout);
+            *body =
+                context.abort_on_disconnect(std::mem::take(body), HalfCloseGrace::ResponseTimeout);
         }
     }
     result
@@ -128,19 +147,35 @@ struct Execution {
 }
 
 impl Execution {
-    async fn run(mut self, mut guard: Box<ClaimGuard>, request: BufferedRequest, sender: ReplySender) {
+    async fn run(
+        mut self,
+        mut guard: Box<ClaimGuard>,
+        request: BufferedRequest,
+        sender: ReplySender,
+    ) {
         // Counts towards `max_executions` and the gauge of running executions until dropped.
-        let gauge = metrics::GaugeGuard::increment(&self.config.route_metrics(&self.route).executing);
+        let gauge =
+            metrics::GaugeGuard::increment(&self.config.route_metrics(&self.route).executing);
         let running = (guard.take_permit(), gauge);
-        let mut recipient = Recipient { reply: Some(sender), tail: None, sent: 0 };
-        let (result, upstream_time, upstream_permit) =
-            guard.renew_during(pin!(self.call_upstream(&guard, request, &mut recipient))).await;
+        let mut recipient = Recipient {
+            reply: Some(sender),
+            tail: None,
+            sent: 0,
+        };
+        let (result, upstream_time, upstream_permit) = guard
+            .renew_during(pin!(self.call_upstream(&guard, request, &mut recipient)))
+            .await;
         failpoint::hit(Point::ResponseRead);
 
         let mut disposition = self.disposition(&result);
         // After a 202, the operation may not have happened yet.
-        if let (Some(check), Disposition::Complete(StoredResponse { status: Some(status), .. })) =
-            (self.probe_check.take(), &disposition)
+        if let (
+            Some(check),
+            Disposition::Complete(StoredResponse {
+                status: Some(status),
+                ..
+            }),
+        ) = (self.probe_check.take(), &disposition)
             && status.is_success()
             && *status != StatusCode::ACCEPTED
         {
@@ -152,29 +187,50 @@ impl Execution {
             let _ = check.send((*status, content));
         }
         // If the store is short of space, a large response may be stored as only its status.
-        let is_omitted = limits::omit_response(&self.proxy.store, &self.config.routes, &self.route, &mut disposition);
+        let is_omitted = limits::omit_response(
+            &self.proxy.store,
+            &self.config.routes,
+            &self.route,
+            &mut disposition,
+        );
         if is_omitted {
-            self.proxy.metrics.limits_reached.inc(metrics::Limit::StoredResponse);
+            self.proxy
+                .metrics
+                .limits_reached
+                .inc(metrics::Limit::StoredResponse);
         }
         if let Some(request) = self.request_hash {
-            self.proxy.recent_executions.record(&self.config, &self.route, request, guard.claim(), &disposition);
+            self.proxy.recent_executions.record(
+                &self.config,
+                &self.route,
+                request,
+                guard.claim(),
+                &disposition,
+            );
         }
         let started = Instant::now();
         let status = guard.finish(disposition, result.reservation()).await;
-        // Held until now, so that responses cannot pile up in memory when the store is slower than the upstream.
+        // Held until now, so that responses cannot pile up in memory when the store is slower than
+        // the upstream.
         drop(upstream_permit);
-        self.parent_span.record_step("finish", started, status.as_str());
-        let timings = Timings { upstream: upstream_time, store: started.elapsed(), ..Timings::default() };
+        self.parent_span
+            .record_step("finish", started, status.as_str());
+        let timings = Timings {
+            upstream: upstream_time,
+            store: started.elapsed(),
+            ..Timings::default()
+        };
 
         let is_complete = matches!(result, UpstreamResult::Complete { .. });
         let reply = self.build_reply(result, recipient.sent, status, running);
-        // The client has so far received nothing, the start of a recorded response, or a 504. Sending fails only if it
-        // has disconnected.
+        // The client has so far received nothing, the start of a recorded response, or a 504.
+        // Sending fails only if it has disconnected.
         if let Some(sender) = recipient.reply {
             let _ = sender.send((reply, timings));
         } else if let Some(tail) = recipient.tail {
-            // The head already said `executed`, so send the tail only if the store acknowledged the outcome. Dropping
-            // `tail` aborts the response. A body too large or slow to store continues anyway, as it is the only copy.
+            // The head already said `executed`, so send the tail only if the store acknowledged the
+            // outcome. Dropping `tail` aborts the response. A body too large or slow to store
+            // continues anyway, as it is the only copy.
             if let Ok(Executed::Reply(reply)) = reply
                 && (status == IdempotencyStatus::Executed || !is_complete)
             {
@@ -188,8 +244,9 @@ impl Execution {
         }
     }
 
-    /// Returns the upstream's result, the time it took, and the call's permit. If `response_timeout` passes first,
-    /// sends the client a 504 and keeps waiting. If the response is slow, records it while streaming it to the client.
+    /// Returns the upstream's result, the time it took, and the call's permit. If
+    /// `response_timeout` passes first, sends the client a 504 and keeps waiting. If the response
+    /// is slow, records it while streaming it to the client.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
@@ -204,13 +261,18 @@ impl Execution {
             outgoing,
             route: &self.route.name,
             policy: &self.route.policy,
-            span: self.parent_span.start_upstream(method, || self.config.upstream.settings().address()),
+            span: self
+                .parent_span
+                .start_upstream(method, || self.config.upstream.settings().address()),
             execution_deadline: None,
             permit: None,
         };
         let on_timeout = || {
             if let Some(sender) = recipient.reply.take() {
-                let timings = Timings { upstream: started.elapsed(), ..Timings::default() };
+                let timings = Timings {
+                    upstream: started.elapsed(),
+                    ..Timings::default()
+                };
                 let _ = sender.send((Err(ProxyError::StillRunning), timings));
             }
         };
@@ -218,16 +280,31 @@ impl Execution {
         let elapsed = started.elapsed();
         result.record_on_span(&mut call.span);
         self.record_upstream_metrics(&result, elapsed);
-        // Record a slow response (`Streamed`) only if it completes the operation. A release or an unknown outcome must
-        // be written before the head is sent, since the client may act on the head at once.
-        let is_recorded = matches!(result, UpstreamResult::Streaming { reason: NotStored::Streamed, .. })
-            && matches!(self.disposition(&result), Disposition::Complete(_));
+        // Record a slow response (`Streamed`) only if it completes the operation. A release or an
+        // unknown outcome must be written before the head is sent, since the client may act on the
+        // head at once.
+        let is_recorded = matches!(
+            result,
+            UpstreamResult::Streaming {
+                reason: NotStored::Streamed,
+                ..
+            }
+        ) && matches!(self.disposition(&result), Disposition::Complete(_));
         if is_recorded && let UpstreamResult::Streaming { head, buffer, .. } = result {
             let deadline = call.execution_deadline.unwrap_or(started);
             // A long stream must not hold the request's body or a connection permit.
             drop(call);
-            let timings = Timings { upstream: elapsed, ..Timings::default() };
-            let recording = Box::pin(recording::record(self, (head, buffer), deadline, recipient, timings));
+            let timings = Timings {
+                upstream: elapsed,
+                ..Timings::default()
+            };
+            let recording = Box::pin(recording::record(
+                self,
+                (head, buffer),
+                deadline,
+                recipient,
+                timings,
+            ));
             return (recording.await, elapsed, None);
         }
         (result, elapsed, call.permit)
@@ -243,7 +320,11 @@ impl Execution {
         } else {
             None
         };
-        decide::on_outcome(policy, &request_head(&self.inbound), self.outcome(result, content.as_deref()))
+        decide::on_outcome(
+            policy,
+            &request_head(&self.inbound),
+            self.outcome(result, content.as_deref()),
+        )
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {
@@ -254,7 +335,11 @@ impl Execution {
             | UpstreamResult::Streaming { head, .. }
             | UpstreamResult::Truncated { head } => Some(head.status),
         };
-        self.config.route_metrics(&self.route).upstream.get(status.into()).observe(elapsed);
+        self.config
+            .route_metrics(&self.route)
+            .upstream
+            .get(status.into())
+            .observe(elapsed);
     }
 
     /// Converts the result into an [`Outcome`], keeping only the headers that may be replayed.
@@ -262,12 +347,29 @@ impl Execution {
         let (head, body) = match result {
             UpstreamResult::NotSent(_) => return Outcome::NotSent,
             UpstreamResult::Lost(reason) => return Outcome::Lost(*reason),
-            UpstreamResult::Complete { head, bytes, trailers, .. } => {
+            UpstreamResult::Complete {
+                head,
+                bytes,
+                trailers,
+                ..
+            } => {
                 let rules = &self.route.policy.replay;
-                let trailers = trailers.iter().filter(|(name, _)| is_replayable(name, rules)).cloned().collect();
-                (head, StoredBody::Full { bytes: bytes.clone(), trailers })
+                let trailers = trailers
+                    .iter()
+                    .filter(|(name, _)| is_replayable(name, rules))
+                    .cloned()
+                    .collect();
+                (
+                    head,
+                    StoredBody::Full {
+                        bytes: bytes.clone(),
+                        trailers,
+                    },
+                )
             }
-            UpstreamResult::Streaming { head, reason, .. } => (head, StoredBody::NotStored(*reason)),
+            UpstreamResult::Streaming { head, reason, .. } => {
+                (head, StoredBody::NotStored(*reason))
+            }
             UpstreamResult::Truncated { head } => (head, StoredBody::NotStored(NotStored::Broken)),
         };
         let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
@@ -277,14 +379,20 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
-        // Add notes for `replay`, as headers that are removed before a client sees them: a custom reason phrase,
-        // whether the request did not accept the response's content coding, the hash of an ignored request body, and
-        // the execution's trace.
+        // Add notes for `replay`, as headers that are removed before a client sees them: a custom
+        // reason phrase, whether the request did not accept the response's content coding, the hash
+        // of an ignored request body, and the execution's trace.
         headers.extend(reply::reason_header(head));
         content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
-        headers.extend(self.body_hash.clone().map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)));
-        if let Some(Ok(origin)) =
-            self.parent_span.link_context().map(|origin| HeaderValue::from_str(&origin.to_string()))
+        headers.extend(
+            self.body_hash
+                .clone()
+                .map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)),
+        );
+        if let Some(Ok(origin)) = self
+            .parent_span
+            .link_context()
+            .map(|origin| HeaderValue::from_str(&origin.to_string()))
         {
             set_trace_link(&mut headers, origin);
         }
@@ -292,13 +400,18 @@ impl Execution {
             status: head.status,
             headers: &head.headers,
             content,
-            response: StoredResponse { status: Some(head.status), headers, body },
+            response: StoredResponse {
+                status: Some(head.status),
+                headers,
+                body,
+            },
         }
     }
 
-    /// Builds the client's reply, without the first `offset` bytes of its body, which `recording` has already sent. The
-    /// `max_executions` permit in `running` is released here, before the client can send its next request. A streaming
-    /// response instead holds the permit until its body ends.
+    /// Builds the client's reply, without the first `offset` bytes of its body, which `recording`
+    /// has already sent. The `max_executions` permit in `running` is released here, before the
+    /// client can send its next request. A streaming response instead holds the permit until its
+    /// body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,
@@ -308,20 +421,48 @@ impl Execution {
     ) -> Result<Executed, ProxyError> {
         let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
-            UpstreamResult::Complete { head, bytes, trailers, reservation } => {
-                let trailers = if self.wants_trailers { trailers } else { Vec::new() };
-                let bytes = with_guard(if offset == 0 { bytes } else { bytes.slice(offset..) }, reservation);
+            UpstreamResult::Complete {
+                head,
+                bytes,
+                trailers,
+                reservation,
+            } => {
+                let trailers = if self.wants_trailers {
+                    trailers
+                } else {
+                    Vec::new()
+                };
+                let bytes = with_guard(
+                    if offset == 0 {
+                        bytes
+                    } else {
+                        bytes.slice(offset..)
+                    },
+                    reservation,
+                );
                 reply::buffered(head, bytes, &trailers, &self.inbound.parts.method)
             }
-            UpstreamResult::Streaming { mut head, buffer, reason } => {
-                // Tells `server` how much memory the stream holds. The argument is the part already reserved.
+            UpstreamResult::Streaming {
+                mut head,
+                buffer,
+                reason,
+            } => {
+                // Tells `server` how much memory the stream holds. The argument is the part already
+                // reserved.
                 head.extensions.insert(StreamingBody::memory(0));
-                Response::from_parts(head, StreamingBody::boxed(self, buffer, offset, reason, running))
+                Response::from_parts(
+                    head,
+                    StreamingBody::boxed(self, buffer, offset, reason, running),
+                )
             }
             UpstreamResult::NotSent(NotSent::StaleLease) => return Ok(Executed::StaleLease),
-            UpstreamResult::NotSent(NotSent::Overloaded) => return Err(Overload::UpstreamConnections.into()),
+            UpstreamResult::NotSent(NotSent::Overloaded) => {
+                return Err(Overload::UpstreamConnections.into());
+            }
             UpstreamResult::NotSent(NotSent::Draining) => return Err(Rejection::Draining.into()),
-            UpstreamResult::NotSent(NotSent::Unreachable) => return Err(ProxyError::UpstreamUnreachable),
+            UpstreamResult::NotSent(NotSent::Unreachable) => {
+                return Err(ProxyError::UpstreamUnreachable);
+            }
             UpstreamResult::Lost(reason) => {
                 tracing::warn!(
                     %record_id, %route, reason = reason.label(),
@@ -330,7 +471,10 @@ impl Execution {
                 return Err(ProxyError::NoResponse(reason));
             }
             UpstreamResult::Truncated { head } => {
-                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Body);
+                self.proxy
+                    .metrics
+                    .upstream_failures
+                    .inc(metrics::UpstreamPhase::Body);
                 tracing::warn!(
                     %record_id, %route, status = head.status.as_u16(),
                     "upstream response body was truncated"
@@ -338,7 +482,11 @@ impl Execution {
                 return Err(ProxyError::ResponseTruncated(head.status, status));
             }
         };
-        Ok(Executed::Reply(Box::new(Reply { response, status, outcome: metrics::RequestOutcome::Executed })))
+        Ok(Executed::Reply(Box::new(Reply {
+            response,
+            status,
+            outcome: metrics::RequestOutcome::Executed,
+        })))
     }
 }
 
@@ -371,15 +519,24 @@ mod tests {
             probe_check: None,
         };
         let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);
-        let mut recipient = Recipient { reply: None, tail: None, sent: 0 };
-        let ((result, elapsed, _), _peer) =
-            tokio::join!(execution.call_upstream(&guard, request, &mut recipient), async {
+        let mut recipient = Recipient {
+            reply: None,
+            tail: None,
+            sent: 0,
+        };
+        let ((result, elapsed, _), _peer) = tokio::join!(
+            execution.call_upstream(&guard, request, &mut recipient),
+            async {
                 let (peer, _) = fixture.upstream.accept().await.unwrap();
                 peer.readable().await.unwrap();
                 tokio::time::pause();
                 peer
-            });
-        assert!(matches!(result, UpstreamResult::Lost(UnknownReason::UpstreamTimeout)));
+            }
+        );
+        assert!(matches!(
+            result,
+            UpstreamResult::Lost(UnknownReason::UpstreamTimeout)
+        ));
         assert!(elapsed >= context.config.upstream.settings().max_execution);
     }
 }

@@ -1,5 +1,6 @@
-//! Asks the upstream who the caller is (`scope = ["forward-auth"]`), on behalf of `identify`. The lookup sends the
-//! client's credentials to `forward_auth.request`, reads the caller's ID from the response, and caches it briefly.
+//! Asks the upstream who the caller is (`scope = ["forward-auth"]`), on behalf of `identify`. The
+//! lookup sends the client's credentials to `forward_auth.request`, reads the caller's ID from the
+//! response, and caches it briefly.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -47,8 +48,15 @@ pub(super) async fn look_up(
     let reads_body = settings.identity.reads_body();
     if reads_body {
         let is_xml = matches!(settings.identity, FieldSource::Xml(_));
-        let accept = if is_xml { "application/xml, text/xml, */*;q=0.1" } else { "application/json, */*;q=0.1" };
-        for (name, value) in [(header::ACCEPT, accept), (header::ACCEPT_ENCODING, "identity")] {
+        let accept = if is_xml {
+            "application/xml, text/xml, */*;q=0.1"
+        } else {
+            "application/json, */*;q=0.1"
+        };
+        for (name, value) in [
+            (header::ACCEPT, accept),
+            (header::ACCEPT_ENCODING, "identity"),
+        ] {
             head.headers
                 .try_insert(name, HeaderValue::from_static(value))
                 .map_err(|error| unavailable(AuthError::failed(error)))?;
@@ -62,9 +70,11 @@ pub(super) async fn look_up(
     // The lookup counts towards the route's `max_executions`.
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
     let sent_at = BootTime::now();
-    let needs_body = move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);
-    let response =
-        auth_request::send(context, &route.name, head, MAX_BODY_BYTES, needs_body).await.map_err(unavailable)?;
+    let needs_body =
+        move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);
+    let response = auth_request::send(context, &route.name, head, MAX_BODY_BYTES, needs_body)
+        .await
+        .map_err(unavailable)?;
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
@@ -81,15 +91,29 @@ fn is_denial(status: StatusCode) -> bool {
     status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN
 }
 
-fn read_identity(response: &AuthResponse, settings: &ForwardAuth) -> Result<UpstreamIdentity, AuthError> {
+fn read_identity(
+    response: &AuthResponse,
+    settings: &ForwardAuth,
+) -> Result<UpstreamIdentity, AuthError> {
     let (status, source) = (response.head.status, &settings.identity);
     if !status.is_success() {
-        return Err(AuthError::failed(format!("expected status 2xx, 401 or 403, but got {}", status.as_u16())));
+        return Err(AuthError::failed(format!(
+            "expected status 2xx, 401 or 403, but got {}",
+            status.as_u16()
+        )));
     }
-    match source.extract(&Message { headers: &response.head.headers, query: "", body: &response.body }) {
+    match source.extract(&Message {
+        headers: &response.head.headers,
+        query: "",
+        body: &response.body,
+    }) {
         Ok(Some(id)) if !id.trim().is_empty() => Ok(UpstreamIdentity::new(&id)),
-        Ok(_) => Err(AuthError::failed(format!("{source} is missing, null or empty in the response"))),
-        Err(error) => Err(AuthError::failed(format!("cannot read {source} from the response: {error}"))),
+        Ok(_) => Err(AuthError::failed(format!(
+            "{source} is missing, null or empty in the response"
+        ))),
+        Err(error) => Err(AuthError::failed(format!(
+            "cannot read {source} from the response: {error}"
+        ))),
     }
 }
 
@@ -97,7 +121,9 @@ fn read_identity(response: &AuthResponse, settings: &ForwardAuth) -> Result<Upst
 fn cache_key(head: &Parts, settings: &ForwardAuth) -> [u8; 32] {
     let mut digest = Digest::new("oncegate/forward-auth-cache/v1");
     digest.part(settings.identity.to_string().as_bytes());
-    digest.part(head.method.as_str().as_bytes()).part(head.uri.to_string().as_bytes());
+    digest
+        .part(head.method.as_str().as_bytes())
+        .part(head.uri.to_string().as_bytes());
     for (name, value) in &head.headers {
         digest.part(name.as_str().as_bytes()).part(value.as_bytes());
     }
@@ -106,20 +132,24 @@ fn cache_key(head: &Parts, settings: &ForwardAuth) -> [u8; 32] {
 
 const MAX_ENTRIES: usize = 10_000;
 
-/// Maps the hash of a lookup request to the caller's ID and the time at which the request was sent. The ID is a hash
-/// too, so the cache holds no credentials.
+/// Maps the hash of a lookup request to the caller's ID and the time at which the request was sent.
+/// The ID is a hash too, so the cache holds no credentials.
 #[derive(Debug, Default)]
 pub(crate) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
 
 impl IdentityCache {
     fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
         let entries = self.0.lock();
-        entries.get(request).filter(|(_, sent_at)| sent_at.elapsed() < ttl).map(|(identity, _)| *identity)
+        entries
+            .get(request)
+            .filter(|(_, sent_at)| sent_at.elapsed() < ttl)
+            .map(|(identity, _)| *identity)
     }
 
     fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
         let mut entries = self.0.lock();
-        // Entries are valid for seconds, so clearing costs at most one early lookup per active caller.
+        // Entries are valid for seconds, so clearing costs at most one early lookup per active
+        // caller.
         if entries.len() >= MAX_ENTRIES {
             entries.clear();
         }

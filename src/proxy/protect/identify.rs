@@ -1,7 +1,7 @@
 //! Determines the caller of a protected request, asking the upstream if necessary.
 //!
-//! A Bearer token is verified if the route's `scope` has a `jwt:` entry. A client certificate was already verified
-//! during the TLS handshake.
+//! A Bearer token is verified if the route's `scope` has a `jwt:` entry. A client certificate was
+//! already verified during the TLS handshake.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
@@ -47,7 +47,8 @@ pub(crate) async fn identify(
     Ok(Identified::Caller(caller))
 }
 
-/// Identifies the caller from `verified` and, if `scope` lists `forward-auth`, from the upstream's answer.
+/// Identifies the caller from `verified` and, if `scope` lists `forward-auth`, from the upstream's
+/// answer.
 pub(crate) async fn with_forward_auth(
     context: &RequestContext,
     route: &Route,
@@ -55,7 +56,8 @@ pub(crate) async fn with_forward_auth(
 ) -> Result<Identified, Rejection> {
     let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
     if let Some(settings) = &policy.scope.forward_auth {
-        // Reject a repeated `Authorization`: the lookup and the operation might use different values.
+        // Reject a repeated `Authorization`: the lookup and the operation might use different
+        // values.
         bearer_token(headers)?;
         match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
@@ -65,29 +67,43 @@ pub(crate) async fn with_forward_auth(
     from_request(context, policy, &verified).map(Identified::Caller)
 }
 
-/// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and the request head.
+/// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and
+/// the request head.
 pub(crate) fn from_request(
     context: &RequestContext,
     policy: &Policy,
     verified: &VerifiedIdentity,
 ) -> Result<Caller, Rejection> {
     let parts = &context.inbound.parts;
-    Ok(Caller::identify(&policy.scope, &parts.headers, parts.uri.query().unwrap_or_default(), verified)?)
+    Ok(Caller::identify(
+        &policy.scope,
+        &parts.headers,
+        parts.uri.query().unwrap_or_default(),
+        verified,
+    )?)
 }
 
 /// Returns the request's verified credentials. May wait for a JWKS refresh.
 ///
 /// # Errors
 /// Fails if a required token is missing or invalid, or the verification keys are unavailable.
-async fn verify_credentials(context: &RequestContext, policy: &Policy) -> Result<VerifiedIdentity, Rejection> {
+async fn verify_credentials(
+    context: &RequestContext,
+    policy: &Policy,
+) -> Result<VerifiedIdentity, Rejection> {
     let token = match token_to_verify(context, policy)? {
         Some((verifier, token)) => Some(verifier.verify(token).await?),
         None => None,
     };
-    Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
+    Ok(VerifiedIdentity {
+        token,
+        certificate: context.client.certificate().cloned(),
+        upstream: None,
+    })
 }
 
-/// Like [`verify_credentials`], but never waits for a JWKS refresh. Shadow mode uses this to avoid delaying requests.
+/// Like [`verify_credentials`], but never waits for a JWKS refresh. Shadow mode uses this to avoid
+/// delaying requests.
 pub(crate) fn verify_with_cached_keys(
     context: &RequestContext,
     policy: &Policy,
@@ -96,7 +112,11 @@ pub(crate) fn verify_with_cached_keys(
         Some((verifier, token)) => Some(verifier.verify_cached(token)?),
         None => None,
     };
-    Ok(VerifiedIdentity { token, certificate: context.client.certificate().cloned(), upstream: None })
+    Ok(VerifiedIdentity {
+        token,
+        certificate: context.client.certificate().cloned(),
+        upstream: None,
+    })
 }
 
 /// Returns the verifier and the Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
@@ -110,14 +130,20 @@ fn token_to_verify<'r>(
     let token = bearer_token(&context.inbound.parts.headers)?;
     let token = token.ok_or(Rejection::CallerUnverified(TokenRejection::Missing))?;
     // Configuration validation ensures that a `jwt:` scope has a verifier.
-    let verifier = context.config.verifier.as_deref().ok_or(Rejection::IdentityUnavailable)?;
+    let verifier = context
+        .config
+        .verifier
+        .as_deref()
+        .ok_or(Rejection::IdentityUnavailable)?;
     Ok(Some((verifier, token)))
 }
 
 impl From<VerifyError> for Rejection {
     fn from(error: VerifyError) -> Self {
         match error {
-            VerifyError::Rejected(reason) => Self::CallerUnverified(TokenRejection::Invalid(reason.description())),
+            VerifyError::Rejected(reason) => {
+                Self::CallerUnverified(TokenRejection::Invalid(reason.description()))
+            }
             VerifyError::KeysUnavailable => Self::IdentityUnavailable,
         }
     }
@@ -127,7 +153,9 @@ impl From<CallerError> for Rejection {
     fn from(error: CallerError) -> Self {
         match error {
             CallerError::Unknown => Self::CallerUnknown,
-            CallerError::DuplicateCredential => Self::RequestInvalid(InvalidRequest::DuplicateCredential),
+            CallerError::DuplicateCredential => {
+                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
+            }
             CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
     }
@@ -139,8 +167,8 @@ pub(crate) fn warn_if_ntlm(headers: &http::HeaderMap) {
     let credential = headers.get(http::header::AUTHORIZATION);
     if credential.is_some_and(|value| is_ntlm(value.as_bytes())) && !WARNED.swap(true, Relaxed) {
         tracing::warn!(
-            "a client is using NTLM, which cannot work through oncegate because it authenticates a connection and \
-             not a request; use Kerberos or another scheme"
+            "a client is using NTLM, which cannot work through oncegate because it authenticates a \
+             connection and not a request; use Kerberos or another scheme"
         );
     }
 }
@@ -150,10 +178,10 @@ fn warn_if_unverified_jwt(caller: &Caller) {
     static WARNED: AtomicBool = AtomicBool::new(false);
     if caller.uses_unverified_jwt() && !WARNED.swap(true, Relaxed) {
         tracing::warn!(
-            "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed token gets 409 \
-             caller-changed instead of a replay, or executes again if the claim that identifies the user (such as \
-             `id`) changes with each token; set scope = [\"jwt:sub\"] and configure [jwt] to verify them, or use \
-             scope = [\"forward-auth\"]"
+            "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed \
+             token gets 409 caller-changed instead of a replay, or executes again if the claim \
+             that identifies the user (such as `id`) changes with each token; set scope = \
+             [\"jwt:sub\"] and configure [jwt] to verify them, or use scope = [\"forward-auth\"]"
         );
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks the executions running in this process and the duplicate requests waiting for them.
 //!
-//! A waiter is woken as soon as a local execution of its key finishes. If another instance holds the claim, the waiter
-//! polls the store with backoff instead.
+//! A waiter is woken as soon as a local execution of its key finishes. If another instance holds
+//! the claim, the waiter polls the store with backoff instead.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -30,7 +30,8 @@ pub(crate) struct InFlightTable {
 
 #[derive(Debug, Default)]
 struct RecordEntry {
-    /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter is added.
+    /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
+    /// is added.
     finished: Option<watch::Sender<()>>,
     /// Has more than one element only if an earlier execution's claim was taken over or released.
     executions: Vec<Arc<InFlightState>>,
@@ -46,7 +47,8 @@ pub(super) struct Waiter<'a> {
     polls: u32,
 }
 
-/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its waiters.
+/// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its
+/// waiters.
 #[derive(Debug)]
 pub(super) struct InFlightGuard {
     table: Arc<InFlightTable>,
@@ -59,8 +61,8 @@ impl InFlightGuard {
         &self.state
     }
 
-    /// Records that the claim was replaced or deleted in the store, and wakes waiters so that they read the record
-    /// again.
+    /// Records that the claim was replaced or deleted in the store, and wakes waiters so that they
+    /// read the record again.
     pub(super) fn mark_claim_lost(&self) {
         self.state.mark_claim_lost();
         self.table.update(self.record_id, RecordEntry::wake);
@@ -70,7 +72,8 @@ impl InFlightGuard {
 /// How a claim was obtained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClaimKind {
-    /// The store had no record. Registration fails if a local execution still holds a claim on the key.
+    /// The store had no record. Registration fails if a local execution still holds a claim on the
+    /// key.
     New,
     /// The claim replaced an existing record and supersedes any local execution.
     Takeover,
@@ -79,8 +82,14 @@ pub(super) enum ClaimKind {
 impl InFlightTable {
     /// Adds a waiter, or returns `None` if either limit is reached.
     ///
-    /// The waiter observes any execution that finishes after this call, even before it starts waiting.
-    pub(super) fn add_waiter(&self, record_id: RecordId, max_per_key: usize, max_total: usize) -> Option<Waiter<'_>> {
+    /// The waiter observes any execution that finishes after this call, even before it starts
+    /// waiting.
+    pub(super) fn add_waiter(
+        &self,
+        record_id: RecordId,
+        max_per_key: usize,
+        max_total: usize,
+    ) -> Option<Waiter<'_>> {
         let mut records = self.records.lock();
         if self.waiting.load(Relaxed) >= max_total {
             return None;
@@ -94,8 +103,16 @@ impl InFlightTable {
         }
         entry.waiting += 1;
         self.waiting.fetch_add(1, Relaxed);
-        let finished = entry.finished.get_or_insert_with(|| watch::Sender::new(())).subscribe();
-        Some(Waiter { table: self, record_id, finished, polls: 0 })
+        let finished = entry
+            .finished
+            .get_or_insert_with(|| watch::Sender::new(()))
+            .subscribe();
+        Some(Waiter {
+            table: self,
+            record_id,
+            finished,
+            polls: 0,
+        })
     }
 
     /// Returns the number of waiters on all keys.
@@ -103,8 +120,13 @@ impl InFlightTable {
         self.waiting.load(Relaxed)
     }
 
-    /// Registers an execution. Returns `None` for a new claim if another local execution still holds one.
-    pub(super) fn register(self: &Arc<Self>, record_id: RecordId, kind: ClaimKind) -> Option<InFlightGuard> {
+    /// Registers an execution. Returns `None` for a new claim if another local execution still
+    /// holds one.
+    pub(super) fn register(
+        self: &Arc<Self>,
+        record_id: RecordId,
+        kind: ClaimKind,
+    ) -> Option<InFlightGuard> {
         let mut records = self.records.lock();
         let executions = &mut records.entry(record_id).or_default().executions;
         if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
@@ -116,16 +138,26 @@ impl InFlightTable {
         }
         let state = Arc::new(InFlightState::new());
         executions.push(Arc::clone(&state));
-        Some(InFlightGuard { table: Arc::clone(self), record_id, state })
+        Some(InFlightGuard {
+            table: Arc::clone(self),
+            record_id,
+            state,
+        })
     }
 
     /// Returns the local execution that holds the claim, if any.
     pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
         let records = self.records.lock();
-        records.get(record_id)?.executions.iter().find(|execution| execution.holds_claim()).cloned()
+        records
+            .get(record_id)?
+            .executions
+            .iter()
+            .find(|execution| execution.holds_claim())
+            .cloned()
     }
 
-    /// Returns the state of this process's execution for the record, preferring one that holds the claim.
+    /// Returns the state of this process's execution for the record, preferring one that holds the
+    /// claim.
     pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
         let records = self.records.lock();
         let executions = &records.get(record_id)?.executions;
@@ -160,12 +192,17 @@ impl RecordEntry {
 }
 
 impl Waiter<'_> {
-    /// Waits up to `timeout` until a local execution finishes. If no local execution holds the claim, also returns when
-    /// the next store poll is due. The poll interval doubles from 50 ms to 800 ms.
+    /// Waits up to `timeout` until a local execution finishes. If no local execution holds the
+    /// claim, also returns when the next store poll is due. The poll interval doubles from 50 ms to
+    /// 800 ms.
     pub(super) async fn changed(&mut self, timeout: Duration) {
         let poll_interval = Duration::from_millis(50 << self.polls.min(4));
         self.polls += 1;
-        let timeout = if self.table.holder(&self.record_id).is_some() { timeout } else { timeout.min(poll_interval) };
+        let timeout = if self.table.holder(&self.record_id).is_some() {
+            timeout
+        } else {
+            timeout.min(poll_interval)
+        };
         // The channel cannot close, because the table keeps the sender while this waiter exists.
         let _ = tokio::time::timeout(timeout, self.finished.changed()).await;
     }
@@ -184,7 +221,9 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.state.mark_finished();
         self.table.update(self.record_id, |entry| {
-            entry.executions.retain(|execution| !Arc::ptr_eq(execution, &self.state));
+            entry
+                .executions
+                .retain(|execution| !Arc::ptr_eq(execution, &self.state));
             entry.wake();
         });
     }
@@ -210,9 +249,9 @@ struct Progress {
 
 /// The progress of one execution, and a signal to request an immediate lease renewal.
 ///
-/// The store is normally the source of truth. This state covers the case where the store has lost the record of a
-/// running execution: a duplicate can see that the key is in use and request an immediate renewal, which recreates the
-/// record.
+/// The store is normally the source of truth. This state covers the case where the store has lost
+/// the record of a running execution: a duplicate can see that the key is in use and request an
+/// immediate renewal, which recreates the record.
 #[derive(Debug)]
 pub(crate) struct InFlightState {
     progress: watch::Sender<Progress>,
@@ -221,13 +260,22 @@ pub(crate) struct InFlightState {
 
 impl InFlightState {
     pub(crate) fn new() -> Self {
-        let progress = watch::Sender::new(Progress { stage: Stage::Executing, renewals: 0 });
-        Self { progress, renewal_requested: Notify::new() }
+        let progress = watch::Sender::new(Progress {
+            stage: Stage::Executing,
+            renewals: 0,
+        });
+        Self {
+            progress,
+            renewal_requested: Notify::new(),
+        }
     }
 
     /// Returns whether the execution still holds its claim, based on the store's replies so far.
     fn holds_claim(&self) -> bool {
-        matches!(self.progress.borrow().stage, Stage::Executing | Stage::Persisting)
+        matches!(
+            self.progress.borrow().stage,
+            Stage::Executing | Stage::Persisting
+        )
     }
 
     /// Returns whether the upstream call has ended and only the outcome write remains.
@@ -255,7 +303,8 @@ impl InFlightState {
     }
 
     fn mark_finished(&self) {
-        self.progress.send_modify(|progress| progress.stage = Stage::Finished);
+        self.progress
+            .send_modify(|progress| progress.stage = Stage::Finished);
     }
 
     /// Changes the stage, unless the claim is already lost or the execution has finished.
@@ -267,7 +316,8 @@ impl InFlightState {
         });
     }
 
-    /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the execution.
+    /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the
+    /// execution.
     pub(super) async fn renew_now(&self, max_wait: Duration) {
         let before = self.progress.borrow().renewals;
         self.renewal_requested.notify_one();
@@ -314,7 +364,11 @@ mod tests {
         let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
         let before = Instant::now();
         waiter.changed(TIMEOUT).await;
-        assert_eq!(before.elapsed().as_secs(), 5, "the waiter must sleep until its deadline");
+        assert_eq!(
+            before.elapsed().as_secs(),
+            5,
+            "the waiter must sleep until its deadline"
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -325,7 +379,11 @@ mod tests {
         let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
         let before = Instant::now();
         waiter.changed(TIMEOUT).await;
-        assert_eq!(before.elapsed().as_millis(), 50, "the waiter must poll, since another instance may hold the claim");
+        assert_eq!(
+            before.elapsed().as_millis(),
+            50,
+            "the waiter must poll, since another instance may hold the claim"
+        );
     }
 
     #[test]
@@ -359,9 +417,15 @@ mod tests {
         let table = Arc::new(InFlightTable::default());
         let first = table.add_waiter(ID, 2, 3).unwrap();
         let _second = table.add_waiter(ID, 2, 3).unwrap();
-        assert!(table.add_waiter(ID, 2, 3).is_none(), "the per-key limit is 2");
+        assert!(
+            table.add_waiter(ID, 2, 3).is_none(),
+            "the per-key limit is 2"
+        );
         let _third = table.add_waiter(OTHER_ID, 2, 3).unwrap();
-        assert!(table.add_waiter(OTHER_ID, 2, 3).is_none(), "the total limit is 3");
+        assert!(
+            table.add_waiter(OTHER_ID, 2, 3).is_none(),
+            "the total limit is 3"
+        );
         drop(first);
         assert!(table.add_waiter(OTHER_ID, 2, 3).is_some());
     }
@@ -382,9 +446,15 @@ mod tests {
         assert!(table.holder(&ID).is_some() && table.holder(&OTHER_ID).is_none());
         assert!(table.register(ID, ClaimKind::New).is_none());
         first.state().mark_persisting();
-        assert!(table.register(ID, ClaimKind::New).is_none(), "a persisting execution still holds its claim");
+        assert!(
+            table.register(ID, ClaimKind::New).is_none(),
+            "a persisting execution still holds its claim"
+        );
         let takeover = table.register(ID, ClaimKind::Takeover).unwrap();
-        assert!(!first.state().holds_claim() && takeover.state().holds_claim(), "only the takeover holds the claim");
+        assert!(
+            !first.state().holds_claim() && takeover.state().holds_claim(),
+            "only the takeover holds the claim"
+        );
         drop(takeover);
         let lost = table.register(OTHER_ID, ClaimKind::New).unwrap();
         lost.state().mark_claim_lost();

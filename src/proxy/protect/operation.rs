@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::claim;
 use crate::{
     idempotency::{
-        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection, RequestDetails, Stamp,
+        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection, RequestDetails,
+        Stamp,
         identity::stamp::Insertion,
         policy::{BodyFormat, FingerprintRules},
         record::{
@@ -36,7 +37,8 @@ pub(super) struct Operation<'a> {
     pub(super) key: &'a IdempotencyKey,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
-    /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to a different body.
+    /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
+    /// a different body.
     pub(super) body_hash: Option<HeaderValue>,
     /// How to add the stamp, if the route has one and this request can carry it.
     pub(super) insertion: Option<Insertion>,
@@ -67,25 +69,50 @@ impl<'a> Operation<'a> {
             None => read_body(context, policy.max_request_body, upload, access).await?,
         };
 
-        let stamp = if policy.stamp.is_some() { Box::pin(prepare_stamp(context, route, &body)).await } else { None };
+        let stamp = if policy.stamp.is_some() {
+            Box::pin(prepare_stamp(context, route, &body)).await
+        } else {
+            None
+        };
         let (stamp, insertion) = stamp.unzip();
         let claim_request = ClaimRequest {
             id,
-            fingerprint: fingerprint(context, &policy.fingerprint, &body).await.keyed(&proxy.hash_key),
+            fingerprint: fingerprint(context, &policy.fingerprint, &body)
+                .await
+                .keyed(&proxy.hash_key),
             // A hash of the credentials, which detects a retry whose credentials have changed.
-            caller: caller.tag_for(key, &policy.scope, &context.inbound.parts.headers).keyed(&proxy.hash_key),
+            caller: caller
+                .tag_for(key, &policy.scope, &context.inbound.parts.headers)
+                .keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(collect_details(context, route, key, &body, stamp, access).await),
             lease: policy.lease,
             retention: policy.retention,
-            // For a `request-hash` key, how long the completed record is kept instead of `retention`.
+            // For a `request-hash` key, how long the completed record is kept instead of
+            // `retention`.
             window: key.window(&policy.key),
         };
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
-        let body_hash = if ignores_body { Box::pin(ignored_body_hash(context, &body)).await } else { None };
-        let request_hash = proxy.recent_executions.hash(route, caller, key, claim_request.fingerprint);
-        Ok(Self { context, route, key, claim_request, body, body_hash, insertion, request_hash })
+        let body_hash = if ignores_body {
+            Box::pin(ignored_body_hash(context, &body)).await
+        } else {
+            None
+        };
+        let request_hash =
+            proxy
+                .recent_executions
+                .hash(route, caller, key, claim_request.fingerprint);
+        Ok(Self {
+            context,
+            route,
+            key,
+            claim_request,
+            body,
+            body_hash,
+            insertion,
+            request_hash,
+        })
     }
 
     /// Returns whether the client accepts response trailers.
@@ -112,7 +139,8 @@ pub(crate) async fn read_body(
 /// Longer methods are omitted, so that the details fit in a record's summary.
 const MAX_METHOD_LEN: usize = 64;
 
-/// Returns what is stored so that operators can identify the request: its method, correlation IDs and references.
+/// Returns what is stored so that operators can identify the request: its method, correlation IDs
+/// and references.
 async fn collect_details(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -125,12 +153,31 @@ async fn collect_details(
         Vec::new()
     } else {
         let length = body.len();
-        let (inbound, route, key, body) = (Arc::clone(&context.inbound), Arc::clone(route), key.clone(), body.clone());
-        let read = move || reference::collect(&route.policy.reference, &request_head(&inbound), &body, &key);
-        blocking::run_for_body(length, read).await.unwrap_or_default()
+        let (inbound, route, key, body) = (
+            Arc::clone(&context.inbound),
+            Arc::clone(route),
+            key.clone(),
+            body.clone(),
+        );
+        let read = move || {
+            reference::collect(
+                &route.policy.reference,
+                &request_head(&inbound),
+                &body,
+                &key,
+            )
+        };
+        blocking::run_for_body(length, read)
+            .await
+            .unwrap_or_default()
     };
     count_fields(context, route, &references, stamp.is_some());
-    references.extend(route.policy.keep_path.then(|| reference::kept_path(context.inbound.parts.uri.path())));
+    references.extend(
+        route
+            .policy
+            .keep_path
+            .then(|| reference::kept_path(context.inbound.parts.uri.path())),
+    );
     let method = &context.inbound.parts.method;
     Arc::new(RequestDetails {
         method: (method.as_str().len() <= MAX_METHOD_LEN).then(|| method.clone()),
@@ -143,28 +190,50 @@ async fn collect_details(
 }
 
 /// Returns a new stamp and the edit that adds it, unless the request must be forwarded unchanged.
-async fn prepare_stamp(context: &RequestContext, route: &Route, body: &Bytes) -> Option<(Stamp, Insertion)> {
-    let (field, inbound, content) = (route.policy.stamp.clone()?, Arc::clone(&context.inbound), body.clone());
+async fn prepare_stamp(
+    context: &RequestContext,
+    route: &Route,
+    body: &Bytes,
+) -> Option<(Stamp, Insertion)> {
+    let (field, inbound, content) = (
+        route.policy.stamp.clone()?,
+        Arc::clone(&context.inbound),
+        body.clone(),
+    );
     let stamp = Stamp::new(&field, claim::random_token().0);
     let find = move || Insertion::find(&field, &request_head(&inbound), &content);
     let found = blocking::run_for_body(body.len(), find).await.ok()?;
-    let insertion = found.inspect_err(|error| tracing::debug!(route = %route.name, %error, "cannot stamp the request"));
+    let insertion = found.inspect_err(
+        |error| tracing::debug!(route = %route.name, %error, "cannot stamp the request"),
+    );
     Some((stamp, insertion.ok()?))
 }
 
-/// Returns a short hash of the request that includes its body, for a route whose fingerprint does not.
+/// Returns a short hash of the request that includes its body, for a route whose fingerprint does
+/// not.
 async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<HeaderValue> {
-    let rules = FingerprintRules { body: BodyFormat::Auto, ignore: Vec::new(), headers: Vec::new() };
-    let hash = fingerprint(context, &rules, body).await.keyed(&context.proxy.hash_key);
+    let rules = FingerprintRules {
+        body: BodyFormat::Auto,
+        ignore: Vec::new(),
+        headers: Vec::new(),
+    };
+    let hash = fingerprint(context, &rules, body)
+        .await
+        .keyed(&context.proxy.hash_key);
     hex::encode(&hash.0[..4]).parse().ok()
 }
 
 /// Returns the request's fingerprint under `rules`.
 ///
-/// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which would delay the
-/// worker's other requests and lease renewals.
-async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &Bytes) -> Fingerprint {
-    let (inbound, owned_rules, content) = (Arc::clone(&context.inbound), rules.clone(), body.clone());
+/// Large bodies are hashed on the blocking thread pool. Hashing takes milliseconds per MiB, which
+/// would delay the worker's other requests and lease renewals.
+async fn fingerprint(
+    context: &RequestContext,
+    rules: &FingerprintRules,
+    body: &Bytes,
+) -> Fingerprint {
+    let (inbound, owned_rules, content) =
+        (Arc::clone(&context.inbound), rules.clone(), body.clone());
     let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
     let computed = blocking::run_for_body(body.len(), compute).await;
     // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
@@ -172,10 +241,20 @@ async fn fingerprint(context: &RequestContext, rules: &FingerprintRules, body: &
 }
 
 /// Counts which of the route's own fields a protected request could supply, for the report.
-fn count_fields(context: &RequestContext, route: &Route, references: &[Reference], has_stamp: bool) {
+fn count_fields(
+    context: &RequestContext,
+    route: &Route,
+    references: &[Reference],
+    has_stamp: bool,
+) {
     let tally = &context.config.route_metrics(route).tally;
     for field in &route.own_fields.references {
-        tally.references.record(field, references.iter().any(|reference| reference.source == *field));
+        tally.references.record(
+            field,
+            references
+                .iter()
+                .any(|reference| reference.source == *field),
+        );
     }
     if let Some(field) = &route.own_fields.stamp {
         tally.stamps.record(field, has_stamp);

@@ -1,16 +1,19 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
-//! A probe is a GET request whose response shows whether the operation was executed. If it was, that response is stored
-//! and replayed, provided that a [`control`] does not get the same verdict. If not, the retry claims the key and is
-//! executed, provided that `probe.settle` has passed and the probe has passed its [`check`]. A probe holds no claim, so
-//! a crash during it leaves the record unchanged.
+//! A probe is a GET request whose response shows whether the operation was executed. If it was,
+//! that response is stored and replayed, provided that a [`control`] does not get the same verdict.
+//! If not, the retry claims the key and is executed, provided that `probe.settle` has passed and
+//! the probe has passed its [`check`]. A probe holds no claim, so a crash during it leaves the
+//! record unchanged.
 
 pub(crate) mod check;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
+};
 use parking_lot::Mutex;
 use serde_json::value::RawValue;
 use tokio::{sync::watch, time::timeout};
@@ -19,8 +22,8 @@ use super::{auth_request, claim, operation::Operation};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        FieldSource, IdempotencyKey, Message, NotStored, Overload, ProbePlan, RecordId, StoredBody, StoredResponse,
-        WallMillis,
+        FieldSource, IdempotencyKey, Message, NotStored, Overload, ProbePlan, RecordId, StoredBody,
+        StoredResponse, WallMillis,
         identity::{caller::is_csrf_header, fingerprint::is_method_override},
         message::request::filter_headers,
         policy::{
@@ -63,10 +66,12 @@ struct Entries {
     recently_finished: Vec<(RecordId, BootTime)>,
 }
 
-/// How long a finished probe stays listed. This far exceeds the time between reading a record and starting its probe.
+/// How long a finished probe stays listed. This far exceeds the time between reading a record and
+/// starting its probe.
 const FINISHED_RETENTION: Duration = Duration::from_secs(10);
 
-/// The exclusive right to probe one record. Dropping it wakes the requests that are waiting for the result.
+/// The exclusive right to probe one record. Dropping it wakes the requests that are waiting for the
+/// result.
 #[derive(Debug)]
 pub(super) struct ProbeGuard<'a> {
     probes: &'a ProbeTable,
@@ -76,22 +81,37 @@ pub(super) struct ProbeGuard<'a> {
 }
 
 impl ProbeTable {
-    /// Reserves the right to probe the record, unless another probe is running or has finished since `read_started`.
+    /// Reserves the right to probe the record, unless another probe is running or has finished
+    /// since `read_started`.
     ///
-    /// `Err` holds a receiver for the other probe's result. It yields `true` if that probe was inconclusive. If it
-    /// closes without `true`, the record may have changed, and the caller must read it again.
-    fn try_begin(&self, record_id: RecordId, read_started: BootTime) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
+    /// `Err` holds a receiver for the other probe's result. It yields `true` if that probe was
+    /// inconclusive. If it closes without `true`, the record may have changed, and the caller must
+    /// read it again.
+    fn try_begin(
+        &self,
+        record_id: RecordId,
+        read_started: BootTime,
+    ) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
         let mut entries = self.0.lock();
         if let Some(receiver) = entries.running.get(&record_id) {
             return Err(receiver.clone());
         }
         let (inconclusive, receiver) = watch::channel(false);
-        if entries.recently_finished.iter().any(|(other, ended)| *other == record_id && *ended >= read_started) {
-            // The caller's copy of the record may be stale. Returning drops the sender, which closes the receiver.
+        if entries
+            .recently_finished
+            .iter()
+            .any(|(other, ended)| *other == record_id && *ended >= read_started)
+        {
+            // The caller's copy of the record may be stale. Returning drops the sender, which
+            // closes the receiver.
             return Err(receiver);
         }
         entries.running.insert(record_id, receiver);
-        Ok(ProbeGuard { probes: self, record_id, inconclusive })
+        Ok(ProbeGuard {
+            probes: self,
+            record_id,
+            inconclusive,
+        })
     }
 }
 
@@ -99,20 +119,25 @@ impl Drop for ProbeGuard<'_> {
     fn drop(&mut self) {
         let mut entries = self.probes.0.lock();
         entries.running.remove(&self.record_id);
-        entries.recently_finished.retain(|(_, ended)| ended.elapsed() < FINISHED_RETENTION);
-        entries.recently_finished.push((self.record_id, BootTime::now()));
+        entries
+            .recently_finished
+            .retain(|(_, ended)| ended.elapsed() < FINISHED_RETENTION);
+        entries
+            .recently_finished
+            .push((self.record_id, BootTime::now()));
     }
 }
 
 impl ProbeGuard<'_> {
-    /// Reports to the waiting requests that the outcome is still unknown, so that they do not probe again.
+    /// Reports to the waiting requests that the outcome is still unknown, so that they do not probe
+    /// again.
     pub(super) fn finish_inconclusive(self) {
         self.inconclusive.send_replace(true);
     }
 }
 
-/// Probes the upstream, or waits for another request's probe of the same record. `read_started` is when this request
-/// began its latest read of the record.
+/// Probes the upstream, or waits for another request's probe of the same record. `read_started` is
+/// when this request began its latest read of the record.
 ///
 /// Hold the returned guard until the store reflects the probe's result.
 pub(super) async fn probe<'a>(
@@ -122,26 +147,62 @@ pub(super) async fn probe<'a>(
 ) -> (Event, Option<ProbeGuard<'a>>) {
     let Operation { context, route, .. } = *operation;
     let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
-    let Some(plan) = route.policy.probe() else { return (inconclusive, None) };
-    match context.proxy.probes.try_begin(operation.claim_request.id, read_started) {
-        Ok(guard) => (Event::Probed(send_probe(operation, plan, attempt).await), Some(guard)),
+    let Some(plan) = route.policy.probe() else {
+        return (inconclusive, None);
+    };
+    match context
+        .proxy
+        .probes
+        .try_begin(operation.claim_request.id, read_started)
+    {
+        Ok(guard) => (
+            Event::Probed(send_probe(operation, plan, attempt).await),
+            Some(guard),
+        ),
         Err(mut other_probe) => {
             // If the channel closes without `true`, the other probe may have changed the record.
-            let is_unchanged = other_probe.wait_for(|inconclusive| *inconclusive).await.is_ok();
-            (if is_unchanged { inconclusive } else { Event::Conflict }, None)
+            let is_unchanged = other_probe
+                .wait_for(|inconclusive| *inconclusive)
+                .await
+                .is_ok();
+            (
+                if is_unchanged {
+                    inconclusive
+                } else {
+                    Event::Conflict
+                },
+                None,
+            )
         }
     }
 }
 
 /// Sends the probe, and logs why it leaves the outcome unknown.
-async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstAttempt) -> ProbeOutcome {
+async fn send_probe(
+    operation: &Operation<'_>,
+    plan: &ProbePlan,
+    attempt: FirstAttempt,
+) -> ProbeOutcome {
     let Operation { context, route, .. } = *operation;
     let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
     let run = async {
-        let Some(subject) = read_subject(operation, attempt).await else { return Ok(ProbeOutcome::Inconclusive) };
-        let permit = config.probe_upstream(route).acquire_permit(config.permit_share(&route.name)).await;
+        let Some(subject) = read_subject(operation, attempt).await else {
+            return Ok(ProbeOutcome::Inconclusive);
+        };
+        let permit = config
+            .probe_upstream(route)
+            .acquire_permit(config.permit_share(&route.name))
+            .await;
         let permit = permit.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
-        run_for_client(proxy, config, &context.inbound, route, subject, Some(&permit)).await
+        run_for_client(
+            proxy,
+            config,
+            &context.inbound,
+            route,
+            subject,
+            Some(&permit),
+        )
+        .await
     };
     let result = tokio::select! {
         result = run => result,
@@ -154,10 +215,13 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstA
                 Some(_) if plan.verify => proxy.probe_checks.distrust(route),
                 Some(_) => None,
             };
-            let Some(reason) = reason else { return ProbeOutcome::NotExecuted };
+            let Some(reason) = reason else {
+                return ProbeOutcome::NotExecuted;
+            };
             tracing::warn!(
                 %record_id, route = %route.name, reason,
-                "probe did not find the operation, but the retry is not executed; the outcome remains unknown"
+                "probe did not find the operation, but the retry is not executed; the outcome \
+                 remains unknown"
             );
             ProbeOutcome::Inconclusive
         }
@@ -174,9 +238,19 @@ async fn send_probe(operation: &Operation<'_>, plan: &ProbePlan, attempt: FirstA
 }
 
 /// Reads the [`Subject`] of `operation`. The future yields `None` if the runtime is shutting down.
-fn read_subject(operation: &Operation<'_>, attempt: FirstAttempt) -> impl Future<Output = Option<Subject>> + use<> {
-    let (inbound, route) = (Arc::clone(&operation.context.inbound), Arc::clone(operation.route));
-    let (key, body, record_id) = (operation.key.clone(), operation.body.clone(), operation.claim_request.id);
+fn read_subject(
+    operation: &Operation<'_>,
+    attempt: FirstAttempt,
+) -> impl Future<Output = Option<Subject>> + use<> {
+    let (inbound, route) = (
+        Arc::clone(&operation.context.inbound),
+        Arc::clone(operation.route),
+    );
+    let (key, body, record_id) = (
+        operation.key.clone(),
+        operation.body.clone(),
+        operation.claim_request.id,
+    );
     let length = body.len();
     let read = move || Subject::new(&route, &inbound.parts, &body, &key, record_id, attempt);
     async move { blocking::run_for_body(length, read).await.ok() }
@@ -187,7 +261,8 @@ pub(crate) struct Subject {
     /// The value of each placeholder in the probe's settings, unless it is missing or unreadable.
     pub(crate) values: HashMap<Placeholder, String>,
     started_at: WallMillis,
-    /// The key as the client sent it, if that is a quoted string and the verdict depends on `{key}`.
+    /// The key as the client sent it, if that is a quoted string and the verdict depends on
+    /// `{key}`.
     quoted_key: Option<String>,
 }
 
@@ -202,7 +277,8 @@ impl Subject {
         FirstAttempt { started_at, stamp }: FirstAttempt,
     ) -> Self {
         let value = |placeholder: &Placeholder| match placeholder {
-            // A `request-hash` key is shared by identical requests, so a probe could mistake an earlier one for this.
+            // A `request-hash` key is shared by identical requests, so a probe could mistake an
+            // earlier one for this.
             Placeholder::Key | Placeholder::RecordId if key.is_request_hash() => None,
             // The upstream has never seen the text of a key that is combined from several fields.
             Placeholder::Key => (key.parts().count() == 1).then(|| key.as_str().to_owned()),
@@ -213,24 +289,38 @@ impl Subject {
                 .map(|(stamp, _)| stamp.to_string()),
             Placeholder::Since => Some(timestamp::rfc3339_seconds(verdict::since(started_at))),
             Placeholder::Parameter(name) => route.matcher.path.parameter(name, uri.path()),
-            Placeholder::Field(field) => {
-                field.scalar(&Message { headers, query: uri.query().unwrap_or_default(), body })
-            }
+            Placeholder::Field(field) => field.scalar(&Message {
+                headers,
+                query: uri.query().unwrap_or_default(),
+                body,
+            }),
             Placeholder::Result(_) => None,
         };
         let (plan, rules) = (route.policy.probe(), &route.policy.key);
         let in_verdict = || plan.into_iter().flat_map(ProbePlan::placeholders);
-        let in_fetch = plan.and_then(ProbePlan::fetch).into_iter().flat_map(|fetch| fetch.0.placeholders());
+        let in_fetch = plan
+            .and_then(ProbePlan::fetch)
+            .into_iter()
+            .flat_map(|fetch| fetch.0.placeholders());
         let placeholders = in_verdict().chain(in_fetch.map(|(_, placeholder)| placeholder));
-        let values = placeholders.filter_map(|placeholder| Some((placeholder.clone(), value(placeholder)?))).collect();
+        let values = placeholders
+            .filter_map(|placeholder| Some((placeholder.clone(), value(placeholder)?)))
+            .collect();
         let quoted_key = rules.fields().find_map(|field| {
-            let FieldSource::Header(name) = field else { return None };
+            let FieldSource::Header(name) = field else {
+                return None;
+            };
             let text = headers.get(name)?.to_str().ok()?.trim();
-            let is_same = IdempotencyKey::parse(text.as_bytes(), rules).ok()?.as_str() == key.as_str();
+            let is_same =
+                IdempotencyKey::parse(text.as_bytes(), rules).ok()?.as_str() == key.as_str();
             let is_used = in_verdict().any(|placeholder| *placeholder == Placeholder::Key);
             (is_same && is_used && text.starts_with('"')).then(|| text.to_owned())
         });
-        Self { values, started_at, quoted_key }
+        Self {
+            values,
+            started_at,
+            quoted_key,
+        }
     }
 }
 
@@ -244,7 +334,8 @@ struct Lookup<'a> {
     head: &'a Parts,
     /// Adds the `Host` and forwarding headers to a request for the upstream.
     rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
-    /// Collects a description of each request and response. It quotes their data, so it must not be logged.
+    /// Collects a description of each request and response. It quotes their data, so it must not be
+    /// logged.
     trace: Option<&'a mut Vec<String>>,
     /// The verdict of the control, once there is one.
     control: Option<Control>,
@@ -265,7 +356,8 @@ impl From<String> for Failure {
     }
 }
 
-/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check, and records its control.
+/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check, and records
+/// its control.
 async fn run_for_client(
     proxy: &Proxy,
     config: &ConfigSnapshot,
@@ -275,20 +367,35 @@ async fn run_for_client(
     permit: Option<&UpstreamPermit>,
 ) -> Result<ProbeOutcome, Failure> {
     let (upstream, memory, head) = (config.probe_upstream(route), &proxy.memory, &inbound.parts);
-    let rewrite = &|head| inbound.rewrite_for_upstream(proxy, config, head, RequestKind::Protected).ok();
-    let mut lookup = Lookup { upstream, permit, memory, route, head, rewrite, trace: None, control: None };
+    let rewrite = &|head| {
+        inbound
+            .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
+            .ok()
+    };
+    let mut lookup = Lookup {
+        upstream,
+        permit,
+        memory,
+        route,
+        head,
+        rewrite,
+        trace: None,
+        control: None,
+    };
     let result = lookup.run(subject).await;
     if let Some(control) = lookup.control {
         proxy.probe_checks.record_control(route, control);
     }
     if lookup.control == Some(Control::Executed) {
-        config.route_metrics(route).record(RouteEvent::FailedControl);
+        config
+            .route_metrics(route)
+            .record(RouteEvent::FailedControl);
     }
     result
 }
 
-/// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its steps in `trace`.
-/// `destination` is the route's lookup service, or else `api`.
+/// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its
+/// steps in `trace`. `destination` is the route's lookup service, or else `api`.
 pub(crate) async fn run_for_operator(
     api: &upstream::Settings,
     destination: &upstream::Settings,
@@ -299,12 +406,28 @@ pub(crate) async fn run_for_operator(
     trace: &mut Vec<String>,
 ) -> Result<ProbeOutcome, Failure> {
     let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
-    let hop = ClientHop { peer: None, trusted: true, scheme: "http", authority, pseudonym, version: head.version };
+    let hop = ClientHop {
+        peer: None,
+        trusted: true,
+        scheme: "http",
+        authority,
+        pseudonym,
+        version: head.version,
+    };
     let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
     let upstream = &Upstream::new(destination.clone());
-    Lookup { upstream, permit: None, memory, route, head, rewrite, trace: Some(trace), control: None }
-        .run(subject)
-        .await
+    Lookup {
+        upstream,
+        permit: None,
+        memory,
+        route,
+        head,
+        rewrite,
+        trace: Some(trace),
+        control: None,
+    }
+    .run(subject)
+    .await
 }
 
 /// The response to one of a probe's requests.
@@ -318,25 +441,44 @@ struct Fetched {
 
 impl Fetched {
     fn response(&self) -> ProbeResponse<'_> {
-        let body = if let StoredBody::Full { bytes, .. } = &self.body { Some(&bytes[..]) } else { None };
-        ProbeResponse { status: self.status, headers: &self.headers, body, received_at: self.received_at }
+        let body = if let StoredBody::Full { bytes, .. } = &self.body {
+            Some(&bytes[..])
+        } else {
+            None
+        };
+        ProbeResponse {
+            status: self.status,
+            headers: &self.headers,
+            body,
+            received_at: self.received_at,
+        }
     }
 }
 
-/// Returns whether a probe sends the client's header `name` because it is in `fingerprint.headers`. Such a header can
-/// select the data, as `X-Sandbox` does. Those that describe the client's body or would change a GET are left out.
+/// Returns whether a probe sends the client's header `name` because it is in `fingerprint.headers`.
+/// Such a header can select the data, as `X-Sandbox` does. Those that describe the client's body or
+/// would change a GET are left out.
 fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
     policy.fingerprint.headers.contains(name)
-        && !(matches!(first_word, Some("if" | "content")) || name == header::RANGE || is_method_override(name.as_str()))
+        && !(matches!(first_word, Some("if" | "content"))
+            || name == header::RANGE
+            || is_method_override(name.as_str()))
         && (policy.key.forward || policy.key.headers().all(|key| key != name))
 }
 
 impl Lookup<'_> {
     /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
     async fn run(&mut self, mut subject: Subject) -> Result<ProbeOutcome, Failure> {
-        let plan = self.route.policy.probe().ok_or_else(|| "the route has no probe".to_owned())?;
-        match (self.look_up(plan, &subject).await?, subject.quoted_key.take()) {
+        let plan = self
+            .route
+            .policy
+            .probe()
+            .ok_or_else(|| "the route has no probe".to_owned())?;
+        match (
+            self.look_up(plan, &subject).await?,
+            subject.quoted_key.take(),
+        ) {
             // The upstream received the quotes, and may have stored them.
             (ProbeOutcome::NotExecuted, Some(quoted)) => {
                 subject.values.insert(Placeholder::Key, quoted);
@@ -346,53 +488,98 @@ impl Lookup<'_> {
         }
     }
 
-    /// Looks for the operation. The response to replay is that of `probe.fetch`, or else the matching element of
-    /// `probe.results`, or else the probe's own.
-    async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<ProbeOutcome, Failure> {
+    /// Looks for the operation. The response to replay is that of `probe.fetch`, or else the
+    /// matching element of `probe.results`, or else the probe's own.
+    async fn look_up(
+        &mut self,
+        plan: &ProbePlan,
+        subject: &Subject,
+    ) -> Result<ProbeOutcome, Failure> {
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
-        let fetched = self.get(plan, "probe.path", &plan.path.target(values)?).await?;
+        let fetched = self
+            .get(plan, "probe.path", &plan.path.target(values)?)
+            .await?;
         let response = fetched.response();
-        if let (Some(trace), Some(search), Some(body)) = (&mut self.trace, &plan.search, response.body) {
+        if let (Some(trace), Some(search), Some(body)) =
+            (&mut self.trace, &plan.search, response.body)
+        {
             trace.extend(search.describe_closest(body, values));
         }
-        let Verdict::Executed(element) = plan.verdict(subject.started_at, values, &response)? else {
+        let Verdict::Executed(element) = plan.verdict(subject.started_at, values, &response)?
+        else {
             return Ok(ProbeOutcome::NotExecuted);
         };
         self.run_control(plan, subject).await?;
-        // A control misses this if a router answers 404 to its longer value, and the lookup never sees it.
-        if plan.search.is_none() && matches!(response.body.map(<[u8]>::trim_ascii), Some(b"null" | b"[]")) {
-            return Err("probe.path: the body is an empty result; set probe.match".to_owned().into());
+        // A control misses this if a router answers 404 to its longer value, and the lookup never
+        // sees it.
+        if plan.search.is_none()
+            && matches!(response.body.map(<[u8]>::trim_ascii), Some(b"null" | b"[]"))
+        {
+            return Err("probe.path: the body is an empty result; set probe.match"
+                .to_owned()
+                .into());
         }
-        let has_results = plan.search.as_ref().is_some_and(|search| search.results.is_some());
+        let has_results = plan
+            .search
+            .as_ref()
+            .is_some_and(|search| search.results.is_some());
         let found = match (element, plan.fetch()) {
             (Some(element), Some(fetch)) => self.fetch(plan, fetch, element, values).await?,
             (Some(element), None) if has_results => {
-                let headers = vec![(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
-                let body = StoredBody::Full { bytes: element.get().to_owned().into(), trailers: Vec::new() };
-                StoredResponse { status: Some(StatusCode::OK), headers, body }
+                let headers = vec![(
+                    header::CONTENT_TYPE,
+                    HeaderValue::from_static("application/json"),
+                )];
+                let body = StoredBody::Full {
+                    bytes: element.get().to_owned().into(),
+                    trailers: Vec::new(),
+                };
+                StoredResponse {
+                    status: Some(StatusCode::OK),
+                    headers,
+                    body,
+                }
             }
             _ => self.replayable(fetched),
         };
-        Ok(ProbeOutcome::Executed(StoredResponse { status: plan.status.or(found.status), ..found }))
+        Ok(ProbeOutcome::Executed(StoredResponse {
+            status: plan.status.or(found.status),
+            ..found
+        }))
     }
 
-    /// Repeats the probe with random values in place of those that identify `subject`, and fails if it finds that too.
+    /// Repeats the probe with random values in place of those that identify `subject`, and fails if
+    /// it finds that too.
     async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
         let (key, random) = (&self.route.policy.key, claim::random_token().0);
-        if !plan.verify || !plan.placeholders().any(|placeholder| placeholder.identifies_operation(key)) {
+        if !plan.verify
+            || !plan
+                .placeholders()
+                .any(|placeholder| placeholder.identifies_operation(key))
+        {
             return Ok(());
         }
         let values = &|placeholder: &Placeholder| {
             let value = subject.values.get(placeholder)?;
-            Some(if placeholder.identifies_operation(key) { control::decoy(value, random) } else { value.clone() })
+            Some(if placeholder.identifies_operation(key) {
+                control::decoy(value, random)
+            } else {
+                value.clone()
+            })
         };
         if let Some(trace) = &mut self.trace {
             trace.push("control: the same probe for an operation that does not exist".to_owned());
         }
-        let fetched = self.get(plan, "control", &plan.path.target(values)?).await?;
+        let fetched = self
+            .get(plan, "control", &plan.path.target(values)?)
+            .await?;
         self.control = Some(plan.control(subject.started_at, values, &fetched.response())?);
         if self.control == Some(Control::Executed) {
-            return Err("the control also says \"executed\"; correct probe.path, or set probe.match".to_owned().into());
+            return Err(
+                "the control also says \"executed\"; correct probe.path, or set probe.match"
+                    .to_owned()
+                    .into(),
+            );
         }
         Ok(())
     }
@@ -406,57 +593,113 @@ impl Lookup<'_> {
         values: Values<'_>,
     ) -> Result<StoredResponse, Failure> {
         let target = path.target(&|placeholder| {
-            let Placeholder::Result(pointer) = placeholder else { return values(placeholder) };
+            let Placeholder::Result(pointer) = placeholder else {
+                return values(placeholder);
+            };
             pointer.scalar(element)
         })?;
         let mut fetched = self.get(plan, "probe.fetch", &target).await?;
         if fetched.body == StoredBody::NotLoaded {
-            return Err(format!("probe.fetch: status {} is not in probe.executed", fetched.status.as_u16()).into());
+            return Err(format!(
+                "probe.fetch: status {} is not in probe.executed",
+                fetched.status.as_u16()
+            )
+            .into());
         }
-        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2). A value from the request may be a
-        // credential, which must not be stored, so a query with one is omitted.
-        let has_field = path.0.placeholders().any(|(_, placeholder)| matches!(placeholder, Placeholder::Field(_)));
-        let location = target.split_once('?').filter(|_| has_field).map_or(target.as_str(), |(path, _)| path);
-        if let (Some(StatusCode::CREATED), Ok(location)) = (plan.status, HeaderValue::from_str(location)) {
+        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2). A value from the
+        // request may be a credential, which must not be stored, so a query with one is omitted.
+        let has_field = path
+            .0
+            .placeholders()
+            .any(|(_, placeholder)| matches!(placeholder, Placeholder::Field(_)));
+        let location = target
+            .split_once('?')
+            .filter(|_| has_field)
+            .map_or(target.as_str(), |(path, _)| path);
+        if let (Some(StatusCode::CREATED), Ok(location)) =
+            (plan.status, HeaderValue::from_str(location))
+        {
             let _ = fetched.headers.try_insert(header::LOCATION, location);
         }
         Ok(self.replayable(fetched))
     }
 
-    fn replayable(&self, Fetched { status, mut headers, body, .. }: Fetched) -> StoredResponse {
+    fn replayable(
+        &self,
+        Fetched {
+            status,
+            mut headers,
+            body,
+            ..
+        }: Fetched,
+    ) -> StoredResponse {
         let rules = &self.route.policy.replay;
-        let StoredBody::Full { bytes, mut trailers } = body else {
-            // The operation was executed, but the body is too large to store. Retries get `response-not-stored`. The
-            // status is omitted because it is the probe's, and would be reported as that of the original response.
-            return StoredResponse { status: None, headers: Vec::new(), body };
+        let StoredBody::Full {
+            bytes,
+            mut trailers,
+        } = body
+        else {
+            // The operation was executed, but the body is too large to store. Retries get
+            // `response-not-stored`. The status is omitted because it is the probe's, and would be
+            // reported as that of the original response.
+            return StoredResponse {
+                status: None,
+                headers: Vec::new(),
+                body,
+            };
         };
-        trailers.retain(|(name, _)| is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str()));
+        trailers.retain(|(name, _)| {
+            is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
+        });
         reply::strip_idempotency_headers(&mut headers);
         let headers = replayable_headers(&headers, rules);
-        StoredResponse { status: Some(status), headers, body: StoredBody::Full { bytes, trailers } }
+        StoredResponse {
+            status: Some(status),
+            headers,
+            body: StoredBody::Full { bytes, trailers },
+        }
     }
 
-    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer to the target as
-    /// `setting`.
-    async fn get(&mut self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Fetched, Failure> {
+    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer
+    /// to the target as `setting`.
+    async fn get(
+        &mut self,
+        plan: &ProbePlan,
+        setting: &str,
+        target: &str,
+    ) -> Result<Fetched, Failure> {
         let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
-        let url_setting = if plan.upstream.is_some() { "probe.upstream" } else { "upstream.url" };
+        let url_setting = if plan.upstream.is_some() {
+            "probe.upstream"
+        } else {
+            "upstream.url"
+        };
         let (policy, settings) = (&self.route.policy, self.upstream.settings());
         if let (Some(trace), Some(upstream)) = (&mut self.trace, settings.targets.first()) {
             trace.push(format!("GET {upstream}{target}"));
         }
-        let endpoint = AuthorizeRequest { method: Method::GET, target: target.parse().map_err(|_| fail("too long"))? };
-        let head = auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
-            // Without its CSRF token, a session can count as anonymous, and the search would then find nothing.
-            head.headers
-                .extend(filter_headers(&self.head.headers, |name| is_csrf_header(name) || selects_data(policy, name)));
-            (self.rewrite)(head)
-        });
+        let endpoint = AuthorizeRequest {
+            method: Method::GET,
+            target: target.parse().map_err(|_| fail("too long"))?,
+        };
+        let head =
+            auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
+                // Without its CSRF token, a session can count as anonymous, and the search would
+                // then find nothing.
+                head.headers
+                    .extend(filter_headers(&self.head.headers, |name| {
+                        is_csrf_header(name) || selects_data(policy, name)
+                    }));
+                (self.rewrite)(head)
+            });
         let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
         // A cached miss would execute the operation again.
-        head.headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
+        head.headers
+            .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         if plan.search.is_some() {
-            head.headers.entry(header::ACCEPT).or_insert(HeaderValue::from_static("application/json"));
+            head.headers
+                .entry(header::ACCEPT)
+                .or_insert(HeaderValue::from_static("application/json"));
             // The results are not decompressed.
             head.headers.remove(header::ACCEPT_ENCODING);
         }
@@ -464,29 +707,51 @@ impl Lookup<'_> {
             failpoint::hit(Point::ProbeRequest);
             let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
             let sent = passthrough::send(self.upstream, self.permit, request).await;
-            let (head, body) =
-                sent.map_err(|error| fail(&error.to_string().replace("upstream.url", url_setting)))?.into_parts();
+            let (head, body) = sent
+                .map_err(|error| fail(&error.to_string().replace("upstream.url", url_setting)))?
+                .into_parts();
             let (status, headers, received_at) = (head.status, head.headers, timestamp::now());
             if let Some(trace) = &mut self.trace {
                 let locations = headers.get_all(header::LOCATION).iter();
                 trace.push(format!("status {}", status.as_u16()));
-                trace.extend(locations.map(|value| format!("Location: {}", String::from_utf8_lossy(value.as_bytes()))));
+                trace.extend(locations.map(|value| {
+                    format!("Location: {}", String::from_utf8_lossy(value.as_bytes()))
+                }));
             }
             if !plan.is_executed_status(status) {
-                return Ok(Fetched { status, headers, body: StoredBody::NotLoaded, received_at });
+                return Ok(Fetched {
+                    status,
+                    headers,
+                    body: StoredBody::NotLoaded,
+                    received_at,
+                });
             }
             let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
-            let body = match (buffer.read_to_end(settings.response_timeout).await, buffer.take_bytes()) {
-                (Ok(()), bytes) => StoredBody::Full { bytes, trailers: buffer.trailers },
+            let body = match (
+                buffer.read_to_end(settings.response_timeout).await,
+                buffer.take_bytes(),
+            ) {
+                (Ok(()), bytes) => StoredBody::Full {
+                    bytes,
+                    trailers: buffer.trailers,
+                },
                 (Err(NotStored::Broken), _) => return Err(fail("the response body was truncated")),
-                // Reading stopped within `max_response_body`, so the memory budget ran out. An empty prefix is
-                // excluded: it means that `Content-Length` exceeded the limit, and nothing was read.
-                (Err(_), prefix) if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) => {
+                // Reading stopped within `max_response_body`, so the memory budget ran out. An
+                // empty prefix is excluded: it means that `Content-Length` exceeded the limit, and
+                // nothing was read.
+                (Err(_), prefix)
+                    if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) =>
+                {
                     return Err(Failure::Overloaded(Overload::BodyMemory));
                 }
                 (Err(reason), _) => StoredBody::NotStored(reason),
             };
-            Ok(Fetched { status, headers, body, received_at })
+            Ok(Fetched {
+                status,
+                headers,
+                body,
+                received_at,
+            })
         };
         let result = timeout(settings.response_timeout, call).await;
         failpoint::hit(Point::ProbeResponse);

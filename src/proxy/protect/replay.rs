@@ -1,7 +1,8 @@
 //! Replays a stored response, after an optional authorization check (`replay.authorize`).
 //!
-//! A replay skips the upstream's own authentication, so a revoked credential could still read a stored response. The
-//! check sends the caller's credentials to a configured endpoint first. Only a 2xx response allows the replay.
+//! A replay skips the upstream's own authentication, so a revoked credential could still read a
+//! stored response. The check sends the caller's credentials to a configured endpoint first. Only a
+//! 2xx response allows the replay.
 
 use http::StatusCode;
 use tokio::time::Instant;
@@ -11,7 +12,10 @@ use super::{
     operation::Operation,
 };
 use crate::{
-    idempotency::{Overload, Rejection, StoredResponse, policy::AuthorizeRequest, record::response::BODY_HASH_HEADER},
+    idempotency::{
+        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
+        record::response::BODY_HASH_HEADER,
+    },
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
@@ -45,32 +49,66 @@ pub(super) async fn replay(
     if let Some(trace) = reply::original_trace(&stored) {
         access.span.link_to(&trace);
     }
-    // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it, because it may be a
-    // separate operation that shares the key by mistake.
+    // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it,
+    // because it may be a separate operation that shares the key by mistake.
     if let Some(body_hash) = &operation.body_hash
-        && stored.headers.iter().any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash)
+        && stored
+            .headers
+            .iter()
+            .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash)
     {
-        operation.context.config.route_metrics(operation.route).record(RouteEvent::ReplayedOtherBody);
+        operation
+            .context
+            .config
+            .route_metrics(operation.route)
+            .record(RouteEvent::ReplayedOtherBody);
     }
-    // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is then taken out of
-    // `stored`, and attached to the response in decoded form. A body that cannot be decoded is replayed as stored.
-    let decoded = match content_coding::to_remove(&stored.headers, &operation.context.inbound.parts.headers) {
-        Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &operation.context.proxy.memory)).await?,
+    // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is
+    // then taken out of `stored`, and attached to the response in decoded form. A body that cannot
+    // be decoded is replayed as stored.
+    let decoded = match content_coding::to_remove(
+        &stored.headers,
+        &operation.context.inbound.parts.headers,
+    ) {
+        Some(coding) => {
+            Box::pin(DecodedBody::take(
+                &mut stored,
+                coding,
+                &operation.context.proxy.memory,
+            ))
+            .await?
+        }
         None => None,
     };
-    let mut response = reply::replay(stored, &policy.replay, operation.wants_trailers())
-        .ok_or(Rejection::ResponseNotStored { original_status: None })?;
+    let mut response = reply::replay(stored, &policy.replay, operation.wants_trailers()).ok_or(
+        Rejection::ResponseNotStored {
+            original_status: None,
+        },
+    )?;
     if let Some(body) = decoded {
         response = body.attach_to(response);
     }
     if response.status().is_server_error() {
-        operation.context.config.route_metrics(operation.route).record(RouteEvent::ReplayedServerError);
+        operation
+            .context
+            .config
+            .route_metrics(operation.route)
+            .record(RouteEvent::ReplayedServerError);
     }
-    let outcome = if access.timings.waited.is_zero() { RequestOutcome::Replayed } else { RequestOutcome::Waited };
-    Ok(Reply { response, status: IdempotencyStatus::Replayed, outcome })
+    let outcome = if access.timings.waited.is_zero() {
+        RequestOutcome::Replayed
+    } else {
+        RequestOutcome::Waited
+    };
+    Ok(Reply {
+        response,
+        status: IdempotencyStatus::Replayed,
+        outcome,
+    })
 }
 
-/// Calls the authorization endpoint. Returns its response if that is not 2xx. Logs the cause of a failure.
+/// Calls the authorization endpoint. Returns its response if that is not 2xx. Logs the cause of a
+/// failure.
 async fn authorize(
     context: &RequestContext,
     route: &Route,
@@ -89,7 +127,14 @@ async fn authorize(
     let policy = &route.policy;
     let head = auth_request::build(context, policy, endpoint).map_err(report)?;
     let is_denial = |status: StatusCode| !status.is_success();
-    let response =
-        auth_request::send(context, &route.name, head, policy.max_response_body, is_denial).await.map_err(report)?;
+    let response = auth_request::send(
+        context,
+        &route.name,
+        head,
+        policy.max_response_body,
+        is_denial,
+    )
+    .await
+    .map_err(report)?;
     Ok(is_denial(response.head.status).then(|| response.into_denial(context)))
 }

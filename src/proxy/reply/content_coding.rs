@@ -1,11 +1,15 @@
-//! Decodes a stored response for a retry that does not accept its content coding (RFC 9110 §8.4, §12.5.3).
+//! Decodes a stored response for a retry that does not accept its content coding (RFC 9110 §8.4,
+//! §12.5.3).
 //!
-//! The body is decoded twice. The first pass only measures it, so that a corrupt or oversized body is detected before
-//! any header is sent and can be replayed as stored. The second pass streams it to the client.
+//! The body is decoded twice. The first pass only measures it, so that a corrupt or oversized body
+//! is detected before any header is sent and can be replayed as stored. The second pass streams it
+//! to the client.
 
 use std::io::{self, Read};
 
-use brotli_decompressor::{BrotliDecoderParameter::BROTLI_DECODER_PARAM_LARGE_WINDOW, Decompressor};
+use brotli_decompressor::{
+    BrotliDecoderParameter::BROTLI_DECODER_PARAM_LARGE_WINDOW, Decompressor,
+};
 use bytes::{Buf, Bytes, buf::Reader};
 use flate2::bufread::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
 use futures_util::{StreamExt, stream};
@@ -17,7 +21,10 @@ use tokio::sync::Semaphore;
 
 use crate::{
     BoxError,
-    idempotency::{HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER},
+    idempotency::{
+        HeaderList, Overload, StoredBody, StoredResponse,
+        record::response::UNREQUESTED_CODING_HEADER,
+    },
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,
@@ -34,45 +41,68 @@ const CHUNK_BYTES: u64 = 32 << 10;
 static MEASURING: Semaphore = Semaphore::const_new(2);
 
 /// Headers and trailers that describe the encoded bytes.
-const ENCODED_ONLY: [&str; 6] =
-    ["content-encoding", "content-length", "content-md5", "digest", "content-digest", "repr-digest"];
+const ENCODED_ONLY: [&str; 6] = [
+    "content-encoding",
+    "content-length",
+    "content-md5",
+    "digest",
+    "content-digest",
+    "repr-digest",
+];
 
-/// Marks the `headers` of a new response if its own `request` does not accept its coding. The client receives it
-/// encoded nevertheless, so an identical retry must too.
+/// Marks the `headers` of a new response if its own `request` does not accept its coding. The
+/// client receives it encoded nevertheless, so an identical retry must too.
 pub(crate) fn mark_unrequested(headers: &mut HeaderList, request: &HeaderMap) {
     if to_remove(headers, request).is_some() {
-        headers.push((HeaderName::from_static(UNREQUESTED_CODING_HEADER), HeaderValue::from_static("1")));
+        headers.push((
+            HeaderName::from_static(UNREQUESTED_CODING_HEADER),
+            HeaderValue::from_static("1"),
+        ));
     }
 }
 
-/// Returns the coding in the `stored` headers if it is supported, may be removed, and the request does not accept it.
+/// Returns the coding in the `stored` headers if it is supported, may be removed, and the request
+/// does not accept it.
 pub(crate) fn to_remove(stored: &HeaderList, request: &HeaderMap) -> Option<Coding> {
     let members = |wanted: HeaderName| {
-        stored.iter().filter(move |(name, _)| *name == wanted).flat_map(|(_, value)| list_members(value))
+        stored
+            .iter()
+            .filter(move |(name, _)| *name == wanted)
+            .flat_map(|(_, value)| list_members(value))
     };
     let mut codings = members(header::CONTENT_ENCODING);
     let coding = Coding::from_name(codings.next()?)?;
     let may_transform = codings.next().is_none()
-        && stored.iter().all(|(name, _)| name != UNREQUESTED_CODING_HEADER)
+        && stored
+            .iter()
+            .all(|(name, _)| name != UNREQUESTED_CODING_HEADER)
         && members(header::CONTENT_RANGE).next().is_none()
-        && !members(header::CACHE_CONTROL).any(|directive| directive.eq_ignore_ascii_case(b"no-transform"));
+        && !members(header::CACHE_CONTROL)
+            .any(|directive| directive.eq_ignore_ascii_case(b"no-transform"));
     (may_transform && !accepts(request, coding)).then_some(coding)
 }
 
-/// Returns the decoded content of a new response, for `outcome` conditions, or `None` if it cannot be decoded. Decoding
-/// runs on the calling thread, so it fails beyond 64 KiB.
+/// Returns the decoded content of a new response, for `outcome` conditions, or `None` if it cannot
+/// be decoded. Decoding runs on the calling thread, so it fails beyond 64 KiB.
 pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
     const LIMIT: u64 = 64 << 10;
     let mut codings = list(headers, header::CONTENT_ENCODING);
-    let Some(name) = codings.next() else { return Some(body.clone()) };
-    let coding = Coding::from_name(name).filter(|_| codings.next().is_none() && body.len() as u64 <= LIMIT)?;
+    let Some(name) = codings.next() else {
+        return Some(body.clone());
+    };
+    let coding = Coding::from_name(name)
+        .filter(|_| codings.next().is_none() && body.len() as u64 <= LIMIT)?;
     let mut decoded = Vec::new();
-    let length = coding.decoder(body.clone()).take(LIMIT + 1).read_to_end(&mut decoded).ok()?;
+    let length = coding
+        .decoder(body.clone())
+        .take(LIMIT + 1)
+        .read_to_end(&mut decoded)
+        .ok()?;
     (length as u64 <= LIMIT).then(|| decoded.into())
 }
 
-/// Returns whether `Accept-Encoding` allows `coding`. An absent header allows none: RFC 9110 permits any coding in that
-/// case, but such clients, including curl, do not decode.
+/// Returns whether `Accept-Encoding` allows `coding`. An absent header allows none: RFC 9110
+/// permits any coding in that case, but such clients, including curl, do not decode.
 fn accepts(request: &HeaderMap, coding: Coding) -> bool {
     let mut by_wildcard = false;
     for member in list(request, header::ACCEPT_ENCODING) {
@@ -100,8 +130,8 @@ pub(crate) struct DecodedBody {
 }
 
 impl DecodedBody {
-    /// Takes the body out of `stored` and updates the headers that depend on the coding. Returns `None` and leaves
-    /// `stored` unchanged if the body cannot be decoded.
+    /// Takes the body out of `stored` and updates the headers that depend on the coding. Returns
+    /// `None` and leaves `stored` unchanged if the body cannot be decoded.
     ///
     /// # Errors
     /// Fails if the decoder's buffers do not fit in `budget`.
@@ -110,7 +140,9 @@ impl DecodedBody {
         coding: Coding,
         budget: &MemoryBudget,
     ) -> Result<Option<Self>, Overload> {
-        let StoredBody::Full { bytes, trailers } = &mut stored.body else { return Ok(None) };
+        let StoredBody::Full { bytes, trailers } = &mut stored.body else {
+            return Ok(None);
+        };
         if bytes.is_empty() {
             return Ok(None);
         }
@@ -118,7 +150,11 @@ impl DecodedBody {
             Ok(length) => length,
             Err(error) => {
                 let error = with_sources(&error);
-                tracing::warn!(?coding, error, "cannot decode the stored response; replaying it as stored");
+                tracing::warn!(
+                    ?coding,
+                    error,
+                    "cannot decode the stored response; replaying it as stored"
+                );
                 return Ok(None);
             }
         };
@@ -127,27 +163,45 @@ impl DecodedBody {
         if !reservation.ensure_for_replay(decoder_bytes, length) {
             return Err(Overload::BodyMemory);
         }
-        let send_buffer = usize::try_from(length).unwrap_or(usize::MAX).min(SEND_BUFFER_BYTES);
-        let memory = StreamingMemory { reserved: bytes.len() + decoder_bytes, buffers: send_buffer };
+        let send_buffer = usize::try_from(length)
+            .unwrap_or(usize::MAX)
+            .min(SEND_BUFFER_BYTES);
+        let memory = StreamingMemory {
+            reserved: bytes.len() + decoder_bytes,
+            buffers: send_buffer,
+        };
         update_headers(&mut stored.headers);
         update_headers(trailers);
-        Ok(Some(Self { decoder: coding.decoder(std::mem::take(bytes)), length, memory, _reservation: reservation }))
+        Ok(Some(Self {
+            decoder: coding.decoder(std::mem::take(bytes)),
+            length,
+            memory,
+            _reservation: reservation,
+        }))
     }
 
     /// Inserts the decoded content into `response`, whose body must be empty except for trailers.
     pub(crate) fn attach_to(self, mut response: Response<Body>) -> Response<Body> {
         // HTTP/1.1 can send trailers only with chunked framing.
         if !response.headers().contains_key(header::TRAILER) {
-            response.headers_mut().insert(header::CONTENT_LENGTH, self.length.into());
+            response
+                .headers_mut()
+                .insert(header::CONTENT_LENGTH, self.length.into());
         }
         response.extensions_mut().insert(self.memory);
-        let chunks = stream::try_unfold(self, |body| async move { blocking::run(move || body.next_frame()).await? });
-        response.map(|trailers| StreamBody::new(chunks.chain(BodyStream::new(trailers))).boxed_unsync())
+        let chunks = stream::try_unfold(self, |body| async move {
+            blocking::run(move || body.next_frame()).await?
+        });
+        response
+            .map(|trailers| StreamBody::new(chunks.chain(BodyStream::new(trailers))).boxed_unsync())
     }
 
     fn next_frame(mut self) -> Result<Option<(Frame<Bytes>, Self)>, BoxError> {
         let mut chunk = Vec::new();
-        self.decoder.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)?;
+        self.decoder
+            .by_ref()
+            .take(CHUNK_BYTES)
+            .read_to_end(&mut chunk)?;
         Ok((!chunk.is_empty()).then(|| (Frame::data(chunk.into()), self)))
     }
 }
@@ -155,10 +209,18 @@ impl DecodedBody {
 /// Returns the decoded length in bytes.
 async fn measure(coding: Coding, encoded: Bytes) -> io::Result<u64> {
     // The decoder is created after the wait for a permit, because its buffers are not counted yet.
-    let count = move || io::copy(&mut coding.decoder(encoded).take(MAX_DECODED_BYTES + 1), &mut io::sink());
+    let count = move || {
+        io::copy(
+            &mut coding.decoder(encoded).take(MAX_DECODED_BYTES + 1),
+            &mut io::sink(),
+        )
+    };
     match blocking::run_limited(&MEASURING, count).await?? {
         length @ ..=MAX_DECODED_BYTES => Ok(length),
-        _ => Err(io::Error::other(format!("the decoded body exceeds {} MiB", MAX_DECODED_BYTES >> 20))),
+        _ => Err(io::Error::other(format!(
+            "the decoded body exceeds {} MiB",
+            MAX_DECODED_BYTES >> 20
+        ))),
     }
 }
 
@@ -205,7 +267,9 @@ impl Coding {
     fn decoder(self, encoded: Bytes) -> Decoder {
         match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(encoded.reader())),
-            Self::Deflate if has_zlib_header(&encoded) => Box::new(ZlibDecoder::new(encoded.reader())),
+            Self::Deflate if has_zlib_header(&encoded) => {
+                Box::new(ZlibDecoder::new(encoded.reader()))
+            }
             // Some servers omit the zlib wrapper (RFC 9110 §8.4.1.2).
             Self::Deflate => Box::new(DeflateDecoder::new(encoded.reader())),
             Self::Brotli => {
@@ -217,7 +281,10 @@ impl Coding {
             Self::Zstd => {
                 let mut frame = FrameDecoder::new();
                 frame.set_max_window_size(ZSTD_WINDOW as u64);
-                Box::new(ZstdDecoder { frame, source: encoded.reader() })
+                Box::new(ZstdDecoder {
+                    frame,
+                    source: encoded.reader(),
+                })
             }
         }
     }
@@ -234,9 +301,12 @@ impl Coding {
     }
 }
 
-/// Returns whether the first two bytes have a valid zlib checksum and name method 8, deflate (RFC 1950 §2.2).
+/// Returns whether the first two bytes have a valid zlib checksum and name method 8, deflate
+/// (RFC 1950 §2.2).
 fn has_zlib_header(encoded: &[u8]) -> bool {
-    encoded.first_chunk().is_some_and(|&header| u16::from_be_bytes(header).is_multiple_of(31) && header[0] & 0x0f == 8)
+    encoded.first_chunk().is_some_and(|&header| {
+        u16::from_be_bytes(header).is_multiple_of(31) && header[0] & 0x0f == 8
+    })
 }
 
 /// Decodes a sequence of frames. ruzstd's `StreamingDecoder` would silently stop after the first.
@@ -250,11 +320,15 @@ impl Read for ZstdDecoder {
         while self.frame.can_collect() == 0 {
             if !self.frame.is_finished() {
                 let one_block = BlockDecodingStrategy::UptoBlocks(1);
-                self.frame.decode_blocks(&mut self.source, one_block).map_err(io::Error::other)?;
+                self.frame
+                    .decode_blocks(&mut self.source, one_block)
+                    .map_err(io::Error::other)?;
             } else if self.source.get_ref().is_empty() {
                 return Ok(0);
             } else {
-                self.frame.reset(&mut self.source).map_err(io::Error::other)?;
+                self.frame
+                    .reset(&mut self.source)
+                    .map_err(io::Error::other)?;
             }
         }
         self.frame.read(buffer)

@@ -17,7 +17,8 @@ use http_body::{Frame, SizeHint};
 
 use crate::{BoxError, idempotency::identity::caller::CertificateName, proxy::body::Body};
 
-/// How long a streaming response waits for its next frame after the client has half-closed the connection.
+/// How long a streaming response waits for its next frame after the client has half-closed the
+/// connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HalfCloseGrace {
     /// As long as [`ClientConnection::disconnected`].
@@ -48,8 +49,8 @@ pub(crate) trait ClientConnection: Send + Sync {
     ) -> BoxFuture<'static, ()>;
 }
 
-/// A streaming response body that fails if the client disconnects while there is no data to send. Without it, a quiet
-/// event stream would stay open until its next write.
+/// A streaming response body that fails if the client disconnects while there is no data to send.
+/// Without it, a quiet event stream would stay open until its next write.
 pub(super) struct AbortOnDisconnect {
     pub(super) body: Body,
     pub(super) client: Arc<dyn ClientConnection>,
@@ -63,7 +64,10 @@ impl http_body::Body for AbortOnDisconnect {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let this = &mut *self;
         if let Poll::Ready(frame) = Pin::new(&mut this.body).poll_frame(cx) {
             this.disconnected = None;
@@ -72,7 +76,10 @@ impl http_body::Body for AbortOnDisconnect {
         let disconnected = this.disconnected.get_or_insert_with(|| {
             Arc::clone(&this.client).disconnected_during_response(this.grace, this.response_timeout)
         });
-        disconnected.as_mut().poll(cx).map(|()| Some(Err("client disconnected".into())))
+        disconnected
+            .as_mut()
+            .poll(cx)
+            .map(|()| Some(Err("client disconnected".into())))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -86,15 +93,19 @@ impl http_body::Body for AbortOnDisconnect {
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 
-/// Returns the nearest address that is not a trusted proxy, reading `X-Forwarded-For` from right to left. Entries
-/// further left could be forged. If an entry is missing or invalid, returns the proxy that should have added it.
+/// Returns the nearest address that is not a trusted proxy, reading `X-Forwarded-For` from right to
+/// left. Entries further left could be forged. If an entry is missing or invalid, returns the proxy
+/// that should have added it.
 pub(crate) fn find_address(
     peer: Option<IpAddr>,
     headers: &HeaderMap,
     is_trusted: impl Fn(Option<IpAddr>) -> bool,
 ) -> Option<IpAddr> {
     let lines = headers.get_all(X_FORWARDED_FOR);
-    let mut entries = lines.iter().rev().flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
+    let mut entries = lines
+        .iter()
+        .rev()
+        .flat_map(|line| line.as_bytes().rsplit(|&byte| byte == b','));
     let mut client = peer;
     while is_trusted(client)
         && let Some(address) = entries.next().and_then(parse)
@@ -107,6 +118,8 @@ pub(crate) fn find_address(
 /// Parses one `X-Forwarded-For` entry. Some load balancers include the port.
 fn parse(entry: &[u8]) -> Option<IpAddr> {
     let text = str::from_utf8(entry).ok()?.trim();
-    let address = text.parse::<IpAddr>().or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
+    let address = text
+        .parse::<IpAddr>()
+        .or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()));
     Some(address.ok()?.to_canonical())
 }

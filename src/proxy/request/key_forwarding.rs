@@ -1,7 +1,8 @@
 //! Implements `key.forward = false`, and warns when a deployment needs it.
 //!
-//! Go's `net/http` transport resends a request with an idempotency key if a reused connection fails before the response
-//! (`Request.isReplayable`). A Go proxy between oncegate and the application can therefore execute it twice.
+//! Go's `net/http` transport resends a request with an idempotency key if a reused connection fails
+//! before the response (`Request.isReplayable`). A Go proxy between oncegate and the application
+//! can therefore execute it twice.
 
 use std::sync::Once;
 
@@ -22,39 +23,58 @@ const RESEND_HEADERS: [&str; 2] = ["idempotency-key", "x-idempotency-key"];
 /// Proxies that use Go's transport, as they appear in `Server` or `Via`.
 const GO_PROXIES: [&str; 3] = ["Caddy", "Traefik", "Skipper"];
 
-/// Returns whether key headers are removed from the route's requests. Shadow and off modes never change a request.
+/// Returns whether key headers are removed from the route's requests. Shadow and off modes never
+/// change a request.
 pub(crate) fn is_withheld(policy: &Policy) -> bool {
     !policy.key.forward && policy.mode == Mode::Enforce
 }
 
 /// Removes the route's key headers, and those that cause a resend.
 pub(super) fn remove_key(headers: &mut HeaderMap, policy: &Policy) {
-    let withheld: Vec<&str> = policy.key.headers().map(HeaderName::as_str).chain(RESEND_HEADERS).collect();
-    remove_headers(headers, |name| withheld.iter().any(|key| is_same_name(key, name.as_str())));
+    let withheld: Vec<&str> = policy
+        .key
+        .headers()
+        .map(HeaderName::as_str)
+        .chain(RESEND_HEADERS)
+        .collect();
+    remove_headers(headers, |name| {
+        withheld.iter().any(|key| is_same_name(key, name.as_str()))
+    });
 }
 
-/// Warns once per process if an upstream response names a proxy that may resend the route's requests.
+/// Warns once per process if an upstream response names a proxy that may resend the route's
+/// requests.
 pub(crate) fn warn_about_resending_proxy(route: &Route, response: &HeaderMap) {
     static WARNING: Once = Once::new();
     let key = &route.policy.key;
     if key.forward
         && !WARNING.is_completed()
         && let Some(proxy) = go_proxy(response)
-        && key.headers().any(|name| RESEND_HEADERS.contains(&name.as_str()))
+        && key
+            .headers()
+            .any(|name| RESEND_HEADERS.contains(&name.as_str()))
     {
         WARNING.call_once(|| {
             tracing::warn!(
                 route = %route.name, proxy,
-                "upstream responses come through a proxy that resends requests with an Idempotency-Key header when a \
-                 connection fails, which can execute an operation twice; set `key.forward = false`"
+                "upstream responses come through a proxy that resends requests with an \
+                 Idempotency-Key header when a connection fails, which can execute an operation \
+                 twice; set `key.forward = false`"
             );
         });
     }
 }
 
 fn go_proxy(response: &HeaderMap) -> Option<&'static str> {
-    let values = response.get_all(header::SERVER).iter().chain(response.get_all(header::VIA));
+    let values = response
+        .get_all(header::SERVER)
+        .iter()
+        .chain(response.get_all(header::VIA));
     values
         .flat_map(|value| value.as_bytes().split(|byte| !byte.is_ascii_alphabetic()))
-        .find_map(|word| GO_PROXIES.into_iter().find(|name| word.eq_ignore_ascii_case(name.as_bytes())))
+        .find_map(|word| {
+            GO_PROXIES
+                .into_iter()
+                .find(|name| word.eq_ignore_ascii_case(name.as_bytes()))
+        })
 }

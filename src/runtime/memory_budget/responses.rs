@@ -1,5 +1,6 @@
-//! Orders the responses that are waiting for their clients, so that the longest-waiting one is *shed* (aborted to
-//! free its memory) first. A response is *stalled* if its client has read nothing for [`STALLED_AFTER`].
+//! Orders the responses that are waiting for their clients, so that the longest-waiting one is
+//! *shed* (aborted to free its memory) first. A response is *stalled* if its client has read
+//! nothing for [`STALLED_AFTER`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,8 +9,8 @@ use tokio::time::Instant;
 
 use super::uploads::STALLED_AFTER;
 
-/// Responses that are not stalled may always hold this much. Even a fast client makes a large response wait briefly, so
-/// a very small budget would otherwise abort ordinary downloads.
+/// Responses that are not stalled may always hold this much. Even a fast client makes a large
+/// response wait briefly, so a very small budget would otherwise abort ordinary downloads.
 const MIN_ALLOWANCE: u64 = 12 << 20;
 
 /// A response that its client has not read yet.
@@ -36,7 +37,8 @@ struct Queue {
 struct Entry {
     response: Box<dyn UnreadResponse>,
     bytes: u64,
-    /// Updated only when the entry is about to be shed, so that sending data does not take the lock.
+    /// Updated only when the entry is about to be shed, so that sending data does not take the
+    /// lock.
     known_progress: Instant,
 }
 
@@ -49,7 +51,14 @@ impl WaitingResponses {
         let id = queue.last_id;
         queue.bytes += bytes;
         queue.order.insert((known_progress, id));
-        queue.entries.insert(id, Entry { response, bytes, known_progress });
+        queue.entries.insert(
+            id,
+            Entry {
+                response,
+                bytes,
+                known_progress,
+            },
+        );
         id
     }
 
@@ -58,9 +67,11 @@ impl WaitingResponses {
         let _entry = self.0.lock().remove(id);
     }
 
-    /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`], sheds only stalled ones.
+    /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`],
+    /// sheds only stalled ones.
     pub(super) fn shed_above(&self, allowance: u64) {
-        let is_excess = |total, is_stalled| total > allowance && (is_stalled || total > MIN_ALLOWANCE);
+        let is_excess =
+            |total, is_stalled| total > allowance && (is_stalled || total > MIN_ALLOWANCE);
         while self.shed_oldest_if(is_excess).is_some() {}
     }
 
@@ -71,7 +82,8 @@ impl WaitingResponses {
         }
     }
 
-    /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and returns its bytes.
+    /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and
+    /// returns its bytes.
     fn shed_oldest_if(&self, condition: impl Fn(u64, bool) -> bool) -> Option<u64> {
         let mut queue = self.0.lock();
         let (last_progress, id) = queue.oldest()?;
@@ -87,7 +99,8 @@ impl WaitingResponses {
 }
 
 impl Queue {
-    /// Returns the last progress and ID of the longest-waiting entry. Reorders entries that have progressed meanwhile.
+    /// Returns the last progress and ID of the longest-waiting entry. Reorders entries that have
+    /// progressed meanwhile.
     fn oldest(&mut self) -> Option<(Instant, u64)> {
         loop {
             let &(known_progress, id) = self.order.first()?;

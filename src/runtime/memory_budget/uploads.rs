@@ -1,8 +1,9 @@
-//! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an upload: free its
-//! buffer immediately and make it fail.
+//! Holds the buffers of uploads while they wait for their client, so that any thread can *shed* an
+//! upload: free its buffer immediately and make it fail.
 //!
-//! An *upload* is a request body that is being received. Its *overhead* is the memory that it uses besides the buffer,
-//! such as its connection's buffers. Shedding frees that only later, when the upload's own task next runs.
+//! An *upload* is a request body that is being received. Its *overhead* is the memory that it uses
+//! besides the buffer, such as its connection's buffers. Shedding frees that only later, when the
+//! upload's own task next runs.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -48,8 +49,8 @@ impl Queue {
 }
 
 impl WaitingUploads {
-    /// Holds `buffer` until `input` completes. Returns `None` if it is shed first. The upload uses `bytes` of memory,
-    /// of which `overhead` is outside the buffer.
+    /// Holds `buffer` until `input` completes. Returns `None` if it is shed first. The upload uses
+    /// `bytes` of memory, of which `overhead` is outside the buffer.
     pub(super) async fn wait<F: Future>(
         &self,
         buffer: PartialUpload,
@@ -59,7 +60,15 @@ impl WaitingUploads {
         input: F,
     ) -> Option<(PartialUpload, F::Output)> {
         let (sender, shed) = oneshot::channel();
-        let mut guard = self.insert(last_progress, Entry { buffer, bytes, overhead, _shed: sender });
+        let mut guard = self.insert(
+            last_progress,
+            Entry {
+                buffer,
+                bytes,
+                overhead,
+                _shed: sender,
+            },
+        );
         let output = tokio::select! {
             output = input => output,
             _ = shed => return None,
@@ -77,14 +86,28 @@ impl WaitingUploads {
         let key = (last_progress, queue.last_id);
         let overhead = entry.overhead;
         queue.entries.insert(key, entry);
-        RemoveOnDrop { uploads: self, key, overhead }
+        RemoveOnDrop {
+            uploads: self,
+            key,
+            overhead,
+        }
     }
 
-    /// Drops the buffer of the eligible upload with the oldest progress, if it is stalled or all uploads together use
-    /// more than `allowance` bytes. Returns whether it did.
-    pub(super) fn shed_one(&self, allowance: u64, is_eligible: impl Fn(&PartialUpload) -> bool) -> bool {
+    /// Drops the buffer of the eligible upload with the oldest progress, if it is stalled or all
+    /// uploads together use more than `allowance` bytes. Returns whether it did.
+    pub(super) fn shed_one(
+        &self,
+        allowance: u64,
+        is_eligible: impl Fn(&PartialUpload) -> bool,
+    ) -> bool {
         let mut queue = self.0.lock();
-        let Some((&key, _)) = queue.entries.iter().find(|(_, entry)| is_eligible(&entry.buffer)) else { return false };
+        let Some((&key, _)) = queue
+            .entries
+            .iter()
+            .find(|(_, entry)| is_eligible(&entry.buffer))
+        else {
+            return false;
+        };
         if queue.bytes <= allowance && key.0.elapsed() < STALLED_AFTER {
             return false;
         }
@@ -108,7 +131,8 @@ struct RemoveOnDrop<'a> {
 impl Drop for RemoveOnDrop<'_> {
     fn drop(&mut self) {
         let mut queue = self.uploads.0.lock();
-        // A missing entry was either shed, which added its overhead to `closing_bytes`, or taken back by its upload.
+        // A missing entry was either shed, which added its overhead to `closing_bytes`, or taken
+        // back by its upload.
         if queue.remove(self.key).is_none() {
             queue.closing_bytes -= self.overhead;
         }

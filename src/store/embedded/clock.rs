@@ -1,8 +1,8 @@
 //! The embedded store's monotonic clock, measured from the Unix epoch.
 //!
-//! A forward jump of the wall clock would expire leases and records early. The wall clock is therefore used only on the
-//! first start after a reboot. From then on, time advances with the boot clock, which includes system sleep, even
-//! across process restarts.
+//! A forward jump of the wall clock would expire leases and records early. The wall clock is
+//! therefore used only on the first start after a reboot. From then on, time advances with the boot
+//! clock, which includes system sleep, even across process restarts.
 
 use std::{
     sync::LazyLock,
@@ -22,7 +22,8 @@ pub(super) struct StartupTime {
     pub(super) boot_id: Option<u64>,
 }
 
-/// Simultaneous readings of the store's clock and the time since boot, saved so that a restart can resume the clock.
+/// Simultaneous readings of the store's clock and the time since boot, saved so that a restart can
+/// resume the clock.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ClockSample {
     pub(super) boot_id: Option<u64>,
@@ -40,11 +41,16 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Continues from `previous` if it is from the same boot, and otherwise from the wall clock. Never starts before
-    /// `previous`.
+    /// Continues from `previous` if it is from the same boot, and otherwise from the wall clock.
+    /// Never starts before `previous`.
     pub(super) fn new(now: StartupTime, previous: Option<ClockSample>) -> Self {
         let started = since_boot();
-        let Some(previous) = previous else { return Self { base: now.wall, started } };
+        let Some(previous) = previous else {
+            return Self {
+                base: now.wall,
+                started,
+            };
+        };
         let downtime = match started.checked_sub(previous.since_boot) {
             Some(elapsed) if now.boot_id.is_some() && now.boot_id == previous.boot_id => elapsed,
             Some(_) | None => now.wall.saturating_sub(previous.time.0),
@@ -52,25 +58,40 @@ impl Clock {
         if downtime > DOWNTIME_WARNING {
             tracing::warn!(
                 hours = downtime.as_secs() / 3600,
-                "the store has been unused for a long time according to the system clock; keys past their retention \
-                 have expired and will execute again if retried"
+                "the store has been unused for a long time according to the system clock; keys \
+                 past their retention have expired and will execute again if retried"
             );
         }
-        Self { base: previous.time.0.saturating_add(downtime), started }
+        Self {
+            base: previous.time.0.saturating_add(downtime),
+            started,
+        }
     }
 
     pub(super) fn sample(&self) -> ClockSample {
-        ClockSample { boot_id: boot_id(), time: self.now(), since_boot: since_boot() }
+        ClockSample {
+            boot_id: boot_id(),
+            time: self.now(),
+            since_boot: since_boot(),
+        }
     }
 
     pub(super) fn now(&self) -> StoreTime {
-        StoreTime(self.base.saturating_add(since_boot().saturating_sub(self.started)))
+        StoreTime(
+            self.base
+                .saturating_add(since_boot().saturating_sub(self.started)),
+        )
     }
 }
 
 impl StartupTime {
     pub(super) fn current() -> Self {
-        Self { wall: SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), boot_id: boot_id() }
+        Self {
+            wall: SystemTime::now()
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .unwrap_or_default(),
+            boot_id: boot_id(),
+        }
     }
 }
 

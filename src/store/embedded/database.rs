@@ -1,11 +1,11 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
 //!
-//! Opening checks that the database and its write-ahead log (WAL) are complete and belong together. A counter that both
-//! contain, the [`Generation`], links them.
+//! Opening checks that the database and its write-ahead log (WAL) are complete and belong together.
+//! A counter that both contain, the [`Generation`], links them.
 //!
-//! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at the first damaged
-//! frame. Each of these would silently lose claims. The checks never write. For the offsets they use, see
-//! <https://www.sqlite.org/fileformat.html>.
+//! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at
+//! the first damaged frame. Each of these would silently lose claims. The checks never write. For
+//! the offsets they use, see <https://www.sqlite.org/fileformat.html>.
 
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
@@ -22,7 +22,8 @@ use crate::{
     store::backend::Row,
 };
 
-/// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each checkpoint.
+/// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each
+/// checkpoint.
 const CHECKPOINT_FRAMES: u32 = 2000;
 
 const CONNECTION_SETTINGS: &str = "
@@ -50,8 +51,8 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens or creates the database, and changes the previous process's claims to unknown outcomes. An existing file
-    /// is not written until all checks have passed.
+    /// Opens or creates the database, and changes the previous process's claims to unknown
+    /// outcomes. An existing file is not written until all checks have passed.
     pub(super) fn open(path: &Path, startup: StartupTime) -> Result<Self, FileError> {
         let files = Files::lock(path)?;
         if is_missing_or_empty(path)? {
@@ -59,23 +60,33 @@ impl Database {
             create(&files)?;
         }
         let mut database = Self::load(files, startup)?;
-        let (connection, generation, now) = (&database.connection, database.generation, database.clock.now());
+        let (connection, generation, now) = (
+            &database.connection,
+            database.generation,
+            database.clock.now(),
+        );
         let has_tables = tables::exist(connection)?;
-        let claims = if has_tables { tables::open_claims(connection, now)? } else { Vec::new() };
+        let claims = if has_tables {
+            tables::open_claims(connection, now)?
+        } else {
+            Vec::new()
+        };
 
         // All checks have passed, so writing may begin.
         connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.pragma_update(None, "journal_mode", "WAL")?;
-        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a read opens the WAL.
+        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a
+        // read opens the WAL.
         connection.pragma_query_one::<i32>(None, "user_version")?;
-        // The database file must say that it needs the WAL before any record is written there. The first call writes
-        // that flag to the WAL, and the checkpoint copies it into the file.
+        // The database file must say that it needs the WAL before any record is written there. The
+        // first call writes that flag to the WAL, and the checkpoint copies it into the file.
         database.restart_wal(generation.with_needs_wal(true))?;
         database.checkpoint()?;
         database.files.track_wal()?;
 
-        // An unreadable claim stays and blocks its key until it expires. No encryption key is needed here, because
-        // neither the claim nor its replacement contains a response, and encrypted references are only copied.
+        // An unreadable claim stays and blocks its key until it expires. No encryption key is
+        // needed here, because neither the claim nor its replacement contains a response, and
+        // encrypted references are only copied.
         let mark_unknown = |(id, row): (RecordId, Option<Row>)| {
             let claim = codec::decode(&id, &row?.bytes).ok()?;
             Some((id, codec::encode(&id, &claim.with_lease_expired())))
@@ -85,19 +96,22 @@ impl Database {
             if !has_tables {
                 transaction.execute_batch(tables::SCHEMA)?;
             }
-            unknown.iter().try_for_each(|(id, row)| tables::put(transaction, id, Some(row), now))
+            unknown
+                .iter()
+                .try_for_each(|(id, row)| tables::put(transaction, id, Some(row), now))
         })?;
         if !unknown.is_empty() {
             tracing::warn!(
                 claims = unknown.len(),
-                "requests were in flight when the previous process stopped; their outcome is unknown, and they will \
-                 not execute again unless their route allows it"
+                "requests were in flight when the previous process stopped; their outcome is \
+                 unknown, and they will not execute again unless their route allows it"
             );
         }
         Ok(database)
     }
 
-    /// Opens the database without writing to it. Returns `None` if there is none, or its creation was interrupted.
+    /// Opens the database without writing to it. Returns `None` if there is none, or its creation
+    /// was interrupted.
     pub(super) fn open_existing(path: &Path) -> Result<Option<Self>, FileError> {
         if is_missing_or_empty(path)? {
             return Ok(None);
@@ -113,23 +127,43 @@ impl Database {
         let generation = header.check_contents(&connection, &files.wal_path)?;
         let has_tables = tables::exist(&connection)?;
         let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
-        let settings = if has_tables { tables::settings(&connection)? } else { None };
-        Ok(Self { connection, files, clock: Clock::new(startup, last_commit), settings, used_bytes: 0, generation })
+        let settings = if has_tables {
+            tables::settings(&connection)?
+        } else {
+            None
+        };
+        Ok(Self {
+            connection,
+            files,
+            clock: Clock::new(startup, last_commit),
+            settings,
+            used_bytes: 0,
+            generation,
+        })
     }
 
     /// Runs `write` in a transaction that also saves the clock. On success the changes are durable.
-    pub(super) fn commit(&mut self, write: impl FnOnce(&Connection) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
+    pub(super) fn commit(
+        &mut self,
+        write: impl FnOnce(&Connection) -> rusqlite::Result<()>,
+    ) -> rusqlite::Result<()> {
         let transaction = self.connection.transaction()?;
         write(&transaction)?;
         tables::set_clock(&transaction, self.clock.sample())?;
-        let count = |pragma| transaction.prepare_cached(pragma)?.query_row([], |row| row.get::<_, u32>(0));
-        let used_pages = count("PRAGMA page_count")?.saturating_sub(count("PRAGMA freelist_count")?);
+        let count = |pragma| {
+            transaction
+                .prepare_cached(pragma)?
+                .query_row([], |row| row.get::<_, u32>(0))
+        };
+        let used_pages =
+            count("PRAGMA page_count")?.saturating_sub(count("PRAGMA freelist_count")?);
         transaction.commit()?;
         self.used_bytes = u64::from(used_pages) * PAGE_SIZE;
         Ok(())
     }
 
-    /// Saves `settings` in the database file itself, because `oncegate doctor` cannot read the WAL of a store in use.
+    /// Saves `settings` in the database file itself, because `oncegate doctor` cannot read the WAL
+    /// of a store in use.
     pub(super) fn set_settings(&mut self, settings: Bytes) -> rusqlite::Result<()> {
         self.commit(|transaction| tables::set_settings(transaction, &settings))?;
         self.settings = Some(settings);
@@ -137,7 +171,11 @@ impl Database {
     }
 
     pub(super) fn checkpoint_if_due(&mut self) -> rusqlite::Result<()> {
-        if wal_frames(&self.connection)? < CHECKPOINT_FRAMES { Ok(()) } else { self.checkpoint() }
+        if wal_frames(&self.connection)? < CHECKPOINT_FRAMES {
+            Ok(())
+        } else {
+            self.checkpoint()
+        }
     }
 
     fn checkpoint(&mut self) -> rusqlite::Result<()> {
@@ -150,12 +188,13 @@ impl Database {
         self.connection.execute_batch("PRAGMA wal_checkpoint")
     }
 
-    /// Copies the WAL into the database file, then starts a new WAL with `generation`. The checkpoint is never partial,
-    /// because there is no other connection.
+    /// Copies the WAL into the database file, then starts a new WAL with `generation`. The
+    /// checkpoint is never partial, because there is no other connection.
     fn restart_wal(&mut self, generation: Generation) -> rusqlite::Result<()> {
         self.connection.execute_batch("PRAGMA wal_checkpoint")?;
         self.generation = generation;
-        self.connection.pragma_update(None, "user_version", generation.0)
+        self.connection
+            .pragma_update(None, "user_version", generation.0)
     }
 
     /// Closes the database cleanly, which deletes the WAL.
@@ -163,7 +202,9 @@ impl Database {
         // Saves the clock, so that idle time is not counted as downtime.
         self.commit(|_| Ok(()))?;
         self.detach_wal()?;
-        self.connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map(drop)
+        self.connection
+            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)
+            .map(drop)
     }
 }
 
@@ -171,13 +212,18 @@ fn connect(files: &Files) -> Result<Connection, FileError> {
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     // SQLite gives some relative paths a special meaning, such as `:memory:`.
     let connection = Connection::open_with_flags(files.path.canonicalize()?, flags)?;
-    // If the store is rejected, closing must not apply an existing WAL, but must delete an empty one that was created.
-    connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, !is_missing_or_empty(&files.wal_path)?)?;
+    // If the store is rejected, closing must not apply an existing WAL, but must delete an empty
+    // one that was created.
+    connection.set_db_config(
+        SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
+        !is_missing_or_empty(&files.wal_path)?,
+    )?;
     connection.execute_batch(CONNECTION_SETTINGS)?;
     Ok(connection)
 }
 
-/// Writes the header of a new database. It is one page, so a killed process leaves either an empty or a valid file.
+/// Writes the header of a new database. It is one page, so a killed process leaves either an empty
+/// or a valid file.
 fn create(files: &Files) -> Result<(), FileError> {
     let application_id = i32::from_be_bytes(APPLICATION_ID);
     let random = getrandom::u32().map_err(io::Error::other)?;
@@ -207,8 +253,8 @@ const FRAME_HEADER_LEN: usize = 24;
 
 /// Links a database to its WAL. Stored as SQLite's `user_version`.
 ///
-/// Every WAL starts with a transaction that writes only the generation. The value in the database file can therefore be
-/// compared with the value that SQLite reads through the WAL.
+/// Every WAL starts with a transaction that writes only the generation. The value in the database
+/// file can therefore be compared with the value that SQLite reads through the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Generation(i32);
 
@@ -235,7 +281,8 @@ pub(super) struct Header {
     len: u64,
 }
 
-/// Checks that `file` is a store in the current format, and that its WAL exists if it is needed. Does not use SQLite.
+/// Checks that `file` is a store in the current format, and that its WAL exists if it is needed.
+/// Does not use SQLite.
 pub(super) fn check_header(file: &File, wal: &Path) -> Result<Header, FileError> {
     let bytes = read_at::<100>(file, 0)?.ok_or(FileError::NotAStore)?;
     let field = |at: usize| [bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]];
@@ -265,8 +312,9 @@ impl Header {
     fn check_contents(&self, connection: &Connection, wal: &Path) -> Result<Generation, FileError> {
         let current = Generation(connection.pragma_query_one(None, "user_version")?);
         let needs_wal = self.generation.needs_wal();
-        // A WAL in use is one generation ahead of the file. The two are also allowed to be equal, as they are during a
-        // checkpoint. The length is not checked then, because the checkpoint may not have extended the file yet.
+        // A WAL in use is one generation ahead of the file. The two are also allowed to be equal,
+        // as they are during a checkpoint. The length is not checked then, because the checkpoint
+        // may not have extended the file yet.
         let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
         if is_wal_ahead {
             self.check_length()?;
@@ -274,12 +322,18 @@ impl Header {
             return Err(FileError::WrongWal(wal.to_owned()));
         }
         if needs_wal && is_wal_damaged(&File::open(wal)?, wal_frames(connection)?)? {
-            return Err(FileError::Damaged(format!("its write-ahead log {} is corrupt", wal.display())));
+            return Err(FileError::Damaged(format!(
+                "its write-ahead log {} is corrupt",
+                wal.display()
+            )));
         }
         if self.len <= MAX_SCANNED_BYTES {
-            let report: String = connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
+            let report: String =
+                connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
             if report != "ok" {
-                return Err(FileError::Damaged(report.lines().last().unwrap_or_default().to_owned()));
+                return Err(FileError::Damaged(
+                    report.lines().last().unwrap_or_default().to_owned(),
+                ));
             }
         }
         Ok(current)
@@ -287,7 +341,10 @@ impl Header {
 
     fn check_length(&self) -> Result<(), FileError> {
         if self.len < self.expected_len {
-            return Err(FileError::Damaged(format!("truncated to {} of {} bytes", self.len, self.expected_len)));
+            return Err(FileError::Damaged(format!(
+                "truncated to {} of {} bytes",
+                self.len, self.expected_len
+            )));
         }
         Ok(())
     }
@@ -295,11 +352,14 @@ impl Header {
 
 /// Returns the number of committed frames in the WAL. A frame holds one page.
 fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
-    connection.prepare_cached("PRAGMA wal_checkpoint(NOOP)")?.query_row([], |row| row.get(1))
+    connection
+        .prepare_cached("PRAGMA wal_checkpoint(NOOP)")?
+        .query_row([], |row| row.get(1))
 }
 
-/// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. One discarded commit
-/// can be the unacknowledged result of a power loss. Two cannot, because each is synced before the next begins.
+/// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. One
+/// discarded commit can be the unacknowledged result of a power loss. Two cannot, because each is
+/// synced before the next begins.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
     let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)?.filter(is_wal_header_valid) else {
         return Ok(true);
@@ -307,7 +367,9 @@ fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
     let mut discarded_commits = 0;
     for index in u64::from(valid_frames).. {
         let offset = WAL_HEADER_LEN as u64 + index * (FRAME_HEADER_LEN as u64 + PAGE_SIZE);
-        let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? else { break };
+        let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? else {
+            break;
+        };
         // Frames from before the last checkpoint have a different salt.
         let (is_commit, has_current_salt) = (frame[4..8] != [0; 4], frame[8..16] == header[16..24]);
         discarded_commits += usize::from(is_commit && has_current_salt);
@@ -318,7 +380,11 @@ fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
 /// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
 fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
     // The last bit of the magic number selects the byte order of the checksummed words.
-    let decode = if header[3] & 1 == 1 { u32::from_be_bytes } else { u32::from_le_bytes };
+    let decode = if header[3] & 1 == 1 {
+        u32::from_be_bytes
+    } else {
+        u32::from_le_bytes
+    };
     let (words, checksum) = header.as_chunks::<4>().0.split_at(6);
     let (mut first, mut second) = (0_u32, 0_u32);
     for pair in words.chunks_exact(2) {

@@ -1,7 +1,9 @@
-//! The writer thread, which evaluates operations and commits their changes in batches (group commit).
+//! The writer thread, which evaluates operations and commits their changes in batches (group
+//! commit).
 //!
-//! Changes are staged in memory until the commit, so every operation is evaluated against durable state. Those that
-//! change nothing return immediately, and a replay does not wait for its batch to sync.
+//! Changes are staged in memory until the commit, so every operation is evaluated against durable
+//! state. Those that change nothing return immediately, and a replay does not wait for its batch to
+//! sync.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,7 +33,8 @@ const MAX_BATCH_COMMANDS: usize = 256;
 /// Bounds the response data that one batch holds in memory.
 const MAX_BATCH_BYTES: usize = 8 << 20;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
-/// A batch deletes up to this many expired records plus one per change, so that deletion keeps up under load.
+/// A batch deletes up to this many expired records plus one per change, so that deletion keeps up
+/// under load.
 const SWEPT_PER_BATCH: usize = 64;
 
 pub(super) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
@@ -43,18 +46,21 @@ pub(super) enum Command {
     Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
 }
 
-/// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be queued.
+/// The arguments of [`Backend::write`](crate::store::Backend::write), owned so that they can be
+/// queued.
 pub(super) struct WriteRequest {
     id: RecordId,
-    /// `None` for [`When::HasHead`], which instead requires the first bytes of the stored row to equal `head`.
+    /// `None` for [`When::HasHead`], which instead requires the first bytes of the stored row to
+    /// equal `head`.
     condition: Option<Condition>,
     head: Vec<u8>,
     /// `None` deletes the row.
     row: Option<Bytes>,
-    /// The token to add to `tombstones`, so that the former holder of the ended claim cannot recreate it.
+    /// The token to add to `tombstones`, so that the former holder of the ended claim cannot
+    /// recreate it.
     tombstone: Option<ClaimToken>,
-    /// Set for a claim. If it is still queued at this time it is rejected, which leaves the disk to the requests in
-    /// flight.
+    /// Set for a claim. If it is still queued at this time it is rejected, which leaves the disk to
+    /// the requests in flight.
     claim_deadline: Option<Instant>,
     reply_to: ReplySender<Written>,
 }
@@ -71,8 +77,19 @@ impl WriteRequest {
             When::Matches(condition) => (Some(*condition), Vec::new()),
             When::HasHead(head) => (None, head.to_vec()),
         };
-        let (row, tombstone) = (change.row.as_ref().map(|row| row.bytes.clone()), Tombstones::token_for(when, change));
-        Self { id: *id, condition, head, row, tombstone, claim_deadline, reply_to }
+        let (row, tombstone) = (
+            change.row.as_ref().map(|row| row.bytes.clone()),
+            Tombstones::token_for(when, change),
+        );
+        Self {
+            id: *id,
+            condition,
+            head,
+            row,
+            tombstone,
+            claim_deadline,
+            reply_to,
+        }
     }
 }
 
@@ -91,10 +108,11 @@ pub(super) struct Writer {
     database: Database,
     tombstones: Tombstones,
     space: SpaceLimits,
-    /// Whether there may be expired records to *sweep* (delete). While set, the writer does not wait for commands.
+    /// Whether there may be expired records to *sweep* (delete). While set, the writer does not
+    /// wait for commands.
     is_sweeping: bool,
-    /// The first I/O error. Nothing is written after it: the file's contents are unknown, and a repeated sync may
-    /// falsely succeed because the kernel has dropped the dirty pages.
+    /// The first I/O error. Nothing is written after it: the file's contents are unknown, and a
+    /// repeated sync may falsely succeed because the kernel has dropped the dirty pages.
     failure: Option<String>,
 }
 
@@ -102,12 +120,23 @@ impl Writer {
     pub(super) fn new(database: Database, max_size: u64) -> Self {
         let mut space = SpaceLimits::new(max_size);
         space.refresh(&database.files.path);
-        Self { database, tombstones: Tombstones::default(), space, is_sweeping: true, failure: None }
+        Self {
+            database,
+            tombstones: Tombstones::default(),
+            space,
+            is_sweeping: true,
+            failure: None,
+        }
     }
 
-    /// Returns a writer that only reads. It neither deletes expired records nor writes when it closes.
+    /// Returns a writer that only reads. It neither deletes expired records nor writes when it
+    /// closes.
     pub(super) fn read_only(database: Database) -> Self {
-        Self { is_sweeping: false, failure: Some("it is open for reading".to_owned()), ..Self::new(database, u64::MAX) }
+        Self {
+            is_sweeping: false,
+            failure: Some("it is open for reading".to_owned()),
+            ..Self::new(database, u64::MAX)
+        }
     }
 
     /// Processes commands until the store handle is dropped, then closes the database.
@@ -117,7 +146,11 @@ impl Writer {
         let mut last_maintenance = Instant::now();
         loop {
             if backlog.is_empty() {
-                match queue.recv_timeout(if self.is_sweeping { Duration::ZERO } else { MAINTENANCE_INTERVAL }) {
+                match queue.recv_timeout(if self.is_sweeping {
+                    Duration::ZERO
+                } else {
+                    MAINTENANCE_INTERVAL
+                }) {
                     Ok(command) => backlog.push_back(command),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => break,
@@ -140,17 +173,28 @@ impl Writer {
         if self.failure.is_none()
             && let Err(error) = self.database.close()
         {
-            tracing::error!("cannot close the embedded store: {error}; it will be recovered at the next start");
+            tracing::error!(
+                "cannot close the embedded store: {error}; it will be recovered at the next start"
+            );
         }
     }
 
-    /// Evaluates the commands in `backlog` and `queue` without waiting for more, then commits their changes.
-    fn run_batch(&mut self, backlog: &mut VecDeque<Command>, queue: &Receiver<Command>) -> rusqlite::Result<()> {
+    /// Evaluates the commands in `backlog` and `queue` without waiting for more, then commits their
+    /// changes.
+    fn run_batch(
+        &mut self,
+        backlog: &mut VecDeque<Command>,
+        queue: &Receiver<Command>,
+    ) -> rusqlite::Result<()> {
         let mut batch = Batch::default();
         for _ in 0..MAX_BATCH_COMMANDS {
-            let Some(command) = backlog.pop_front().or_else(|| queue.try_recv().ok()) else { break };
+            let Some(command) = backlog.pop_front().or_else(|| queue.try_recv().ok()) else {
+                break;
+            };
             match command {
-                Command::Write(ref request) if batch.rows.contains_key(&request.id) => batch.postponed.push(command),
+                Command::Write(ref request) if batch.rows.contains_key(&request.id) => {
+                    batch.postponed.push(command)
+                }
                 Command::Write(request) => self.stage_write(*request, &mut batch),
                 Command::Immediate(operation) => operation(self),
             }
@@ -158,14 +202,20 @@ impl Writer {
                 break;
             }
         }
-        batch.postponed.drain(..).rev().for_each(|command| backlog.push_front(command));
+        batch
+            .postponed
+            .drain(..)
+            .rev()
+            .for_each(|command| backlog.push_front(command));
         self.commit(batch)
     }
 
     /// Commits the batch along with some deletions of expired records, then sends its replies.
     fn commit(&mut self, Batch { rows, replies, .. }: Batch) -> rusqlite::Result<()> {
         if let Some(failure) = &self.failure {
-            replies.into_iter().for_each(|(reply_to, _)| drop(reply_to.send(Err(frozen(failure)))));
+            replies
+                .into_iter()
+                .for_each(|(reply_to, _)| drop(reply_to.send(Err(frozen(failure)))));
             return Ok(());
         }
         let mut expired = Vec::new();
@@ -180,18 +230,23 @@ impl Writer {
         failpoint::hit(Point::BeforeCommit);
         self.database.commit(|transaction| {
             // Delete first, because the batch may contain a new record with an expired record's ID.
-            expired.iter().try_for_each(|id| tables::delete_expired(transaction, id))?;
-            rows.iter().try_for_each(|(id, (row, now))| tables::put(transaction, id, row.as_deref(), *now))
+            expired
+                .iter()
+                .try_for_each(|id| tables::delete_expired(transaction, id))?;
+            rows.iter()
+                .try_for_each(|(id, (row, now))| tables::put(transaction, id, row.as_deref(), *now))
         })?;
         failpoint::hit(Point::AfterCommit);
-        replies.into_iter().for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
+        replies
+            .into_iter()
+            .for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
         self.database.checkpoint_if_due()
     }
 
     /// Adds the request's change to `batch`, or replies at once if there is none.
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
-        // Skip a claim whose caller has gone, because it would only expire into an unknown outcome. Other writes are
-        // still useful.
+        // Skip a claim whose caller has gone, because it would only expire into an unknown outcome.
+        // Other writes are still useful.
         if request.reply_to.is_closed() && request.claim_deadline.is_some() {
             return;
         }
@@ -209,16 +264,25 @@ impl Writer {
         }
     }
 
-    /// Returns the result that the write would have, without applying it. A claim whose condition holds still fails if
-    /// the store is low on space or `claim_deadline` has passed.
+    /// Returns the result that the write would have, without applying it. A claim whose condition
+    /// holds still fails if the store is low on space or `claim_deadline` has passed.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
-        let WriteRequest { id, condition, head, claim_deadline, .. } = request;
-        let current = tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
-            let message = format!("cannot read the store file: {error}");
-            self.freeze(&message);
-            StoreError::Frozen(message)
-        })?;
-        let when = condition.as_ref().map_or(When::HasHead(head), When::Matches);
+        let WriteRequest {
+            id,
+            condition,
+            head,
+            claim_deadline,
+            ..
+        } = request;
+        let current =
+            tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
+                let message = format!("cannot read the store file: {error}");
+                self.freeze(&message);
+                StoreError::Frozen(message)
+            })?;
+        let when = condition
+            .as_ref()
+            .map_or(When::HasHead(head), When::Matches);
         let written = self.tombstones.evaluate(id, when, current);
         if let (Some(deadline), Written::Created | Written::Changed) = (claim_deadline, &written) {
             if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
@@ -232,24 +296,46 @@ impl Writer {
     }
 
     pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
-        tables::get(&self.database.connection, id, load, self.database.clock.now())
-            .map_err(|error| self.fail("read", &error))
+        tables::get(
+            &self.database.connection,
+            id,
+            load,
+            self.database.clock.now(),
+        )
+        .map_err(|error| self.fail("read", &error))
     }
 
-    /// Returns one page of records. Expired rows are omitted but count towards `limit`, which bounds the work.
+    /// Returns one page of records. Expired rows are omitted but count towards `limit`, which
+    /// bounds the work.
     pub(super) fn list(
         &mut self,
         which: Selection,
         after: Option<RecordId>,
         limit: usize,
     ) -> Result<RowPage, StoreError> {
-        let mut rows = tables::list(&self.database.connection, which, after, limit + 1, self.database.clock.now())
-            .map_err(|error| self.fail("read", &error))?;
+        let mut rows = tables::list(
+            &self.database.connection,
+            which,
+            after,
+            limit + 1,
+            self.database.clock.now(),
+        )
+        .map_err(|error| self.fail("read", &error))?;
         let has_more = rows.len() > limit;
         rows.truncate(limit);
-        let next = rows.last().filter(|_| has_more).map(|(id, _)| Cursor::After(*id));
-        let records = rows.into_iter().filter_map(|(id, row)| Some((id, row?))).collect();
-        Ok(Page { records, next, is_complete: true })
+        let next = rows
+            .last()
+            .filter(|_| has_more)
+            .map(|(id, _)| Cursor::After(*id));
+        let records = rows
+            .into_iter()
+            .filter_map(|(id, row)| Some((id, row?)))
+            .collect();
+        Ok(Page {
+            records,
+            next,
+            is_complete: true,
+        })
     }
 
     pub(super) fn swap_settings(
@@ -261,7 +347,9 @@ impl Writer {
             && self.database.settings == expected
         {
             self.check_writable()?;
-            self.database.set_settings(new).map_err(|error| self.fail("update", &error))?;
+            self.database
+                .set_settings(new)
+                .map_err(|error| self.fail("update", &error))?;
         }
         Ok(self.database.settings.clone())
     }
@@ -274,7 +362,8 @@ impl Writer {
         }
     }
 
-    /// Stops writing if a file was removed or replaced, because the next process would not see further claims.
+    /// Stops writing if a file was removed or replaced, because the next process would not see
+    /// further claims.
     fn check_files(&mut self) {
         if !self.database.files.has_database() {
             self.freeze("the file was removed or replaced while it was open");
@@ -288,7 +377,9 @@ impl Writer {
     }
 
     pub(super) fn check_writable(&self) -> Result<(), StoreError> {
-        self.failure.as_deref().map_or(Ok(()), |failure| Err(frozen(failure)))
+        self.failure
+            .as_deref()
+            .map_or(Ok(()), |failure| Err(frozen(failure)))
     }
 
     /// Stops all writes and returns the error for the caller.
@@ -303,8 +394,9 @@ impl Writer {
         if self.failure.is_none() {
             tracing::error!(
                 file = %self.database.files.path.display(),
-                "the store cannot be written: {failure}. New keys are rejected, but stored responses are still \
-                 replayed. Free disk space or replace the disk, then restart oncegate"
+                "the store cannot be written: {failure}. New keys are rejected, but stored \
+                 responses are still replayed. Free disk space or replace the disk, then restart \
+                 oncegate"
             );
             self.failure = Some(failure.to_owned());
             self.is_sweeping = false;

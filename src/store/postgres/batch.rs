@@ -1,8 +1,8 @@
-//! Queues writes, and commits those that are waiting in one statement. Most of a small write's cost is that of its
-//! statement and its commit.
+//! Queues writes, and commits those that are waiting in one statement. Most of a small write's cost
+//! is that of its statement and its commit.
 //!
-//! A lone write is sent at once. While its batch runs, the next one gathers. Each write has its own result, unless the
-//! statement or the commit fails.
+//! A lone write is sent at once. While its batch runs, the next one gathers. Each write has its own
+//! result, unless the statement or the commit fails.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -34,9 +34,11 @@ use crate::{
     telemetry::log::with_sources,
 };
 
-const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, $12, $13, $14, $15)";
+const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
+     $12, $13, $14, $15)";
 
-/// Each write is a subtransaction, and a transaction with more than 64 slows down every session of the server.
+/// Each write is a subtransaction, and a transaction with more than 64 slows down every session of
+/// the server.
 const MAX_WRITES: usize = 64;
 /// The most bytes of records in a batch. A larger record is sent alone.
 const MAX_BYTES: usize = 1 << 20;
@@ -70,7 +72,11 @@ struct Columns {
 impl Write {
     fn new(id: &RecordId, when: When<'_>, change: &Change<'_>) -> Self {
         let (phases, if_unknown_for, if_head): (Vec<&str>, _, _) = match when {
-            When::Matches(when) => (when.phases.iter().map(Into::into).collect(), when.min_unknown_for, None),
+            When::Matches(when) => (
+                when.phases.iter().map(Into::into).collect(),
+                when.min_unknown_for,
+                None,
+            ),
             When::HasHead(head) => (Vec::new(), Duration::ZERO, Some(head.to_vec())),
         };
         let row = change.row.as_ref().map(|row| Columns {
@@ -107,8 +113,9 @@ type Reply = oneshot::Sender<Result<Written, StoreError>>;
 /// A write's place in the [`Queue`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ticket {
-    /// `None`, which sorts first, for any write but a claim: a running execution must be able to store its outcome.
-    /// Each route has one claim in a round, so that a flood on one route does not delay the others.
+    /// `None`, which sorts first, for any write but a claim: a running execution must be able to
+    /// store its outcome. Each route has one claim in a round, so that a flood on one route does
+    /// not delay the others.
     round: Option<u64>,
     arrival: u64,
 }
@@ -125,13 +132,20 @@ struct Queue {
 
 impl Queue {
     fn push(&mut self, write: Write, reply: Reply) -> Ticket {
-        let round = write.row.as_ref().filter(|_| write.kind.starts_execution()).map(|row| {
-            let round = self.rounds.entry(row.route.clone()).or_default();
-            *round = self.round.max(*round + 1);
-            *round
-        });
+        let round = write
+            .row
+            .as_ref()
+            .filter(|_| write.kind.starts_execution())
+            .map(|row| {
+                let round = self.rounds.entry(row.route.clone()).or_default();
+                *round = self.round.max(*round + 1);
+                *round
+            });
         self.arrivals += 1;
-        let ticket = Ticket { round, arrival: self.arrivals };
+        let ticket = Ticket {
+            round,
+            arrival: self.arrivals,
+        };
         self.writes.insert(ticket, (write, reply));
         ticket
     }
@@ -171,8 +185,16 @@ struct Shared {
 
 impl Batcher {
     pub(super) fn start(pool: Pool, namespace: String) -> Self {
-        let shared = Arc::new(Shared { pool, namespace, queue: Mutex::default(), queued: Notify::new() });
-        Self { _task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared).start_batches())), shared }
+        let shared = Arc::new(Shared {
+            pool,
+            namespace,
+            queue: Mutex::default(),
+            queued: Notify::new(),
+        });
+        Self {
+            _task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared).start_batches())),
+            shared,
+        }
     }
 
     /// Waits up to `store.timeout` for its turn and for the row's lock, and then for the commit.
@@ -182,7 +204,12 @@ impl Batcher {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        let Shared { pool, queue, queued, .. } = &*self.shared;
+        let Shared {
+            pool,
+            queue,
+            queued,
+            ..
+        } = &*self.shared;
         let deadline = Instant::now() + pool.timeout();
         loop {
             let (reply, mut result) = oneshot::channel();
@@ -190,11 +217,16 @@ impl Batcher {
             queued.notify_one();
             let result = match timeout_at(deadline, &mut result).await {
                 Ok(result) => result,
-                Err(_) if queue.lock().writes.remove(&ticket).is_some() => return Err(pool.unavailable()),
+                Err(_) if queue.lock().writes.remove(&ticket).is_some() => {
+                    return Err(pool.unavailable());
+                }
                 // The write has been sent, and its batch has a timeout of its own.
                 Err(_) => result.await,
             };
-            match result.map_err(|error| StoreError::Indeterminate(error.into())).flatten() {
+            match result
+                .map_err(|error| StoreError::Indeterminate(error.into()))
+                .flatten()
+            {
                 Err(StoreError::Busy) if Instant::now() + RETRY_DELAY < deadline => {}
                 result => return result,
             }
@@ -224,9 +256,11 @@ impl Shared {
     }
 
     async fn run_batch(self: Arc<Self>) {
-        // The writes are chosen only once there is a connection, so that another batch can send them in the meantime.
+        // The writes are chosen only once there is a connection, so that another batch can send
+        // them in the meantime.
         let session = self.pool.get().await;
-        let (writes, replies): (Vec<_>, Vec<_>) = self.queue.lock().take_batch().into_iter().unzip();
+        let (writes, replies): (Vec<_>, Vec<_>) =
+            self.queue.lock().take_batch().into_iter().unzip();
         if writes.is_empty() {
             return;
         }
@@ -235,7 +269,10 @@ impl Shared {
         drop(writes);
         for (index, reply) in replies.into_iter().enumerate() {
             let _ = reply.send(match &rows {
-                Ok(rows) => rows.get(index).ok_or_else(unexpected_reply).and_then(|row| self.decode(row)),
+                Ok(rows) => rows
+                    .get(index)
+                    .ok_or_else(unexpected_reply)
+                    .and_then(|row| self.decode(row)),
                 Err(error) => Err(copy_error(error)),
             });
         }
@@ -252,20 +289,42 @@ impl Shared {
             (&self.namespace, Type::TEXT),
             (&each(writes, |write| &write.id.0[..]), Type::BYTEA_ARRAY),
             (&each(writes, |write| &write.if_phases), Type::TEXT_ARRAY),
-            (&each(writes, |write| write.if_token.as_ref().map(|token| &token.0[..])), Type::BYTEA_ARRAY),
-            (&each(writes, |write| millis(write.if_unknown_for)), Type::INT8_ARRAY),
+            (
+                &each(writes, |write| {
+                    write.if_token.as_ref().map(|token| &token.0[..])
+                }),
+                Type::BYTEA_ARRAY,
+            ),
+            (
+                &each(writes, |write| millis(write.if_unknown_for)),
+                Type::INT8_ARRAY,
+            ),
             (&each(writes, |write| &write.if_head), Type::BYTEA_ARRAY),
             (&each_row(writes, |row| row.state), Type::TEXT_ARRAY),
             (&each_row(writes, |row| &*row.route.0), Type::TEXT_ARRAY),
             (&each_row(writes, |row| &row.token.0[..]), Type::BYTEA_ARRAY),
-            (&each_row(writes, |row| millis(row.since_epoch)), Type::INT8_ARRAY),
+            (
+                &each_row(writes, |row| millis(row.since_epoch)),
+                Type::INT8_ARRAY,
+            ),
             (&each_row(writes, |row| millis(row.lease)), Type::INT8_ARRAY),
-            (&each_row(writes, |row| millis(row.retention)), Type::INT8_ARRAY),
+            (
+                &each_row(writes, |row| millis(row.retention)),
+                Type::INT8_ARRAY,
+            ),
             (&each_row(writes, |row| &row.record[..]), Type::BYTEA_ARRAY),
-            (&each(writes, |write| write.kind.needs_replication()), Type::BOOL_ARRAY),
-            (&each(writes, |write| write.kind.leaves_tombstone()), Type::BOOL_ARRAY),
+            (
+                &each(writes, |write| write.kind.needs_replication()),
+                Type::BOOL_ARRAY,
+            ),
+            (
+                &each(writes, |write| write.kind.leaves_tombstone()),
+                Type::BOOL_ARRAY,
+            ),
         ];
-        session.query(WRITE, params, writes.iter().map(Write::size).sum()).await
+        session
+            .query(WRITE, params, writes.iter().map(Write::size).sum())
+            .await
     }
 
     fn decode(&self, row: &Row) -> Result<Written, StoreError> {
@@ -285,10 +344,13 @@ fn copy_error(error: &StoreError) -> StoreError {
         StoreError::Refused(message) => StoreError::Refused(message.clone()),
         StoreError::Suspended(reason) => StoreError::Suspended(*reason),
         StoreError::Busy => StoreError::Busy,
-        StoreError::Indeterminate(source) => StoreError::Indeterminate(with_sources(&**source).into()),
-        StoreError::Frozen(_) | StoreError::UnsafeClaim(_) | StoreError::NotLoaded(_) | StoreError::Corrupt(_) => {
-            StoreError::Indeterminate(with_sources(error).into())
+        StoreError::Indeterminate(source) => {
+            StoreError::Indeterminate(with_sources(&**source).into())
         }
+        StoreError::Frozen(_)
+        | StoreError::UnsafeClaim(_)
+        | StoreError::NotLoaded(_)
+        | StoreError::Corrupt(_) => StoreError::Indeterminate(with_sources(error).into()),
     }
 }
 
@@ -304,36 +366,60 @@ mod tests {
 
     fn push(queue: &mut Queue, id: u8, kind: WriteKind, route: &str, size: usize) -> Receiver {
         let claim = samples::claim(1, &samples::policy()).acquire();
-        let record = Record { route: route.into(), ..claim.record().unwrap().clone() };
-        let change = Change { kind, row: Some(NewRow { record: &record, bytes: vec![0; size].into() }) };
+        let record = Record {
+            route: route.into(),
+            ..claim.record().unwrap().clone()
+        };
+        let change = Change {
+            kind,
+            row: Some(NewRow {
+                record: &record,
+                bytes: vec![0; size].into(),
+            }),
+        };
         let (reply, receiver) = oneshot::channel();
-        queue.push(Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change), reply);
+        queue.push(
+            Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change),
+            reply,
+        );
         receiver
     }
 
     fn take(queue: &mut Queue) -> Vec<u8> {
-        queue.take_batch().iter().map(|(write, _)| write.id.0[0]).collect()
+        queue
+            .take_batch()
+            .iter()
+            .map(|(write, _)| write.id.0[0])
+            .collect()
     }
 
     #[test]
     fn flood_delays_neither_outcomes_nor_other_routes() {
         let queue = &mut Queue::default();
-        let _flood: Vec<_> = (10..250).map(|id| push(queue, id, WriteKind::Claim, "flood", 1)).collect();
+        let _flood: Vec<_> = (10..250)
+            .map(|id| push(queue, id, WriteKind::Claim, "flood", 1))
+            .collect();
         assert_eq!(take(queue), Vec::from_iter(10..74));
         let _others = [
             push(queue, 255, WriteKind::Completion, "flood", 1),
             push(queue, 2, WriteKind::Claim, "pay", 1),
             push(queue, 1, WriteKind::Renewal, "flood", 1),
         ];
-        assert_eq!(take(queue), Vec::from_iter([1, 2].into_iter().chain(74..135).chain([255])));
+        assert_eq!(
+            take(queue),
+            Vec::from_iter([1, 2].into_iter().chain(74..135).chain([255]))
+        );
     }
 
     #[test]
     fn large_record_goes_alone_and_cancelled_write_is_dropped() {
         let queue = &mut Queue::default();
-        let _waiting =
-            [(1, 1), (2, MAX_BYTES + 1), (3, 1)].map(|(id, size)| push(queue, id, WriteKind::Completion, "", size));
+        let _waiting = [(1, 1), (2, MAX_BYTES + 1), (3, 1)]
+            .map(|(id, size)| push(queue, id, WriteKind::Completion, "", size));
         drop(push(queue, 4, WriteKind::Claim, "", 1));
-        assert_eq!([take(queue), take(queue), take(queue), take(queue)], [vec![1], vec![2], vec![3], vec![]]);
+        assert_eq!(
+            [take(queue), take(queue), take(queue), take(queue)],
+            [vec![1], vec![2], vec![3], vec![]]
+        );
     }
 }

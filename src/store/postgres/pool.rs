@@ -1,6 +1,7 @@
 //! Runs statements on pooled connections, within a deadline, and decides what each failure proves.
 //!
-//! Deadlines are kept here because `statement_timeout` does not cover the wait for a synchronous standby.
+//! Deadlines are kept here because `statement_timeout` does not cover the wait for a synchronous
+//! standby.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -29,7 +30,8 @@ use crate::{
     telemetry::LogLimiter,
 };
 
-/// How long an abandoned statement may go on before it is cancelled, and how long the cancellation may take.
+/// How long an abandoned statement may go on before it is cancelled, and how long the cancellation
+/// may take.
 const CANCEL_AFTER: Duration = Duration::from_secs(1);
 const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -48,25 +50,54 @@ impl Pool {
     pub(super) fn new(connector: Connector) -> Self {
         let (size, wait) = (connector.address.max_connections, connector.timeout);
         let readers = Semaphore::new(size.div_ceil(2));
-        let manager = Manager { connector, readers, generation: AtomicU64::new(0), latest: Mutex::default() };
-        let builder = managed::Pool::builder(manager).max_size(size).queue_mode(QueueMode::Lifo);
-        Self(builder.runtime(Runtime::Tokio1).wait_timeout(Some(wait)).build().expect("invariant: a runtime is set"))
+        let manager = Manager {
+            connector,
+            readers,
+            generation: AtomicU64::new(0),
+            latest: Mutex::default(),
+        };
+        let builder = managed::Pool::builder(manager)
+            .max_size(size)
+            .queue_mode(QueueMode::Lifo);
+        Self(
+            builder
+                .runtime(Runtime::Tokio1)
+                .wait_timeout(Some(wait))
+                .build()
+                .expect("invariant: a runtime is set"),
+        )
     }
 
     /// Opens the first connection.
     pub(super) async fn connect(&self) -> Result<(), ConnectError> {
-        if let Err(PoolError::Backend(error)) = self.0.get().await { Err(error) } else { Ok(()) }
+        if let Err(PoolError::Backend(error)) = self.0.get().await {
+            Err(error)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about `size` bytes.
-    pub(super) async fn query(&self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
+    /// Waits up to `store.timeout` for a connection, and then runs a statement that transfers about
+    /// `size` bytes.
+    pub(super) async fn query(
+        &self,
+        sql: &str,
+        params: &Params<'_>,
+        size: usize,
+    ) -> Result<Vec<Row>, StoreError> {
         self.get().await?.query(sql, params, size).await
     }
 
-    /// Like [`query`](Self::query), but on at most half of the connections. Any number of duplicates can read at once,
-    /// and a batch of writes must not queue behind them.
-    pub(super) async fn read(&self, sql: &str, params: &Params<'_>) -> Result<Vec<Row>, StoreError> {
-        let turn = timeout(self.timeout(), async { (self.0.manager().readers.acquire().await, self.get().await) });
+    /// Like [`query`](Self::query), but on at most half of the connections. Any number of
+    /// duplicates can read at once, and a batch of writes must not queue behind them.
+    pub(super) async fn read(
+        &self,
+        sql: &str,
+        params: &Params<'_>,
+    ) -> Result<Vec<Row>, StoreError> {
+        let turn = timeout(self.timeout(), async {
+            (self.0.manager().readers.acquire().await, self.get().await)
+        });
         let (_permit, session) = turn.await.map_err(|_| self.unavailable())?;
         session?.query(sql, params, SMALL_TRANSFER).await
     }
@@ -78,10 +109,17 @@ impl Pool {
         let connection = match (&mut get).now_or_never() {
             Some(connection) => connection,
             // A task of its own lets a slow login finish, for the benefit of later requests.
-            None => timeout(self.timeout(), tokio::spawn(get)).await.ok().and_then(|task| task.ok()?),
+            None => timeout(self.timeout(), tokio::spawn(get))
+                .await
+                .ok()
+                .and_then(|task| task.ok()?),
         };
         let connection = connection.ok_or_else(|| self.unavailable())?;
-        Ok(Session { pool: self.clone(), connection: Some(connection), is_running: AtomicBool::new(false) })
+        Ok(Session {
+            pool: self.clone(),
+            connection: Some(connection),
+            is_running: AtomicBool::new(false),
+        })
     }
 
     /// Returns the error for a statement that got no connection.
@@ -151,11 +189,19 @@ pub(super) struct Session {
 
 impl Session {
     /// Runs a statement that transfers about `size` bytes.
-    pub(super) async fn query(mut self, sql: &str, params: &Params<'_>, size: usize) -> Result<Vec<Row>, StoreError> {
+    pub(super) async fn query(
+        mut self,
+        sql: &str,
+        params: &Params<'_>,
+        size: usize,
+    ) -> Result<Vec<Row>, StoreError> {
         let timeouts = u32::try_from(1 + size / LARGE_TRANSFER).unwrap_or(u32::MAX);
-        let rows = self.query_within(sql, params, self.pool.timeout().saturating_mul(timeouts)).await?;
+        let rows = self
+            .query_within(sql, params, self.pool.timeout().saturating_mul(timeouts))
+            .await?;
         if size >= LARGE_TRANSFER {
-            // Close the connection, because its buffers never shrink and are outside `limits.body_memory`.
+            // Close the connection, because its buffers never shrink and are outside
+            // `limits.body_memory`.
             drop(self.connection.take().map(Object::take));
         }
         Ok(rows)
@@ -167,11 +213,12 @@ impl Session {
         params: &Params<'_>,
         limit: Duration,
     ) -> Result<Vec<Row>, StoreError> {
-        self.run(self.client().query_typed(sql, params), limit).await
+        self.run(self.client().query_typed(sql, params), limit)
+            .await
     }
 
-    /// Runs a `statement` of [`Self::client`] as its own transaction. Success means that the commit met
-    /// `synchronous_commit`.
+    /// Runs a `statement` of [`Self::client`] as its own transaction. Success means that the commit
+    /// met `synchronous_commit`.
     pub(super) async fn run<T>(
         &self,
         statement: impl Future<Output = Result<T, Error>>,
@@ -185,7 +232,8 @@ impl Session {
         self.is_running.store(result.is_err(), Relaxed);
         let message = match (result, self.connection().take_warning()) {
             (Ok(Ok(rows)), None) => return Ok(rows),
-            // A commit whose wait for a standby is cancelled succeeds, with a warning that has no code of its own.
+            // A commit whose wait for a standby is cancelled succeeds, with a warning that has no
+            // code of its own.
             (Ok(Ok(_)), Some(warning)) => format!("PostgreSQL warned: {warning}"),
             (Ok(Err(error)), _) => match error.as_db_error() {
                 // Only an `ERROR` proves a rollback. A `FATAL` one can follow the commit.
@@ -205,23 +253,38 @@ impl Session {
     }
 
     fn connection(&self) -> &Connection {
-        &self.connection.as_ref().expect("invariant: the connection is taken only when the session ends").0
+        &self
+            .connection
+            .as_ref()
+            .expect("invariant: the connection is taken only when the session ends")
+            .0
     }
 }
 
 impl Drop for Session {
-    /// Keeps the connection of an abandoned statement out of the pool until that statement has ended.
+    /// Keeps the connection of an abandoned statement out of the pool until that statement has
+    /// ended.
     ///
-    /// Closing it would not do. A server process that waits for a lock or a standby does not notice, so each timeout
-    /// would use up another of the database's `max_connections`.
+    /// Closing it would not do. A server process that waits for a lock or a standby does not
+    /// notice, so each timeout would use up another of the database's `max_connections`.
     fn drop(&mut self) {
-        // Dropping an `Object` returns its connection to the pool. `Object::take` removes it from the pool instead.
-        let Some(object) = self.connection.take().filter(|_| *self.is_running.get_mut()) else { return };
-        let Ok(runtime) = Handle::try_current() else { return drop(Object::take(object)) };
+        // Dropping an `Object` returns its connection to the pool. `Object::take` removes it from
+        // the pool instead.
+        let Some(object) = self
+            .connection
+            .take()
+            .filter(|_| *self.is_running.get_mut())
+        else {
+            return;
+        };
+        let Ok(runtime) = Handle::try_current() else {
+            return drop(Object::take(object));
+        };
         let pool = self.pool.clone();
         runtime.spawn(async move {
             let client = &object.0.client;
-            // The check is answered only after the abandoned statement has ended, so the connection is then reusable.
+            // The check is answered only after the abandoned statement has ended, so the connection
+            // is then reusable.
             if let Ok(Ok(())) = timeout(CANCEL_AFTER, client.check_connection()).await {
                 return;
             }
@@ -229,7 +292,12 @@ impl Drop for Session {
             pool.close_connections();
             // A pooler forwards the cancellation only while the connection is open.
             let (token, tls) = (client.cancel_token(), pool.connector().tls.clone());
-            let cancel = async { (token.cancel_query(tls).await, client.check_connection().await) };
+            let cancel = async {
+                (
+                    token.cancel_query(tls).await,
+                    client.check_connection().await,
+                )
+            };
             let _ = timeout(CANCEL_TIMEOUT, cancel).await;
             drop(Object::take(object));
         });
@@ -265,14 +333,19 @@ impl managed::Manager for Manager {
         let result = self.connector.connect().await;
         let mut latest = self.latest.lock();
         latest.is_unreachable = matches!(result, Err(ConnectError::Unreachable(_)));
-        let previous = std::mem::replace(&mut latest.error, result.as_ref().err().map(ToString::to_string));
+        let previous = std::mem::replace(
+            &mut latest.error,
+            result.as_ref().err().map(ToString::to_string),
+        );
         match &latest.error {
             error if *error == previous => {}
             Some(error) => tracing::warn!("cannot connect to the store: {error}"),
             None => tracing::info!("connected to the store again"),
         }
         let connection = result?;
-        let has_risk = connection.server.has_failover_risk(self.connector.address.hosts.len());
+        let has_risk = connection
+            .server
+            .has_failover_risk(self.connector.address.hosts.len());
         let had_risk = std::mem::replace(&mut latest.has_failover_risk, has_risk);
         if has_risk && !had_risk {
             tracing::warn!("{FAILOVER_RISK}; {FAILOVER_REMEDY}");
@@ -280,8 +353,17 @@ impl managed::Manager for Manager {
         Ok((connection, self.generation.load(Relaxed)))
     }
 
-    async fn recycle(&self, (connection, generation): &mut Self::Type, _: &Metrics) -> RecycleResult<ConnectError> {
-        let is_usable = !connection.client.is_closed() && *generation == self.generation.load(Relaxed);
-        if is_usable { Ok(()) } else { Err(RecycleError::message("closed")) }
+    async fn recycle(
+        &self,
+        (connection, generation): &mut Self::Type,
+        _: &Metrics,
+    ) -> RecycleResult<ConnectError> {
+        let is_usable =
+            !connection.client.is_closed() && *generation == self.generation.load(Relaxed);
+        if is_usable {
+            Ok(())
+        } else {
+            Err(RecycleError::message("closed"))
+        }
     }
 }

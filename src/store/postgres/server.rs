@@ -1,4 +1,5 @@
-//! Checks that a PostgreSQL server and its schema can hold records, on each new connection and once per second.
+//! Checks that a PostgreSQL server and its schema can hold records, on each new connection and once
+//! per second.
 
 use serde::Deserialize;
 use tokio_postgres::SimpleQueryMessage;
@@ -6,8 +7,8 @@ use tokio_postgres::SimpleQueryMessage;
 use super::unexpected_reply;
 use crate::store::StoreError;
 
-/// Reads only catalogs, so it works whatever the schema contains and waits for no table lock. Sent as one simple query,
-/// the two statements form one transaction, also through a pooler.
+/// Reads only catalogs, so it works whatever the schema contains and waits for no table lock. Sent
+/// as one simple query, the two statements form one transaction, also through a pooler.
 pub(super) const QUERY: &str = "SET LOCAL search_path = pg_catalog, pg_temp; SELECT to_json(server) FROM (
     SELECT current_setting('server_version_num')::integer / 10000 AS version,
         pg_is_in_recovery() AS is_standby,
@@ -44,9 +45,10 @@ const SCHEMA_VERSION: u32 = 1;
 /// Where the SQL and the grants for a role without DDL rights are.
 pub(super) const GUIDE: &str = "docs/guides/postgresql.md";
 
-pub(super) const FAILOVER_RISK: &str =
-    "PostgreSQL has no synchronous standby: a failover can lose records, and their retries would execute again";
-pub(super) const FAILOVER_REMEDY: &str = "set `synchronous_standby_names`, and promote only a synchronous standby";
+pub(super) const FAILOVER_RISK: &str = "PostgreSQL has no synchronous standby: a failover can lose \
+     records, and their retries would execute again";
+pub(super) const FAILOVER_REMEDY: &str =
+    "set `synchronous_standby_names`, and promote only a synchronous standby";
 
 /// The result of [`QUERY`].
 #[derive(Default, Deserialize)]
@@ -75,9 +77,13 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn decode(reply: &[SimpleQueryMessage]) -> Result<Self, StoreError> {
-        let json = reply
-            .iter()
-            .find_map(|message| if let SimpleQueryMessage::Row(row) = message { row.try_get(0).ok()? } else { None });
+        let json = reply.iter().find_map(|message| {
+            if let SimpleQueryMessage::Row(row) = message {
+                row.try_get(0).ok()?
+            } else {
+                None
+            }
+        });
         serde_json::from_str(json.ok_or_else(unexpected_reply)?)
             .map_err(|error| StoreError::Indeterminate(error.into()))
     }
@@ -85,12 +91,16 @@ impl Server {
     /// Returns why the server must not be used at all, with the remedy.
     pub(super) fn refusal(&self, assume_durable: bool) -> Option<String> {
         Some(if self.version < MIN_VERSION {
-            format!("version {} is too old; use PostgreSQL {MIN_VERSION} or later", self.version)
+            format!(
+                "version {} is too old; use PostgreSQL {MIN_VERSION} or later",
+                self.version
+            )
         } else if self.is_standby {
             "the server is a standby; list the primary in store.url".to_owned()
         } else if !self.has_fsync && !assume_durable {
-            "`fsync` is off, so a crash can lose records and their retries would execute again; set `fsync = on`, or \
-             store.assume_durable = true if the storage layer makes commits durable, as Neon's does"
+            "`fsync` is off, so a crash can lose records and their retries would execute again; \
+             set `fsync = on`, or store.assume_durable = true if the storage layer makes commits \
+             durable, as Neon's does"
                 .to_owned()
         } else {
             return None;
@@ -103,29 +113,49 @@ impl Server {
 
     /// Returns the schema's version, and the oldest version whose release can use it.
     pub(super) fn schema_versions(&self) -> Option<(u32, u32)> {
-        let versions = self.comment.as_deref()?.strip_prefix("oncegate schema version ")?;
-        let (version, minimum_reader) = versions.split_once(", minimum reader ").unwrap_or((versions, versions));
+        let versions = self
+            .comment
+            .as_deref()?
+            .strip_prefix("oncegate schema version ")?;
+        let (version, minimum_reader) = versions
+            .split_once(", minimum reader ")
+            .unwrap_or((versions, versions));
         Some((version.parse().ok()?, minimum_reader.parse().ok()?))
     }
 
     /// Returns why the schema must not be used, with the remedy.
     pub(super) fn schema_refusal(&self) -> Option<String> {
         Some(match self.schema_versions() {
-            _ if !self.has_tables() => "the table oncegate.records no longer exists; restore it, or restart oncegate \
-                                        to create an empty one, after which retries of earlier requests execute again"
-                .to_owned(),
-            None => "the table oncegate.records was not created by oncegate (it has no schema version in its \
-                     comment); use another database"
-                .to_owned(),
-            Some((version, minimum_reader)) if !(minimum_reader..=version).contains(&SCHEMA_VERSION) => format!(
-                "the schema has version {version} and needs a release for version {minimum_reader} or later, but this \
-                 one is for version {SCHEMA_VERSION}; upgrade oncegate"
-            ),
-            _ if !self.is_complete => format!("oncegate.settings or a function of oncegate is missing; see {GUIDE}"),
-            _ if self.is_unlogged => "a table in the schema oncegate is unlogged, so a crash or failover empties it; \
-                                      run `ALTER TABLE … SET LOGGED`"
-                .to_owned(),
-            _ if !self.has_privileges => format!("the role lacks privileges on the schema oncegate; see {GUIDE}"),
+            _ if !self.has_tables() => {
+                "the table oncegate.records no longer exists; restore it, or restart oncegate to \
+                 create an empty one, after which retries of earlier requests execute again"
+                    .to_owned()
+            }
+            None => {
+                "the table oncegate.records was not created by oncegate (it has no schema version \
+                 in its comment); use another database"
+                    .to_owned()
+            }
+            Some((version, minimum_reader))
+                if !(minimum_reader..=version).contains(&SCHEMA_VERSION) =>
+            {
+                format!(
+                    "the schema has version {version} and needs a release for version \
+                     {minimum_reader} or later, but this one is for version {SCHEMA_VERSION}; \
+                     upgrade oncegate"
+                )
+            }
+            _ if !self.is_complete => {
+                format!("oncegate.settings or a function of oncegate is missing; see {GUIDE}")
+            }
+            _ if self.is_unlogged => {
+                "a table in the schema oncegate is unlogged, so a crash or failover empties it; \
+                 run `ALTER TABLE … SET LOGGED`"
+                    .to_owned()
+            }
+            _ if !self.has_privileges => {
+                format!("the role lacks privileges on the schema oncegate; see {GUIDE}")
+            }
             _ => return None,
         })
     }
@@ -144,37 +174,57 @@ impl Server {
         !self.standby_names.trim().is_empty()
     }
 
-    /// Returns a message if fewer standbys are connected than commits wait for. It compares their names, because only a
-    /// privileged role can see their `sync_state`.
+    /// Returns a message if fewer standbys are connected than commits wait for. It compares their
+    /// names, because only a privileged role can see their `sync_state`.
     pub(super) fn missing_standby(&self) -> Option<String> {
         // The syntax is `[FIRST | ANY] COUNT (NAME, …)` or `NAME, …`, and a name may be quoted.
-        let (count, list) = match self.standby_names.split_once('(').filter(|(before, _)| !before.contains('"')) {
-            Some((before, list)) => (before.split_whitespace().last()?.parse().ok()?, list.trim().strip_suffix(')')?),
+        let (count, list) = match self
+            .standby_names
+            .split_once('(')
+            .filter(|(before, _)| !before.contains('"'))
+        {
+            Some((before, list)) => (
+                before.split_whitespace().last()?.parse().ok()?,
+                list.trim().strip_suffix(')')?,
+            ),
             None => (usize::from(self.is_synchronous()), &*self.standby_names),
         };
         let names = list.split(',').map(|name| name.trim().trim_matches('"'));
         let is_listed = |subscriber: &&String| {
             // The names that splitting the list would garble count as listed.
             subscriber.contains([',', '"'])
-                || names.clone().any(|name| name == "*" || name.eq_ignore_ascii_case(subscriber))
+                || names
+                    .clone()
+                    .any(|name| name == "*" || name.eq_ignore_ascii_case(subscriber))
         };
         let connected = self.subscribers.iter().filter(is_listed).count();
         (connected < count).then(|| {
-            format!("commits wait for a synchronous standby that is missing: {connected} of {count} are connected")
+            format!(
+                "commits wait for a synchronous standby that is missing: {connected} of {count} \
+                 are connected"
+            )
         })
     }
 
-    /// Returns whether there is a standby but commits do not wait for it. `hosts` is the number of hosts in the URL.
+    /// Returns whether there is a standby but commits do not wait for it. `hosts` is the number of
+    /// hosts in the URL.
     pub(super) fn has_failover_risk(&self, hosts: usize) -> bool {
         !self.is_synchronous() && (self.subscribers.len() > self.logical_subscribers || hosts > 1)
     }
 
-    /// Returns the statements that create the schema. Sent as one query, they form one transaction, which an error
-    /// leaves open.
+    /// Returns the statements that create the schema. Sent as one query, they form one transaction,
+    /// which an error leaves open.
     pub(super) fn create_schema(&self) -> String {
-        let namespace = if self.has_namespace { "" } else { "CREATE SCHEMA oncegate;" };
+        let namespace = if self.has_namespace {
+            ""
+        } else {
+            "CREATE SCHEMA oncegate;"
+        };
         // This need not wait for a standby, because the first claim waits for everything before it.
-        format!("SET LOCAL synchronous_commit = local; {namespace} {}", include_str!("schema.sql"))
+        format!(
+            "SET LOCAL synchronous_commit = local; {namespace} {}",
+            include_str!("schema.sql")
+        )
     }
 }
 
@@ -196,7 +246,11 @@ mod tests {
             ("\"x (2)\"", &["x"], true),
         ] {
             let subscribers = subscribers.iter().map(|name| (*name).to_owned()).collect();
-            let server = Server { standby_names: names.to_owned(), subscribers, ..Server::default() };
+            let server = Server {
+                standby_names: names.to_owned(),
+                subscribers,
+                ..Server::default()
+            };
             assert_eq!(server.missing_standby().is_some(), is_missing, "{names}");
         }
     }

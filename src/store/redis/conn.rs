@@ -1,10 +1,12 @@
-//! The connections to one Redis node. The submodules open them, batch writes, classify errors and wait for replicas.
+//! The connections to one Redis node. The submodules open them, batch writes, classify errors and
+//! wait for replicas.
 //!
-//! There is a shared connection for small commands, one more per worker thread, one for large records, and one for
-//! `WAIT` if `store.wait_replicas` is set.
+//! There is a shared connection for small commands, one more per worker thread, one for large
+//! records, and one for `WAIT` if `store.wait_replicas` is set.
 //!
-//! All must report the same `run_id`, which identifies the server process. An address can switch to another server at
-//! any time, and a replica acknowledgement from that server would not cover earlier writes.
+//! All must report the same `run_id`, which identifies the server process. An address can switch to
+//! another server at any time, and a replica acknowledgement from that server would not cover
+//! earlier writes.
 
 mod batching;
 pub(super) mod connect;
@@ -47,7 +49,8 @@ use crate::{
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// A node's connections are replaced after this many consecutive timeouts on one of them.
 pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
-/// An unused worker connection is pinged only this often, because some providers charge for each command.
+/// An unused worker connection is pinged only this often, because some providers charge for each
+/// command.
 const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -60,7 +63,8 @@ pub(super) enum Size {
     Large,
 }
 
-/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of this handle.
+/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of this
+/// handle.
 #[derive(Debug)]
 pub(super) struct NodeConnections {
     /// Unique within this process, so it changes on every reconnect.
@@ -70,7 +74,8 @@ pub(super) struct NodeConnections {
     pub(super) run_id: String,
     small: SharedConnection,
     large: SharedConnection,
-    /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if connecting failed.
+    /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if
+    /// connecting failed.
     per_worker: Vec<Option<SharedConnection>>,
     replicas: Option<ReplicaWaitQueue>,
     write_error: Mutex<Option<String>>,
@@ -93,13 +98,17 @@ impl SharedConnection {
     ) -> Result<Self, RedisError> {
         let batcher = WriteBatcher::default();
         let connection = open_batched(&batcher, endpoint, options, drivers).await?;
-        Ok(Self { connection, batcher, is_used: Arc::default() })
+        Ok(Self {
+            connection,
+            batcher,
+            is_used: Arc::default(),
+        })
     }
 
     /// Opens a connection on `worker`'s runtime, which avoids cross-thread wake-ups.
     ///
-    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs. The worker then uses
-    /// the shared connection.
+    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs.
+    /// The worker then uses the shared connection.
     async fn open_on(
         worker: &Handle,
         endpoint: &RedisEndpoint,
@@ -107,7 +116,10 @@ impl SharedConnection {
         run_id: &str,
     ) -> Option<(Self, Drivers)> {
         // An empty task shows whether the worker is responsive.
-        timeout(options.timeout / 2, worker.spawn(async {})).await.ok()?.ok()?;
+        timeout(options.timeout / 2, worker.spawn(async {}))
+            .await
+            .ok()?
+            .ok()?;
         // Each step of connecting has its own timeout, so allow for all of them.
         let limit = options.timeout * 8;
         let (endpoint, options, run_id) = (endpoint.clone(), options.clone(), run_id.to_owned());
@@ -123,13 +135,16 @@ impl SharedConnection {
             },
             worker,
         );
-        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else { return None };
+        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
+            return None;
+        };
         opened.ok()
     }
 }
 
 impl NodeConnections {
-    /// Opens all connections. The whole set must be discarded when any of the returned I/O tasks exits.
+    /// Opens all connections. The whole set must be discarded when any of the returned I/O tasks
+    /// exits.
     pub(crate) async fn connect(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
@@ -142,7 +157,8 @@ impl NodeConnections {
         let run_id = field("run_id");
         check_run_id(&large.connection, &run_id, options).await?;
         let workers = options.workers.iter();
-        let opening = workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &run_id));
+        let opening =
+            workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &run_id));
         let mut per_worker = Vec::new();
         for opened in join_all(opening).await {
             per_worker.push(opened.map(|(shared, mut worker_drivers)| {
@@ -152,14 +168,17 @@ impl NodeConnections {
             }));
         }
         if per_worker.iter().any(Option::is_none) {
-            tracing::info!("a worker thread has no dedicated Redis connection and is using the shared one");
+            tracing::info!(
+                "a worker thread has no dedicated Redis connection and is using the shared one"
+            );
         }
         let replicas = match options.wait_replicas {
             0 => None,
             1.. => {
                 let wait_connection = open(endpoint, options, &mut drivers).await?;
                 check_run_id(&wait_connection, &run_id, options).await?;
-                let (replicas, waiter) = replica_wait::waiter(wait_connection, options, field("master_replid"));
+                let (replicas, waiter) =
+                    replica_wait::waiter(wait_connection, options, field("master_replid"));
                 drivers.spawn(waiter);
                 Some(replicas)
             }
@@ -181,14 +200,30 @@ impl NodeConnections {
         self.per_worker.iter().flatten().count() as u64
     }
 
-    /// Sends `commands` and returns their replies, which may be errors. Small commands use the current worker's
-    /// connection, if it has one.
-    pub(super) async fn send(&self, size: Size, commands: &Pipeline) -> Result<Vec<Value>, RedisError> {
-        let own = || self.per_worker.get(workers::current_index().checked_sub(1)?)?.as_ref();
-        let shared = if size == Size::Large { &self.large } else { own().unwrap_or(&self.small) };
+    /// Sends `commands` and returns their replies, which may be errors. Small commands use the
+    /// current worker's connection, if it has one.
+    pub(super) async fn send(
+        &self,
+        size: Size,
+        commands: &Pipeline,
+    ) -> Result<Vec<Value>, RedisError> {
+        let own = || {
+            self.per_worker
+                .get(workers::current_index().checked_sub(1)?)?
+                .as_ref()
+        };
+        let shared = if size == Size::Large {
+            &self.large
+        } else {
+            own().unwrap_or(&self.small)
+        };
         shared.is_used.store(true, Ordering::Relaxed);
         let _in_flight = shared.batcher.enter();
-        shared.connection.clone().send_packed_commands(commands, 0, commands.len()).await
+        shared
+            .connection
+            .clone()
+            .send_packed_commands(commands, 0, commands.len())
+            .await
     }
 
     /// Returns the shared connection for small commands.
@@ -196,20 +231,28 @@ impl NodeConnections {
         self.small.connection.clone()
     }
 
-    /// Pings the two shared connections. Workers ping their own, so that a busy worker is not mistaken for an outage.
+    /// Pings the two shared connections. Workers ping their own, so that a busy worker is not
+    /// mistaken for an outage.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
         for shared in [&self.small, &self.large] {
-            cmd("PING").query_async::<()>(&mut shared.connection.clone()).await.map_err(to_store_error)?;
+            cmd("PING")
+                .query_async::<()>(&mut shared.connection.clone())
+                .await
+                .map_err(to_store_error)?;
         }
         Ok(())
     }
 
-    /// Waits until `store.wait_replicas` replicas have all writes that the primary has acknowledged so far.
+    /// Waits until `store.wait_replicas` replicas have all writes that the primary has acknowledged
+    /// so far.
     ///
     /// # Errors
-    /// Returns `Indeterminate` if too few replicas acknowledge in time, or `Refused` if a permission is missing.
+    /// Returns `Indeterminate` if too few replicas acknowledge in time, or `Refused` if a
+    /// permission is missing.
     pub(super) async fn wait_for_replicas(&self) -> Result<(), StoreError> {
-        let Some(replicas) = &self.replicas else { return Ok(()) };
+        let Some(replicas) = &self.replicas else {
+            return Ok(());
+        };
         replicas.confirm().await
     }
 
@@ -233,18 +276,33 @@ impl NodeConnections {
     }
 }
 
-/// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout, even if a busy
-/// thread reads it late.
+/// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout,
+/// even if a busy thread reads it late.
 async fn wait_until_unresponsive(shared: SharedConnection, store_timeout: Duration) {
-    let (SharedConnection { mut connection, is_used, .. }, mut missed, mut pinged_at) = (shared, 0, Instant::now());
+    let (
+        SharedConnection {
+            mut connection,
+            is_used,
+            ..
+        },
+        mut missed,
+        mut pinged_at,
+    ) = (shared, 0, Instant::now());
     while missed < MAX_MISSED_HEARTBEATS {
         sleep(HEARTBEAT_INTERVAL).await;
-        if !is_used.swap(false, Ordering::Relaxed) && missed == 0 && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
+        if !is_used.swap(false, Ordering::Relaxed)
+            && missed == 0
+            && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL
+        {
             continue;
         }
         pinged_at = Instant::now();
         let ping = cmd("PING");
-        let reply = with_deadline(Instant::now() + store_timeout, pin!(ping.query_async::<()>(&mut connection))).await;
+        let reply = with_deadline(
+            Instant::now() + store_timeout,
+            pin!(ping.query_async::<()>(&mut connection)),
+        )
+        .await;
         missed = if reply.is_some() { 0 } else { missed + 1 };
     }
 }
@@ -256,13 +314,21 @@ async fn check_run_id(
     options: &ConnectOptions,
 ) -> Result<(), RedisError> {
     let info: String = query(connection, &cmd("INFO"), options).await?;
-    let text = "connections to this address reached different Redis processes; a failover may be in progress";
-    if info_field(&info, "run_id").unwrap_or_default() == run_id { Ok(()) } else { Err(io::Error::other(text).into()) }
+    let text = "connections to this address reached different Redis processes; a failover may be \
+         in progress";
+    if info_field(&info, "run_id").unwrap_or_default() == run_id {
+        Ok(())
+    } else {
+        Err(io::Error::other(text).into())
+    }
 }
 
-/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the timer can fire
-/// before a reply that arrived in time has been read.
-pub(super) async fn with_deadline<T>(deadline: Instant, mut operation: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the
+/// timer can fire before a reply that arrived in time has been read.
+pub(super) async fn with_deadline<T>(
+    deadline: Instant,
+    mut operation: Pin<&mut impl Future<Output = T>>,
+) -> Option<T> {
     if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
         return Some(result);
     }
@@ -285,7 +351,10 @@ mod tests {
         let (sender, receiver) = oneshot::channel();
         // This task is runnable but has not been polled when the deadline passes.
         tokio::spawn(async move { sender.send("done") });
-        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, Some(Ok("done")));
+        assert_eq!(
+            with_deadline(Instant::now(), pin!(receiver)).await,
+            Some(Ok("done"))
+        );
     }
 
     #[tokio::test]

@@ -1,4 +1,5 @@
-//! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one. Also tests new credentials.
+//! Redis diagnostics for `oncegate doctor`: discovers the nodes and inspects each one. Also tests
+//! new credentials.
 
 mod node;
 
@@ -26,18 +27,32 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     };
     let multi_node = endpoints.len() > 1 || options.kind != TopologyKind::Standalone;
     let name = |endpoint: &RedisEndpoint| {
-        if multi_node { format!("store {endpoint}") } else { "store".to_owned() }
+        if multi_node {
+            format!("store {endpoint}")
+        } else {
+            "store".to_owned()
+        }
     };
-    let inspector =
-        |endpoint: RedisEndpoint, role| NodeInspector { name: name(&endpoint), endpoint, role, options: &options };
+    let inspector = |endpoint: RedisEndpoint, role| NodeInspector {
+        name: name(&endpoint),
+        endpoint,
+        role,
+        options: &options,
+    };
     let mut replicas = BTreeSet::new();
     for endpoint in endpoints {
-        replicas.extend(inspector(endpoint, Role::Primary).inspect(&mut findings).await);
+        replicas.extend(
+            inspector(endpoint, Role::Primary)
+                .inspect(&mut findings)
+                .await,
+        );
     }
     // Skip the replicas of a standalone server, which are not promoted automatically.
     if options.kind != TopologyKind::Standalone {
         for (host, port) in replicas {
-            inspector(RedisEndpoint::Tcp(host, port), Role::Replica).inspect(&mut findings).await;
+            inspector(RedisEndpoint::Tcp(host, port), Role::Replica)
+                .inspect(&mut findings)
+                .await;
         }
     }
     findings
@@ -48,12 +63,24 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
     let options = ConnectOptions::for_redis(settings);
     let (endpoints, _) = match discover(settings).await {
         Ok(found) => found,
-        Err(findings) => return findings.into_iter().next().map_or(Ok(()), |finding| Err(finding.message)),
+        Err(findings) => {
+            return findings
+                .into_iter()
+                .next()
+                .map_or(Ok(()), |finding| Err(finding.message));
+        }
     };
     for endpoint in endpoints {
         // Holds the task that performs the connection's I/O. Dropping it closes the connection.
         let mut drivers = Drivers::new();
-        let ping = async { query::<()>(&open(&endpoint, &options, &mut drivers).await?, &cmd("PING"), &options).await };
+        let ping = async {
+            query::<()>(
+                &open(&endpoint, &options, &mut drivers).await?,
+                &cmd("PING"),
+                &options,
+            )
+            .await
+        };
         if let Err(error) = ping.await {
             let text = preflight::classify_error(&error, &options);
             return Err(format!("Redis at {endpoint}: {text}"));
@@ -62,30 +89,47 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
     Ok(())
 }
 
-/// Returns the primaries and any finding from discovering them, or the findings that explain why there are none.
+/// Returns the primaries and any finding from discovering them, or the findings that explain why
+/// there are none.
 async fn discover(settings: &Settings) -> Result<(Vec<RedisEndpoint>, Vec<Finding>), Vec<Finding>> {
     let (primaries, finding) = match &settings.location {
         Location::Redis(address) => return Ok((vec![address.endpoint.clone()], Vec::new())),
-        Location::Sentinel(address) => inspect_sentinels(address, ConnectOptions::for_sentinels(settings)).await,
-        Location::Cluster(address) => inspect_cluster(&address.seeds, ConnectOptions::for_redis(settings)).await,
+        Location::Sentinel(address) => {
+            inspect_sentinels(address, ConnectOptions::for_sentinels(settings)).await
+        }
+        Location::Cluster(address) => {
+            inspect_cluster(&address.seeds, ConnectOptions::for_redis(settings)).await
+        }
         Location::Memory | Location::File(_) | Location::Postgres(_) => return Err(Vec::new()),
     };
-    if primaries.is_empty() { Err(vec![finding]) } else { Ok((primaries, vec![finding])) }
+    if primaries.is_empty() {
+        Err(vec![finding])
+    } else {
+        Ok((primaries, vec![finding]))
+    }
 }
 
 /// Returns the primary reported by the Sentinels, if any, and a finding on their health.
-async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -> (Vec<RedisEndpoint>, Finding) {
+async fn inspect_sentinels(
+    address: &SentinelAddress,
+    options: ConnectOptions,
+) -> (Vec<RedisEndpoint>, Finding) {
     let (check, name) = ("store sentinels", &address.master);
-    let replies = Discovery::new(&address.sentinels, options).query_all(&sentinel::primary_query(name)).await;
-    let unreachable: Vec<String> =
-        replies.iter().filter_map(|(endpoint, reply)| Some(format!("{endpoint}: {}", reply.as_ref().err()?))).collect();
+    let replies = Discovery::new(&address.sentinels, options)
+        .query_all(&sentinel::primary_query(name))
+        .await;
+    let unreachable: Vec<String> = replies
+        .iter()
+        .filter_map(|(endpoint, reply)| Some(format!("{endpoint}: {}", reply.as_ref().err()?)))
+        .collect();
     // The second reply is to `SENTINEL MASTER`.
     let details = replies.iter().find_map(|(_, reply)| {
         let value = reply.as_ref().ok()?.get(1)?.as_ref().ok()?.clone();
         from_redis_value::<Vec<String>>(value).ok()
     });
     let details = details.unwrap_or_default();
-    let [quorum, flags] = ["quorum", "flags"].map(|name| sentinel::detail(&details, name).unwrap_or("?"));
+    let [quorum, flags] =
+        ["quorum", "flags"].map(|name| sentinel::detail(&details, name).unwrap_or("?"));
     let primary = match sentinel::select_primary(name, replies) {
         Ok(primary) => primary,
         Err(error) => return (Vec::new(), unreachable_finding(check, error)),
@@ -96,7 +140,10 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
         address.sentinels.len(),
     );
     let finding = if !unreachable.is_empty() {
-        let remedy = format!("restore the unreachable Sentinels, or failover may not work: {}", unreachable.join("; "));
+        let remedy = format!(
+            "restore the unreachable Sentinels, or failover may not work: {}",
+            unreachable.join("; ")
+        );
         Finding::warning(check, message, remedy)
     } else if flags != "master" {
         let message = format!("{message}; the primary's flags are {flags}");
@@ -108,20 +155,40 @@ async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -
     (vec![primary], finding)
 }
 
-/// Returns the primaries and a finding on slot coverage, as reported by the first seed that replies.
-async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (Vec<RedisEndpoint>, Finding) {
+/// Returns the primaries and a finding on slot coverage, as reported by the first seed that
+/// replies.
+async fn inspect_cluster(
+    seeds: &[(String, u16)],
+    options: ConnectOptions,
+) -> (Vec<RedisEndpoint>, Finding) {
     let check = "store cluster";
-    let replies = Discovery::new(seeds, options.clone()).query_all(&cluster::view_query()).await;
-    let views = replies.into_iter().map(|(seed, reply)| cluster::parse_view(&seed, reply, &options));
-    let no_seeds = || Err(NodeError::Unreachable("store.url lists no nodes".to_owned()));
+    let replies = Discovery::new(seeds, options.clone())
+        .query_all(&cluster::view_query())
+        .await;
+    let views = replies
+        .into_iter()
+        .map(|(seed, reply)| cluster::parse_view(&seed, reply, &options));
+    let no_seeds = || {
+        Err(NodeError::Unreachable(
+            "store.url lists no nodes".to_owned(),
+        ))
+    };
     let view = match views.reduce(Result::or).unwrap_or_else(no_seeds) {
         Ok(view) => view,
         Err(error) => return (Vec::new(), unreachable_finding(check, error)),
     };
-    let mut primaries: Vec<_> = view.ranges.iter().map(|(_, _, primary)| primary.clone()).collect();
+    let mut primaries: Vec<_> = view
+        .ranges
+        .iter()
+        .map(|(_, _, primary)| primary.clone())
+        .collect();
     primaries.sort_by_key(RedisEndpoint::to_string);
     primaries.dedup();
-    let message = format!("{} primaries serve {} of {SLOTS} slots", primaries.len(), view.served_slots());
+    let message = format!(
+        "{} primaries serve {} of {SLOTS} slots",
+        primaries.len(),
+        view.served_slots()
+    );
     if view.healthy && view.served_slots() == usize::from(SLOTS) {
         return (primaries, Finding::ok(check, message));
     }
@@ -133,7 +200,8 @@ async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> (V
 fn unreachable_finding(check: &str, error: NodeError) -> Finding {
     match error {
         NodeError::Unreachable(message) | NodeError::NotReady(message) => {
-            let remedy = "check store.url, the network, and that Redis is running and replies within store.timeout";
+            let remedy = "check store.url, the network, and that Redis is running and replies \
+                 within store.timeout";
             Finding::unreachable(check, message, remedy)
         }
         NodeError::Unusable(message) => Finding::unreachable(check, message, "check store.url"),

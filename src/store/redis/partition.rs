@@ -1,7 +1,8 @@
 //! The fixed partitions of the store, and the names of their keys.
 //!
-//! All keys of a partition start with `NAMESPACE:{TAG}:`. In a cluster, the hash tag puts them in one slot, so they
-//! move, fail over and disappear together. The names are the same on every topology.
+//! All keys of a partition start with `NAMESPACE:{TAG}:`. In a cluster, the hash tag puts them in
+//! one slot, so they move, fail over and disappear together. The names are the same on every
+//! topology.
 //!
 //! | Rest of the name | Holds |
 //! |---|---|
@@ -16,13 +17,14 @@ use crate::idempotency::RecordId;
 
 pub(super) const PARTITIONS: usize = 64;
 
-/// Tag `n` hashes to about the middle of slots `256n..256(n + 1)`, so equal ranges of slots hold equal shares. The tags
-/// are short because every record's name includes one. Changing them would hide all existing records.
+/// Tag `n` hashes to about the middle of slots `256n..256(n + 1)`, so equal ranges of slots hold
+/// equal shares. The tags are short because every record's name includes one. Changing them would
+/// hide all existing records.
 const TAGS: [&str; PARTITIONS] = [
-    "mm", "ry", "lb", "bu", "aa", "qt", "ap", "ax", "tb", "kv", "dn", "df", "wo", "wg", "gc", "xw", "cs", "sf", "lc",
-    "sw", "pc", "pk", "on", "pz", "ja", "zt", "ul", "jx", "fm", "yy", "va", "iu", "si", "sa", "ce", "cm", "pd", "op",
-    "pu", "oa", "jf", "ur", "zj", "zb", "ik", "ic", "yg", "fs", "bk", "bc", "rg", "ms", "af", "an", "qj", "qb", "dx",
-    "dp", "kh", "da", "xi", "xa", "he", "hm",
+    "mm", "ry", "lb", "bu", "aa", "qt", "ap", "ax", "tb", "kv", "dn", "df", "wo", "wg", "gc", "xw",
+    "cs", "sf", "lc", "sw", "pc", "pk", "on", "pz", "ja", "zt", "ul", "jx", "fm", "yy", "va", "iu",
+    "si", "sa", "ce", "cm", "pd", "op", "pu", "oa", "jf", "ur", "zj", "zb", "ik", "ic", "yg", "fs",
+    "bk", "bc", "rg", "ms", "af", "an", "qj", "qb", "dx", "dp", "kh", "da", "xi", "xa", "he", "hm",
 ];
 
 /// One range of record IDs.
@@ -40,10 +42,16 @@ pub(super) struct Partition {
 impl Partition {
     pub(super) fn new(namespace: &str, number: usize) -> Self {
         let prefix = format!("{namespace}:{{{}}}:", TAGS[number]);
-        Self { number, epoch_key: format!("{prefix}epoch"), index_key: format!("{prefix}unresolved"), prefix }
+        Self {
+            number,
+            epoch_key: format!("{prefix}epoch"),
+            index_key: format!("{prefix}unresolved"),
+            prefix,
+        }
     }
 
-    /// Returns the number of a record's partition: the first six bits of its ID, so that partitions are in ID order.
+    /// Returns the number of a record's partition: the first six bits of its ID, so that partitions
+    /// are in ID order.
     pub(super) fn number_of(id: &RecordId) -> usize {
         usize::from(id.0[0] >> 2)
     }
@@ -69,7 +77,10 @@ mod tests {
     fn partitions_are_spread_evenly_over_the_slots() {
         for number in 0..PARTITIONS {
             let partition = Partition::new("payments", number);
-            assert!(usize::from(slot(&partition.epoch_key)).abs_diff(number * 256 + 128) < 40, "{partition:?}");
+            assert!(
+                usize::from(slot(&partition.epoch_key)).abs_diff(number * 256 + 128) < 40,
+                "{partition:?}"
+            );
         }
     }
 
@@ -78,7 +89,10 @@ mod tests {
         for (byte, tag) in [(0x00, "mm"), (0x03, "mm"), (0x04, "ry"), (0xff, "hm")] {
             let id = RecordId([byte; 32]);
             let partition = Partition::new("oncegate", Partition::number_of(&id));
-            assert_eq!(partition.record_key(&id), format!("oncegate:{{{tag}}}:{id}"));
+            assert_eq!(
+                partition.record_key(&id),
+                format!("oncegate:{{{tag}}}:{id}")
+            );
         }
     }
 }

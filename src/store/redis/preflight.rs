@@ -1,7 +1,8 @@
-//! Checks that a Redis server can safely hold records. Runs on every new connection and periodically afterwards.
+//! Checks that a Redis server can safely hold records. Runs on every new connection and
+//! periodically afterwards.
 //!
-//! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are verified by running
-//! each command on a key that does not exist.
+//! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are
+//! verified by running each command on a key that does not exist.
 
 pub(super) mod acl;
 
@@ -71,35 +72,40 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SettingWarning {
     /// No append-only file.
-    #[error("a Redis restart can lose all records, and retries would execute again: set appendonly yes")]
+    #[error(
+        "a Redis restart can lose all records, and retries would execute again: set appendonly yes"
+    )]
     NotDurable,
     /// The eviction policy is not known to be `noeviction`, and `store.allow_eviction` permits it.
-    #[error("Redis may evict records (store.allow_eviction), and their retries would execute again")]
+    #[error(
+        "Redis may evict records (store.allow_eviction), and their retries would execute again"
+    )]
     Evicting,
     /// The eviction policy also applies to keys without a TTL.
     #[error(
-        "an allkeys-* policy can evict oncegate's metadata, which counts as data loss and suspends new keys for \
-         store.quarantine: use a volatile-* policy"
+        "an allkeys-* policy can evict oncegate's metadata, which counts as data loss and suspends \
+         new keys for store.quarantine: use a volatile-* policy"
     )]
     EvictingMetadata,
     #[error(
-        "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, with \
-         maxmemory-policy noeviction"
+        "Redis has no maxmemory and may be killed when the host runs out of memory: set maxmemory, \
+         with maxmemory-policy noeviction"
     )]
     Unbounded,
     #[error(
-        "{connected} replicas are connected and store.wait_replicas is 0: a failover can lose recent records, and \
-         their retries would execute again; set store.wait_replicas to {connected}"
+        "{connected} replicas are connected and store.wait_replicas is 0: a failover can lose \
+         recent records, and their retries would execute again; set store.wait_replicas to \
+         {connected}"
     )]
     ReplicasNotAwaited { connected: u32 },
     #[error(
-        "{connected} replicas are connected and store.wait_replicas is {required}: new keys are rejected until enough \
-         replicas connect"
+        "{connected} replicas are connected and store.wait_replicas is {required}: new keys are \
+         rejected until enough replicas connect"
     )]
     FewerReplicas { connected: u32, required: u32 },
     #[error(
-        "{connected} replicas are connected and store.wait_replicas is {required}: after a network partition, two \
-         primaries could both accept claims; set store.wait_replicas to {connected}"
+        "{connected} replicas are connected and store.wait_replicas is {required}: after a network \
+         partition, two primaries could both accept claims; set store.wait_replicas to {connected}"
     )]
     MoreReplicas { connected: u32, required: u32 },
 }
@@ -108,8 +114,12 @@ impl SettingWarning {
     /// Returns where the setting is changed.
     pub(super) fn remedy(self) -> &'static str {
         match self {
-            Self::NotDurable | Self::Evicting | Self::EvictingMetadata | Self::Unbounded => "edit redis.conf",
-            Self::ReplicasNotAwaited { .. } | Self::FewerReplicas { .. } | Self::MoreReplicas { .. } => {
+            Self::NotDurable | Self::Evicting | Self::EvictingMetadata | Self::Unbounded => {
+                "edit redis.conf"
+            }
+            Self::ReplicasNotAwaited { .. }
+            | Self::FewerReplicas { .. }
+            | Self::MoreReplicas { .. } => {
                 "make store.wait_replicas equal to the number of replicas per primary"
             }
         }
@@ -121,18 +131,26 @@ pub(super) async fn check_server(
     conns: &NodeConnections,
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
-    let info = cmd("INFO").query_async::<String>(&mut conns.connection()).await;
-    check_primary_info(&info.map_err(|error| classify_error(&error, options))?, options)
+    let info = cmd("INFO")
+        .query_async::<String>(&mut conns.connection())
+        .await;
+    check_primary_info(
+        &info.map_err(|error| classify_error(&error, options))?,
+        options,
+    )
 }
 
 /// Checks a primary's version, role, durability settings and replica count.
-pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
+pub(super) fn check_primary_info(
+    info: &str,
+    options: &ConnectOptions,
+) -> Result<Vec<SettingWarning>, NodeError> {
     check_version_and_mode(info, options)?;
     if let Some(role) = info_field(info, "role").filter(|role| *role != "master") {
         return Err(match options.kind {
-            TopologyKind::Standalone => {
-                NodeError::Unusable(format!("this Redis is a {role}: point store.url at the primary"))
-            }
+            TopologyKind::Standalone => NodeError::Unusable(format!(
+                "this Redis is a {role}: point store.url at the primary"
+            )),
             // A failover is in progress, and discovery has not caught up yet.
             TopologyKind::Sentinel | TopologyKind::Cluster => {
                 NodeError::NotReady(format!("the node is now a {role}, not the primary"))
@@ -140,64 +158,96 @@ pub(super) fn check_primary_info(info: &str, options: &ConnectOptions) -> Result
         });
     }
     let mut warnings = check_durability(info, options)?;
-    let connected = info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
+    let connected =
+        info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
     let required = options.wait_replicas;
-    warnings.extend(connected.filter(|connected| *connected != required).map(|connected| match required {
-        0 => SettingWarning::ReplicasNotAwaited { connected },
-        _ if connected < required => SettingWarning::FewerReplicas { connected, required },
-        _ => SettingWarning::MoreReplicas { connected, required },
-    }));
+    warnings.extend(
+        connected
+            .filter(|connected| *connected != required)
+            .map(|connected| match required {
+                0 => SettingWarning::ReplicasNotAwaited { connected },
+                _ if connected < required => SettingWarning::FewerReplicas {
+                    connected,
+                    required,
+                },
+                _ => SettingWarning::MoreReplicas {
+                    connected,
+                    required,
+                },
+            }),
+    );
     Ok(warnings)
 }
 
 /// Checks that a replica would be usable after promotion.
-pub(super) fn check_replica_info(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
+pub(super) fn check_replica_info(
+    info: &str,
+    options: &ConnectOptions,
+) -> Result<Vec<SettingWarning>, NodeError> {
     check_version_and_mode(info, options)?;
     check_durability(info, options)
 }
 
-/// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster mode.
+/// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster
+/// mode.
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
     let unusable = |text: String| Err(NodeError::Unusable(text));
     if info_field(info, "loading") == Some("1") {
-        return Err(NodeError::NotReady("Redis is still loading its data".to_owned()));
+        return Err(NodeError::NotReady(
+            "Redis is still loading its data".to_owned(),
+        ));
     }
     let Some(version) = info_field(info, "redis_version") else {
         return unusable("the server is not Redis: INFO has no redis_version".to_owned());
     };
-    let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+    let major = version
+        .split('.')
+        .next()
+        .and_then(|major| major.parse::<u32>().ok());
     if major.is_none_or(|major| major < 7) {
-        return unusable(format!("Redis {version} is too old: 7.0 or later is required for script flags"));
+        return unusable(format!(
+            "Redis {version} is too old: 7.0 or later is required for script flags"
+        ));
     }
-    match (options.kind, info_field(info, "cluster_enabled") == Some("1")) {
+    match (
+        options.kind,
+        info_field(info, "cluster_enabled") == Some("1"),
+    ) {
         (TopologyKind::Standalone | TopologyKind::Sentinel, true) => {
             unusable(errors::UNEXPECTED_CLUSTER_NODE.to_owned())
         }
-        (TopologyKind::Cluster, false) => {
-            unusable("this Redis is not a cluster node: use redis:// in store.url, or rediss:// with TLS".to_owned())
-        }
-        (TopologyKind::Standalone | TopologyKind::Sentinel, false) | (TopologyKind::Cluster, true) => Ok(()),
+        (TopologyKind::Cluster, false) => unusable(
+            "this Redis is not a cluster node: use redis:// in store.url, or rediss:// with TLS"
+                .to_owned(),
+        ),
+        (TopologyKind::Standalone | TopologyKind::Sentinel, false)
+        | (TopologyKind::Cluster, true) => Ok(()),
     }
 }
 
 /// Checks the eviction policy, memory limit and persistence.
-fn check_durability(info: &str, options: &ConnectOptions) -> Result<Vec<SettingWarning>, NodeError> {
+fn check_durability(
+    info: &str,
+    options: &ConnectOptions,
+) -> Result<Vec<SettingWarning>, NodeError> {
     let mut warnings = Vec::new();
     match eviction_policy(info) {
         Some("noeviction") => {}
         None if options.assume_noeviction => {}
         Some(_) | None if options.allow_eviction => warnings.push(SettingWarning::Evicting),
         None => {
-            let text = "the eviction policy cannot be determined, because INFO does not report maxmemory-policy. If \
-                 Redis evicts records, their retries execute again. Check in your provider's settings that the policy \
-                 is noeviction, then confirm it with store.assume_noeviction = true";
+            let text = "the eviction policy cannot be determined, because INFO does not report \
+                 maxmemory-policy. If Redis evicts records, their retries execute again. Check in \
+                 your provider's settings that the policy is noeviction, then confirm it with \
+                 store.assume_noeviction = true";
             return Err(NodeError::Unusable(text.to_owned()));
         }
         Some(policy) => {
             return Err(NodeError::Unusable(format!(
-                "maxmemory-policy is {policy}: Redis may evict records, and their retries would execute again. Set \
-                 maxmemory-policy noeviction (with CONFIG SET and in redis.conf), use a dedicated Redis, or accept \
-                 the risk with store.allow_eviction = true"
+                "maxmemory-policy is {policy}: Redis may evict records, and their retries would \
+                 execute again. Set maxmemory-policy noeviction (with CONFIG SET and in \
+                 redis.conf), use a dedicated Redis, or accept the risk with store.allow_eviction \
+                 = true"
             )));
         }
     }
@@ -220,7 +270,8 @@ pub(super) fn eviction_policy(info: &str) -> Option<&str> {
 
 /// Runs the commands that requests need, to find missing permissions before a request does.
 ///
-/// Returns a message if Redis is temporarily rejecting writes. That is not an error, because replays still work.
+/// Returns a message if Redis is temporarily rejecting writes. That is not an error, because
+/// replays still work.
 pub(super) async fn check_commands(
     conns: &NodeConnections,
     options: &ConnectOptions,
@@ -228,11 +279,15 @@ pub(super) async fn check_commands(
     let forbidden = |text: &str| NodeError::Unusable(format!("{text}. {}", setuser_hint(options)));
     let permissions = acl::required(options).filter(|permission| permission.need != Need::Listing);
     let tested = acl::test(&mut conns.connection(), options, permissions).await;
-    let acl::TestResult { denied, write_error } = tested.map_err(|error| classify_error(&error, options))?;
+    let acl::TestResult {
+        denied,
+        write_error,
+    } = tested.map_err(|error| classify_error(&error, options))?;
     if let Some((_, text)) = denied.first() {
         return Err(forbidden(text));
     }
-    // The second connection must work too, and the first claim must know whether replicas are missing.
+    // The second connection must work too, and the first claim must know whether replicas are
+    // missing.
     if let Err(StoreError::Indeterminate(error)) = conns.ping().await {
         return Err(NodeError::Unreachable(error.to_string()));
     }
@@ -247,9 +302,9 @@ pub(super) async fn check_commands(
 mod tests {
     use super::*;
 
-    const GOOD_INFO: &str = "# Server\r\nredis_version:7.0.15\r\n# Memory\r\nmaxmemory:104857600\r\nmaxmemory_policy:noeviction\r\n\
-                       # Persistence\r\nloading:0\r\naof_enabled:1\r\n# Replication\r\nrole:master\r\n# Cluster\r\n\
-                       cluster_enabled:0\r\n";
+    const GOOD_INFO: &str = "# Server\r\nredis_version:7.0.15\r\n# Memory\r\n\
+         maxmemory:104857600\r\nmaxmemory_policy:noeviction\r\n# Persistence\r\nloading:0\r\n\
+         aof_enabled:1\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n";
 
     fn standalone() -> ConnectOptions {
         ConnectOptions::for_redis(&crate::store::tests::settings())
@@ -271,7 +326,10 @@ mod tests {
     #[test]
     fn recommended_settings_give_no_warnings() {
         assert_eq!(check_primary_info(GOOD_INFO, &standalone()), Ok(Vec::new()));
-        assert_eq!(check_primary_info(&info_with("7.0.15", "8.4.0"), &standalone()), Ok(Vec::new()));
+        assert_eq!(
+            check_primary_info(&info_with("7.0.15", "8.4.0"), &standalone()),
+            Ok(Vec::new())
+        );
     }
 
     #[test]
@@ -280,11 +338,21 @@ mod tests {
         assert_unusable(&info_with("7.0.15", "unstable"), "unstable");
         assert_unusable(&info_with("role:master", "role:slave"), "slave");
         assert_unusable(&info_with("noeviction", "allkeys-lru"), "allkeys-lru");
-        assert_unusable(&info_with("noeviction", "volatile-ttl"), "store.allow_eviction");
-        assert_unusable(&info_with("cluster_enabled:0", "cluster_enabled:1"), "cluster");
+        assert_unusable(
+            &info_with("noeviction", "volatile-ttl"),
+            "store.allow_eviction",
+        );
+        assert_unusable(
+            &info_with("cluster_enabled:0", "cluster_enabled:1"),
+            "cluster",
+        );
         assert_unusable("", "not Redis");
-        // An eviction policy is rejected even without `maxmemory`, because a limit can be set at any time.
-        assert_unusable(&info_with("noeviction", "allkeys-lru").replace("104857600", "0"), "allkeys-lru");
+        // An eviction policy is rejected even without `maxmemory`, because a limit can be set at
+        // any time.
+        assert_unusable(
+            &info_with("noeviction", "allkeys-lru").replace("104857600", "0"),
+            "allkeys-lru",
+        );
     }
 
     #[test]
@@ -294,15 +362,24 @@ mod tests {
             Ok(vec![SettingWarning::NotDurable])
         );
         assert_eq!(
-            check_primary_info(&info_with("maxmemory:104857600", "maxmemory:0"), &standalone()),
+            check_primary_info(
+                &info_with("maxmemory:104857600", "maxmemory:0"),
+                &standalone()
+            ),
             Ok(vec![SettingWarning::Unbounded])
         );
         assert_eq!(
             check_primary_info(
                 &info_with("noeviction", "allkeys-lru"),
-                &ConnectOptions { allow_eviction: true, ..standalone() }
+                &ConnectOptions {
+                    allow_eviction: true,
+                    ..standalone()
+                }
             ),
-            Ok(vec![SettingWarning::Evicting, SettingWarning::EvictingMetadata])
+            Ok(vec![
+                SettingWarning::Evicting,
+                SettingWarning::EvictingMetadata
+            ])
         );
     }
 

@@ -1,6 +1,7 @@
 //! Sends each command to the node that serves its key, following redirects and failovers.
 //!
-//! A `supervisor` keeps each primary connected. `sentinel` and `cluster` find the primaries, using `discovery`.
+//! A `supervisor` keeps each primary connected. `sentinel` and `cluster` find the primaries, using
+//! `discovery`.
 
 pub(super) mod cluster;
 pub(super) mod discovery;
@@ -35,13 +36,15 @@ use super::{
 use crate::{
     idempotency::RecordId,
     store::{
-        Location, OpenError, RedisEndpoint, Settings, StoreError, listing::ScanPosition, suspension::SuspendReason,
+        Location, OpenError, RedisEndpoint, Settings, StoreError, listing::ScanPosition,
+        suspension::SuspendReason,
     },
 };
 
 /// Delay before resending a command whose key is temporarily unserved.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Redirects beyond this count are followed after a delay, since they indicate that the nodes' slot maps conflict.
+/// Redirects beyond this count are followed after a delay, since they indicate that the nodes' slot
+/// maps conflict.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
 
 /// The partitions, and the nodes that serve them.
@@ -64,11 +67,22 @@ pub(super) struct Primary<'a> {
 }
 
 impl Router {
-    /// Connects to the configured deployment, with an additional connection for each runtime in `workers`. Fails only
-    /// if a node is misconfigured.
-    pub(super) async fn connect(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
-        let options = ConnectOptions { workers: Arc::clone(workers), ..ConnectOptions::for_redis(settings) };
-        let single = |target| Nodes::Single(options.kind, Arc::new(SupervisedNode::start(target, options.clone())));
+    /// Connects to the configured deployment, with an additional connection for each runtime in
+    /// `workers`. Fails only if a node is misconfigured.
+    pub(super) async fn connect(
+        settings: &Settings,
+        workers: &Arc<[Handle]>,
+    ) -> Result<Self, OpenError> {
+        let options = ConnectOptions {
+            workers: Arc::clone(workers),
+            ..ConnectOptions::for_redis(settings)
+        };
+        let single = |target| {
+            Nodes::Single(
+                options.kind,
+                Arc::new(SupervisedNode::start(target, options.clone())),
+            )
+        };
         let nodes = match &settings.location {
             Location::Redis(address) => single(Target::Fixed(address.endpoint.clone())),
             Location::Sentinel(address) => {
@@ -76,9 +90,13 @@ impl Router {
                 let sentinels = Sentinels::start(&address.sentinels, &address.master, options);
                 single(Target::Sentinels(sentinels))
             }
-            Location::Cluster(address) => Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options))),
+            Location::Cluster(address) => {
+                Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options)))
+            }
             Location::Memory | Location::File(_) | Location::Postgres(_) => {
-                return Err(OpenError::Unusable("store.url is not a Redis URL".to_owned()));
+                return Err(OpenError::Unusable(
+                    "store.url is not a Redis URL".to_owned(),
+                ));
             }
         };
         let connected = match &nodes {
@@ -87,7 +105,11 @@ impl Router {
         };
         connected.map_err(OpenError::Unusable)?;
         let partitions = std::array::from_fn(|number| Partition::new(&settings.namespace, number));
-        Ok(Self { nodes, partitions, settings: settings.clone() })
+        Ok(Self {
+            nodes,
+            partitions,
+            settings: settings.clone(),
+        })
     }
 
     pub(super) fn partition_of(&self, id: &RecordId) -> &Partition {
@@ -106,7 +128,14 @@ impl Router {
 
     fn route_to<'a>(&'a self, destination: Destination<'a>) -> Route<'a> {
         let deadline = Instant::now() + self.settings.timeout;
-        Route { router: self, destination, deadline, purpose: Purpose::Other, size: Size::Small, connection: None }
+        Route {
+            router: self,
+            destination,
+            deadline,
+            purpose: Purpose::Other,
+            size: Size::Small,
+            connection: None,
+        }
     }
 
     /// Returns whether this is a cluster, in which a command must not cover several partitions.
@@ -118,14 +147,19 @@ impl Router {
     pub(super) fn primaries(&self) -> Vec<Primary<'_>> {
         match &self.nodes {
             Nodes::Single(_, node) => {
-                vec![Primary { node: Arc::clone(node), partitions: self.partitions.iter().collect() }]
+                vec![Primary {
+                    node: Arc::clone(node),
+                    partitions: self.partitions.iter().collect(),
+                }]
             }
             Nodes::Cluster(cluster) => cluster.primaries(&self.partitions),
         }
     }
 
     pub(super) fn primary_of(&self, partition: &Partition) -> Option<Primary<'_>> {
-        self.primaries().into_iter().find(|primary| primary.partitions.contains(&partition))
+        self.primaries()
+            .into_iter()
+            .find(|primary| primary.partitions.contains(&partition))
     }
 
     /// Like [`primaries`](Self::primaries), but fails unless they serve every key.
@@ -139,43 +173,76 @@ impl Router {
     /// Checks that every primary is reachable and accepts writes.
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
         for Primary { node, .. } in self.all_primaries()? {
-            let route = Route { purpose: Purpose::Claim, ..self.server(&node) };
+            let route = Route {
+                purpose: Purpose::Claim,
+                ..self.server(&node)
+            };
             for size in [Size::Small, Size::Large] {
                 let Replies { conns, .. } = Route { size, ..route }.send(pipe().ping()).await?;
-                conns.write_error().map_or(Ok(()), |text| Err(StoreError::Refused(text)))?;
+                conns
+                    .write_error()
+                    .map_or(Ok(()), |text| Err(StoreError::Refused(text)))?;
             }
         }
         Ok(())
     }
 
-    /// Runs one step of a `SCAN` over each primary in turn, which visits about `count` keys. Returns those in the
-    /// namespace and the position of the next step, if any. Returns `None` if `position` names no primary.
+    /// Runs one step of a `SCAN` over each primary in turn, which visits about `count` keys.
+    /// Returns those in the namespace and the position of the next step, if any. Returns `None` if
+    /// `position` names no primary.
     pub(super) async fn scan(
         &self,
         position: ScanPosition,
         count: usize,
     ) -> Result<Option<(Vec<Vec<u8>>, Option<ScanPosition>)>, StoreError> {
         let primaries = self.all_primaries()?;
-        let Some(Primary { node, .. }) = primaries.get(usize::from(position.node)) else { return Ok(None) };
+        let Some(Primary { node, .. }) = primaries.get(usize::from(position.node)) else {
+            return Ok(None);
+        };
         let mut commands = pipe();
         // A valid namespace contains no glob characters.
         let pattern = format!("{}:*", self.settings.namespace);
-        commands.cmd("SCAN").arg(position.cursor).arg("MATCH").arg(pattern).arg("COUNT").arg(count);
-        let ((cursor, keys),) = Route { purpose: Purpose::Listing, ..self.server(node) }.query(&commands).await?;
+        commands
+            .cmd("SCAN")
+            .arg(position.cursor)
+            .arg("MATCH")
+            .arg(pattern)
+            .arg("COUNT")
+            .arg(count);
+        let ((cursor, keys),) = Route {
+            purpose: Purpose::Listing,
+            ..self.server(node)
+        }
+        .query(&commands)
+        .await?;
         let next = if cursor == 0 {
-            ScanPosition { node: position.node + 1, cursor }
+            ScanPosition {
+                node: position.node + 1,
+                cursor,
+            }
         } else {
             ScanPosition { cursor, ..position }
         };
-        Ok(Some((keys, (usize::from(next.node) < primaries.len()).then_some(next))))
+        Ok(Some((
+            keys,
+            (usize::from(next.node) < primaries.len()).then_some(next),
+        )))
     }
 
-    /// Returns a hash of which server process has which partitions. A scan can miss keys if it changes.
+    /// Returns a hash of which server process has which partitions. A scan can miss keys if it
+    /// changes.
     pub(super) async fn layout(&self) -> Result<String, StoreError> {
         let mut hash = Sha256::new();
         for Primary { node, partitions } in self.all_primaries()? {
-            hash.update(node.get(Instant::now() + self.settings.timeout).await?.run_id.as_bytes());
-            partitions.iter().for_each(|partition| hash.update(&partition.prefix));
+            hash.update(
+                node.get(Instant::now() + self.settings.timeout)
+                    .await?
+                    .run_id
+                    .as_bytes(),
+            );
+            partitions
+                .iter()
+                .for_each(|partition| hash.update(&partition.prefix));
         }
         Ok(hex::encode(&hash.finalize()[..8]))
     }
@@ -197,8 +264,8 @@ pub(super) struct Route<'a> {
     pub(super) deadline: Instant,
     pub(super) purpose: Purpose,
     pub(super) size: Size,
-    /// If set, nothing is sent unless the key's primary has [this connection](NodeConnections::id). The error is then
-    /// [`SuspendReason::DataUnverified`].
+    /// If set, nothing is sent unless the key's primary has [this connection](NodeConnections::id).
+    /// The error is then [`SuspendReason::DataUnverified`].
     pub(super) connection: Option<u64>,
 }
 
@@ -210,8 +277,9 @@ pub(super) enum Destination<'a> {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Starts an execution, which is safe only if its outcome can be written later. It therefore waits while the node's
-    /// role and permissions are being checked, and is refused while replicas are missing.
+    /// Starts an execution, which is safe only if its outcome can be written later. It therefore
+    /// waits while the node's role and permissions are being checked, and is refused while replicas
+    /// are missing.
     Claim,
     /// Needs permissions that requests do not, so a rejection must not hold up claims.
     Listing,
@@ -226,15 +294,19 @@ pub(super) struct Replies {
 }
 
 impl Route<'_> {
-    /// Runs `commands` in order, normally in one round trip. Fails if the first does. The error of a later command is
-    /// one of the values.
+    /// Runs `commands` in order, normally in one round trip. Fails if the first does. The error of
+    /// a later command is one of the values.
     ///
-    /// While a slot migrates, each of its keys can be on either node, so each command needs its own redirect. To keep
-    /// the order, the commands after a redirected one are sent again too. All but the first must be safe to repeat.
+    /// While a slot migrates, each of its keys can be on either node, so each command needs its own
+    /// redirect. To keep the order, the commands after a redirected one are sent again too. All but
+    /// the first must be safe to repeat.
     pub(super) async fn send(self, commands: &Pipeline) -> Result<Replies, StoreError> {
         let mut replies = self.exchange(commands, None).await?;
         if let Destination::Key(_) = self.destination
-            && let Some(first) = replies.values.iter().position(|value| replies.redirect(value).is_some())
+            && let Some(first) = replies
+                .values
+                .iter()
+                .position(|value| replies.redirect(value).is_some())
         {
             // Rare paths are boxed to keep this future small.
             Box::pin(self.resend(commands, first, &mut replies)).await?;
@@ -245,10 +317,17 @@ impl Route<'_> {
         }
     }
 
-    /// Like [`send`](Self::send), but fails if any command does, and converts the replies to a tuple.
-    pub(super) async fn query<T: FromRedisValue>(self, commands: &Pipeline) -> Result<T, StoreError> {
+    /// Like [`send`](Self::send), but fails if any command does, and converts the replies to a
+    /// tuple.
+    pub(super) async fn query<T: FromRedisValue>(
+        self,
+        commands: &Pipeline,
+    ) -> Result<T, StoreError> {
         let Replies { values, node, .. } = self.send(commands).await?;
-        if let Some(Value::ServerError(error)) = values.iter().find(|value| matches!(value, Value::ServerError(_))) {
+        if let Some(Value::ServerError(error)) = values
+            .iter()
+            .find(|value| matches!(value, Value::ServerError(_)))
+        {
             return Err(self.failure(&node, error));
         }
         errors::convert(Value::Array(values))
@@ -256,11 +335,18 @@ impl Route<'_> {
 
     /// Runs one command and converts its reply.
     pub(super) async fn command<T: FromRedisValue>(self, command: Cmd) -> Result<T, StoreError> {
-        self.query::<(T,)>(pipe().add_command(command)).await.map(|(reply,)| reply)
+        self.query::<(T,)>(pipe().add_command(command))
+            .await
+            .map(|(reply,)| reply)
     }
 
     /// Runs the commands from `first` on one at a time, and replaces their replies.
-    async fn resend(self, commands: &Pipeline, first: usize, replies: &mut Replies) -> Result<(), StoreError> {
+    async fn resend(
+        self,
+        commands: &Pipeline,
+        first: usize,
+        replies: &mut Replies,
+    ) -> Result<(), StoreError> {
         replies.values.truncate(first);
         for command in commands.cmd_iter().skip(first) {
             if replies.values.is_empty() {
@@ -269,15 +355,24 @@ impl Route<'_> {
                     break;
                 }
             } else {
-                // The first command has run, so a failure no longer proves that nothing was written.
-                let reply = Route { connection: None, ..self }.follow_redirects(command).await;
-                replies.values.extend(reply.map_err(StoreError::for_existing_record)?.values);
+                // The first command has run, so a failure no longer proves that nothing was
+                // written.
+                let reply = Route {
+                    connection: None,
+                    ..self
+                }
+                .follow_redirects(command)
+                .await;
+                replies
+                    .values
+                    .extend(reply.map_err(StoreError::for_existing_record)?.values);
             }
         }
         Ok(())
     }
 
-    /// Sends one command until it is not redirected. A redirect proves that the command was not applied.
+    /// Sends one command until it is not redirected. A redirect proves that the command was not
+    /// applied.
     async fn follow_redirects(self, command: &Cmd) -> Result<Replies, StoreError> {
         let (mut importing, mut hops) = (None, 0);
         loop {
@@ -285,14 +380,26 @@ impl Route<'_> {
             if importing.is_some() {
                 commands.add_command(cmd("ASKING"));
             }
-            let mut replies = self.exchange(commands.add_command(command.clone()), importing.take()).await?;
-            replies.values.drain(..replies.values.len().saturating_sub(1));
-            let [value @ Value::ServerError(error)] = &replies.values[..] else { return Ok(replies) };
-            let Some(redirect) = replies.redirect(value) else { return Ok(replies) };
+            let mut replies = self
+                .exchange(commands.add_command(command.clone()), importing.take())
+                .await?;
+            replies
+                .values
+                .drain(..replies.values.len().saturating_sub(1));
+            let [value @ Value::ServerError(error)] = &replies.values[..] else {
+                return Ok(replies);
+            };
+            let Some(redirect) = replies.redirect(value) else {
+                return Ok(replies);
+            };
             match (&self.router.nodes, &redirect) {
-                (Nodes::Cluster(cluster), Redirect::Moved(slot, node)) => cluster.record_moved(*slot, node),
+                (Nodes::Cluster(cluster), Redirect::Moved(slot, node)) => {
+                    cluster.record_moved(*slot, node)
+                }
                 (Nodes::Cluster(_), Redirect::Ask(node)) => importing = Some(node.clone()),
-                (Nodes::Cluster(cluster), Redirect::TryAgain | Redirect::Demoted) => cluster.refresh(),
+                (Nodes::Cluster(cluster), Redirect::TryAgain | Redirect::Demoted) => {
+                    cluster.refresh()
+                }
                 (Nodes::Single(TopologyKind::Sentinel, _), Redirect::Demoted) => {}
                 (Nodes::Single(..), _) => return Ok(replies),
             }
@@ -304,15 +411,26 @@ impl Route<'_> {
                 return Err(StoreError::Refused(redirect.timeout_message().to_owned()));
             }
             hops += 1;
-            if hops > MAX_IMMEDIATE_REDIRECTS || matches!(redirect, Redirect::TryAgain | Redirect::Demoted) {
+            if hops > MAX_IMMEDIATE_REDIRECTS
+                || matches!(redirect, Redirect::TryAgain | Redirect::Demoted)
+            {
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
     /// Sends `commands` once: to the destination, or to the node that is `importing` its key.
-    async fn exchange(self, commands: &Pipeline, importing: Option<RedisEndpoint>) -> Result<Replies, StoreError> {
-        let Self { router, deadline, purpose, .. } = self;
+    async fn exchange(
+        self,
+        commands: &Pipeline,
+        importing: Option<RedisEndpoint>,
+    ) -> Result<Replies, StoreError> {
+        let Self {
+            router,
+            deadline,
+            purpose,
+            ..
+        } = self;
         let node = match (self.destination, &router.nodes, &importing) {
             (Destination::Node(node), ..) | (_, Nodes::Single(_, node), _) => Arc::clone(node),
             (_, Nodes::Cluster(cluster), Some(endpoint)) => cluster.node(endpoint),
@@ -333,8 +451,15 @@ impl Route<'_> {
             return Err(StoreError::Refused(text));
         }
         let values = with_deadline(deadline, pin!(conns.send(self.size, commands))).await;
-        let values = values.ok_or_else(errors::timed_out).inspect_err(|_| router.refresh())?.map_err(to_store_error)?;
-        Ok(Replies { values, conns, node })
+        let values = values
+            .ok_or_else(errors::timed_out)
+            .inspect_err(|_| router.refresh())?
+            .map_err(to_store_error)?;
+        Ok(Replies {
+            values,
+            conns,
+            node,
+        })
     }
 
     /// Classifies an error reply, and reports a rejection to the node's supervisor.
@@ -357,7 +482,9 @@ impl Replies {
     }
 
     fn redirect(&self, value: &Value) -> Option<Redirect> {
-        let Value::ServerError(error) = value else { return None };
+        let Value::ServerError(error) = value else {
+            return None;
+        };
         Redirect::parse(&self.conns.endpoint, error)
     }
 }

@@ -1,7 +1,7 @@
 //! Runs Lua scripts, each on one key.
 //!
-//! Scripts are called with `EVALSHA`, falling back to `EVAL`. Unlike `SCRIPT LOAD`, this needs no extra permission and
-//! recovers from a restart or cache flush at any time.
+//! Scripts are called with `EVALSHA`, falling back to `EVAL`. Unlike `SCRIPT LOAD`, this needs no
+//! extra permission and recovers from a restart or cache flush at any time.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{idempotency::record::codec, store::StoreError};
 
-static ALLOW_OOM: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
+static ALLOW_OOM: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
 static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap.lua")));
 
 /// A Lua script and its SHA-1 hash.
@@ -24,7 +25,10 @@ pub(super) struct Script {
 
 impl Script {
     pub(super) fn new(text: &'static str) -> Self {
-        Self { text, hash: redis::Script::new(text).get_hash().to_owned() }
+        Self {
+            text,
+            hash: redis::Script::new(text).get_hash().to_owned(),
+        }
     }
 
     /// Runs the script on `key`. The result has one value.
@@ -36,7 +40,8 @@ impl Script {
     ) -> Result<Replies, StoreError> {
         let call = |name: &str, script: &str| {
             // Large enough for a typical completed record.
-            let (mut command, mut commands) = (Cmd::with_capacity(12, 1 << 10), Pipeline::with_capacity(1));
+            let (mut command, mut commands) =
+                (Cmd::with_capacity(12, 1 << 10), Pipeline::with_capacity(1));
             command.arg(name).arg(script).arg(1).arg(key).arg(arguments);
             commands.add_command(command);
             commands
@@ -56,10 +61,14 @@ pub(super) async fn allow_oom(
     key: &str,
     arguments: impl ToRedisArgs,
 ) -> Result<(), StoreError> {
-    ALLOW_OOM.run(route, key, &(name, arguments)).await.map(drop)
+    ALLOW_OOM
+        .run(route, key, &(name, arguments))
+        .await
+        .map(drop)
 }
 
-/// Replaces the value of `key` if it is `expected`, even if Redis is full. The reply is the value afterwards.
+/// Replaces the value of `key` if it is `expected`, even if Redis is full. The reply is the value
+/// afterwards.
 pub(super) async fn swap(
     route: Route<'_>,
     key: &str,
@@ -68,5 +77,10 @@ pub(super) async fn swap(
     ttl: Option<Duration>,
 ) -> Result<Replies, StoreError> {
     let expected = expected.map_or(("absent", &[][..]), |value| ("equal", value));
-    SWAP.run(route, key, &(expected, new, ttl.map(|ttl| ("PX", codec::millis(ttl))))).await
+    SWAP.run(
+        route,
+        key,
+        &(expected, new, ttl.map(|ttl| ("PX", codec::millis(ttl)))),
+    )
+    .await
 }

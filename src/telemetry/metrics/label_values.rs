@@ -1,7 +1,7 @@
 //! Enums that define the values of metric labels.
 //!
-//! Conversions from the core types use exhaustive matches, so a new `Rejection` variant fails to compile until it has a
-//! label value.
+//! Conversions from the core types use exhaustive matches, so a new `Rejection` variant fails to
+//! compile until it has a label value.
 
 use http::StatusCode;
 use strum::{IntoStaticStr, VariantArray};
@@ -50,8 +50,8 @@ pub enum RequestOutcome {
     Unreachable,
     /// The instance is shutting down (503).
     Draining,
-    /// The client disconnected before the response. A protected request that was already sent upstream keeps
-    /// running.
+    /// The client disconnected before the response. A protected request that was already sent
+    /// upstream keeps running.
     Abandoned,
 }
 
@@ -77,10 +77,16 @@ impl RequestOutcome {
         }
     }
 
-    /// Returns whether the request was a duplicate that would have reached the upstream without oncegate.
+    /// Returns whether the request was a duplicate that would have reached the upstream without
+    /// oncegate.
     pub fn is_prevented_duplicate(self) -> bool {
-        use RequestOutcome::{CallerChanged, Conflict, NotStored, Replayed, UnknownBlocked, Waited};
-        matches!(self, Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged)
+        use RequestOutcome::{
+            CallerChanged, Conflict, NotStored, Replayed, UnknownBlocked, Waited,
+        };
+        matches!(
+            self,
+            Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged
+        )
     }
 }
 
@@ -225,14 +231,15 @@ pub enum Limit {
     /// `limits.new_keys_per_caller`
     #[strum(serialize = "new_keys_per_caller")]
     NewKeys,
-    /// On every attempt to claim the key, too much of the lease elapsed before the request could be sent. Not
-    /// configurable.
+    /// On every attempt to claim the key, too much of the lease elapsed before the request could be
+    /// sent. Not configurable.
     StaleClaims,
     /// `limits.waiters`, `limits.waiters_per_key`
     Waiters,
     /// The rest of the store is reserved for configured routes.
     StoreSpace,
-    /// A large response was not stored because the store is short of space, so its retries are rejected.
+    /// A large response was not stored because the store is short of space, so its retries are
+    /// rejected.
     StoredResponse,
     /// A response that was waiting for its client was aborted to stay within `limits.body_memory`.
     UnreadResponse,
@@ -282,6 +289,16 @@ mod tests {
             .filter(|outcome| outcome.is_prevented_duplicate())
             .map(<&str>::from)
             .collect();
-        assert_eq!(prevented, ["replayed", "waited", "conflict", "unknown_blocked", "not_stored", "caller_changed"]);
+        assert_eq!(
+            prevented,
+            [
+                "replayed",
+                "waited",
+                "conflict",
+                "unknown_blocked",
+                "not_stored",
+                "caller_changed"
+            ]
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Per-route metrics. They are created when the configuration is loaded, so requests need no label lookups.
+//! Per-route metrics. They are created when the configuration is loaded, so requests need no label
+//! lookups.
 
 use std::{sync::OnceLock, time::Duration};
 
@@ -10,12 +11,16 @@ use strum::{EnumMessage, IntoStaticStr, VariantArray};
 
 use super::{
     label_values::{CodeClass, ProbeVerdict, RequestOutcome, ResolvedBy},
-    series::{Labels, PerLabel, labels, overhead_histogram, register, register_histogram, request_histogram, series},
+    series::{
+        Labels, PerLabel, labels, overhead_histogram, register, register_histogram,
+        request_histogram, series,
+    },
     tally::RouteTally,
 };
 use crate::idempotency::record::UnknownReasonKind;
 
-/// The events whose counters have only a `route` label. The doc comment of a variant is its counter's help text.
+/// The events whose counters have only a `route` label. The doc comment of a variant is its
+/// counter's help text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, EnumMessage, IntoStaticStr, VariantArray)]
 pub enum RouteEvent {
     /// Duplicate requests that were replayed or blocked instead of forwarded
@@ -33,7 +38,8 @@ pub enum RouteEvent {
     /// Executions that could not be given a stamp
     #[strum(serialize = "oncegate_unstamped_requests")]
     Unstamped,
-    /// Requests without a key that were forwarded unprotected although a field in a condition could not be read
+    /// Requests without a key that were forwarded unprotected although a field in a condition could
+    /// not be read
     #[strum(serialize = "oncegate_undecided_requests")]
     Undecided,
     /// Probes whose control reported that an operation which does not exist was executed
@@ -50,7 +56,8 @@ pub enum RouteEvent {
     Recreation,
 }
 
-/// The metric families that have a `route` label. The help texts in [`Self::register`] describe them.
+/// The metric families that have a `route` label. The help texts in [`Self::register`] describe
+/// them.
 #[derive(Debug)]
 pub(super) struct RouteFamilies {
     requests: Family<Labels, Counter>,
@@ -68,9 +75,17 @@ pub(super) struct RouteFamilies {
 impl RouteFamilies {
     pub(super) fn register(registry: &mut Registry) -> Self {
         Self {
-            requests: register(registry, "oncegate_requests", "Requests, by route, mode and outcome"),
+            requests: register(
+                registry,
+                "oncegate_requests",
+                "Requests, by route, mode and outcome",
+            ),
             events: PerLabel::from_variants(|event: RouteEvent| {
-                register(registry, event.into(), event.get_documentation().unwrap_or_default())
+                register(
+                    registry,
+                    event.into(),
+                    event.get_documentation().unwrap_or_default(),
+                )
             }),
             durations: register_histogram(
                 registry,
@@ -81,16 +96,22 @@ impl RouteFamilies {
             overheads: register_histogram(
                 registry,
                 "oncegate_overhead_seconds",
-                "Latency added by oncegate and its store, excluding upload, upstream and duplicate wait time",
+                "Latency added by oncegate and its store, excluding upload, upstream and duplicate \
+                 wait time",
                 overhead_histogram,
             ),
             upstream: register_histogram(
                 registry,
                 "oncegate_upstream_duration_seconds",
-                "Upstream latency, to the end of a buffered response or the headers of a streamed one",
+                "Upstream latency, to the end of a buffered response or the headers of a streamed \
+                 one",
                 request_histogram,
             ),
-            executing: register(registry, "oncegate_executions_in_flight", "Protected requests currently executing"),
+            executing: register(
+                registry,
+                "oncegate_executions_in_flight",
+                "Protected requests currently executing",
+            ),
             waiting: register(
                 registry,
                 "oncegate_waiters",
@@ -106,7 +127,11 @@ impl RouteFamilies {
                 "oncegate_unknown_resolved",
                 "Unknown outcomes resolved on this instance by a probe, a retry or an operator",
             ),
-            probe_checks: register(registry, "oncegate_probe_checks", "Probes of just executed operations, by verdict"),
+            probe_checks: register(
+                registry,
+                "oncegate_probe_checks",
+                "Probes of just executed operations, by verdict",
+            ),
         }
     }
 }
@@ -149,17 +174,30 @@ impl RouteMetrics {
         let route = ("route", route);
         Self {
             requests: PerLabel::new(|outcome| {
-                series(&families.requests, &[route, ("mode", mode), ("outcome", outcome)])
+                series(
+                    &families.requests,
+                    &[route, ("mode", mode), ("outcome", outcome)],
+                )
             }),
             events: PerLabel::from_variants(|event| series(families.events.get(event), &[route])),
-            durations: PerLabel::new(|outcome| LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])),
-            overheads: PerLabel::new(|outcome| LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])),
-            upstream: PerLabel::new(|class| LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])),
+            durations: PerLabel::new(|outcome| {
+                LazyHistogram::new(&families.durations, &[route, ("outcome", outcome)])
+            }),
+            overheads: PerLabel::new(|outcome| {
+                LazyHistogram::new(&families.overheads, &[route, ("outcome", outcome)])
+            }),
+            upstream: PerLabel::new(|class| {
+                LazyHistogram::new(&families.upstream, &[route, ("code_class", class)])
+            }),
             executing: series(&families.executing, &[route]),
             waiting: series(&families.waiting, &[route]),
-            unknown: PerLabel::new(|reason| series(&families.unknown, &[route, ("reason", reason)])),
+            unknown: PerLabel::new(|reason| {
+                series(&families.unknown, &[route, ("reason", reason)])
+            }),
             resolved: PerLabel::new(|by| series(&families.resolved, &[route, ("by", by)])),
-            probe_checks: PerLabel::new(|verdict| series(&families.probe_checks, &[route, ("verdict", verdict)])),
+            probe_checks: PerLabel::new(|verdict| {
+                series(&families.probe_checks, &[route, ("verdict", verdict)])
+            }),
             tally: RouteTally::default(),
         }
     }
@@ -167,13 +205,24 @@ impl RouteMetrics {
     pub(super) fn totals(&self) -> RouteTotals {
         use RequestOutcome::{Abandoned, Bypassed, Executed, Passthrough, Replayed, Waited};
         let count = |outcome: &RequestOutcome| self.requests.get(*outcome).get();
-        let is_rejected =
-            |outcome: &&_| !matches!(outcome, Executed | Replayed | Waited | Passthrough | Bypassed | Abandoned);
+        let is_rejected = |outcome: &&_| {
+            !matches!(
+                outcome,
+                Executed | Replayed | Waited | Passthrough | Bypassed | Abandoned
+            )
+        };
         RouteTotals {
             executed: count(&Executed),
             replayed: count(&Replayed) + count(&Waited),
-            rejected: RequestOutcome::VARIANTS.iter().filter(is_rejected).map(count).sum(),
-            unknown: UnknownReasonKind::VARIANTS.iter().map(|reason| self.unknown.get(*reason).get()).sum(),
+            rejected: RequestOutcome::VARIANTS
+                .iter()
+                .filter(is_rejected)
+                .map(count)
+                .sum(),
+            unknown: UnknownReasonKind::VARIANTS
+                .iter()
+                .map(|reason| self.unknown.get(*reason).get())
+                .sum(),
         }
     }
 
@@ -207,10 +256,16 @@ pub(crate) struct LazyHistogram {
 
 impl LazyHistogram {
     fn new(family: &Family<Labels, Histogram>, pairs: &[(&'static str, &str)]) -> Self {
-        Self { family: family.clone(), labels: labels(pairs), histogram: OnceLock::new() }
+        Self {
+            family: family.clone(),
+            labels: labels(pairs),
+            histogram: OnceLock::new(),
+        }
     }
 
     pub(crate) fn observe(&self, elapsed: Duration) {
-        self.histogram.get_or_init(|| self.family.get_or_create_owned(&self.labels)).observe(elapsed.as_secs_f64());
+        self.histogram
+            .get_or_init(|| self.family.get_or_create_owned(&self.labels))
+            .observe(elapsed.as_secs_f64());
     }
 }

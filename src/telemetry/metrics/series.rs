@@ -1,6 +1,8 @@
-//! Helpers for registering metric families, holding their series, and collecting values at scrape time.
+//! Helpers for registering metric families, holding their series, and collecting values at scrape
+//! time.
 //!
-//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of label values.
+//! A *family* is a metric name, and a *series* is its counter, gauge or histogram for one set of
+//! label values.
 
 use std::{fmt, marker::PhantomData};
 
@@ -22,7 +24,10 @@ use strum::VariantArray;
 pub(super) type Labels = Vec<(&'static str, String)>;
 
 pub(super) fn labels(pairs: &[(&'static str, &str)]) -> Labels {
-    pairs.iter().map(|(name, value)| (*name, (*value).to_owned())).collect()
+    pairs
+        .iter()
+        .map(|(name, value)| (*name, (*value).to_owned()))
+        .collect()
 }
 
 /// Returns the series of `family` that has the given labels, creating it at zero if necessary.
@@ -31,7 +36,11 @@ pub(super) fn series<M: Clone>(family: &Family<Labels, M>, pairs: &[(&'static st
 }
 
 /// Registers a new counter, gauge or family of them, and returns a handle to it.
-pub(super) fn register<M: Metric + Clone + Default>(registry: &mut Registry, name: &str, help: &str) -> M {
+pub(super) fn register<M: Metric + Clone + Default>(
+    registry: &mut Registry,
+    name: &str,
+    help: &str,
+) -> M {
     let metric = M::default();
     registry.register(name, help, metric.clone());
     metric
@@ -51,12 +60,17 @@ pub(super) fn register_histogram(
 
 /// Returns a histogram for total request or upstream latency, in seconds.
 pub(super) fn request_histogram() -> Histogram {
-    Histogram::new([0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0])
+    Histogram::new([
+        0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+        60.0,
+    ])
 }
 
 /// Returns a histogram for proxy overhead or store latency, in seconds.
 pub(super) fn overhead_histogram() -> Histogram {
-    Histogram::new([0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0])
+    Histogram::new([
+        0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0,
+    ])
 }
 
 /// One series `M` for each variant of the label enum `L`.
@@ -74,7 +88,10 @@ impl<L: VariantArray + Copy + PartialEq + Into<&'static str>, M> PerLabel<L, M> 
     }
 
     pub(crate) fn get(&self, label: L) -> &M {
-        let index = L::VARIANTS.iter().take_while(|&&variant| variant != label).count();
+        let index = L::VARIANTS
+            .iter()
+            .take_while(|&&variant| variant != label)
+            .count();
         &self.0[index]
     }
 }
@@ -104,7 +121,8 @@ impl Drop for GaugeGuard {
     }
 }
 
-/// The current value of one series that is computed at scrape time instead of being kept in the registry.
+/// The current value of one series that is computed at scrape time instead of being kept in the
+/// registry.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
     /// The metric name, without `_total`. Samples with the same name must be adjacent.
@@ -122,12 +140,21 @@ pub struct Sample {
 impl Sample {
     /// Creates a counter sample without labels.
     pub fn counter(name: &'static str, help: &'static str, value: f64) -> Self {
-        Self { is_counter: true, ..Self::gauge(name, help, value) }
+        Self {
+            is_counter: true,
+            ..Self::gauge(name, help, value)
+        }
     }
 
     /// Creates a gauge sample without labels.
     pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Self {
-        Self { name, help, is_counter: false, labels: Vec::new(), value }
+        Self {
+            name,
+            help,
+            is_counter: false,
+            labels: Vec::new(),
+            value,
+        }
     }
 
     /// Adds a label.
@@ -147,9 +174,19 @@ impl<F: Fn() -> Vec<Sample> + Send + Sync + 'static> Collector for Sampler<F> {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         for family in (self.0)().chunk_by(|one, other| one.name == other.name) {
             let first = &family[0];
-            let kind = if first.is_counter { MetricType::Counter } else { MetricType::Gauge };
+            let kind = if first.is_counter {
+                MetricType::Counter
+            } else {
+                MetricType::Gauge
+            };
             let mut metric = encoder.encode_descriptor(first.name, first.help, None, kind)?;
-            for Sample { is_counter, labels, value, .. } in family {
+            for Sample {
+                is_counter,
+                labels,
+                value,
+                ..
+            } in family
+            {
                 let series = metric.encode_family(labels)?;
                 if *is_counter {
                     ConstCounter::new(*value).encode(series)?;

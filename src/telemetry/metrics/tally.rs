@@ -14,8 +14,8 @@ pub(crate) struct RouteTally {
     pub(crate) stamps: MissingFields,
 }
 
-/// How many requests have lacked each field, such as `json:/order_id`, or `None` once a request has had it. A reload
-/// that names another field therefore starts a new count.
+/// How many requests have lacked each field, such as `json:/order_id`, or `None` once a request has
+/// had it. A reload that names another field therefore starts a new count.
 #[derive(Debug, Default)]
 pub(crate) struct MissingFields(Mutex<BTreeMap<String, Option<u64>>>);
 

@@ -35,7 +35,8 @@ pub(super) struct Counts {
     pub(super) undelivered: AtomicU64,
 }
 
-/// Runs the OTLP exporter on a Tokio runtime, because the SDK calls `export` from a thread that has none.
+/// Runs the OTLP exporter on a Tokio runtime, because the SDK calls `export` from a thread that has
+/// none.
 #[derive(Debug)]
 pub(super) struct Exporter {
     otlp: Arc<opentelemetry_otlp::SpanExporter>,
@@ -57,11 +58,20 @@ impl Exporter {
         resource: &Resource,
         counts: Arc<Counts>,
     ) -> Result<Self, String> {
-        let client = HttpClient::new(tls, Limits { timeout, max_body_bytes: MAX_RESPONSE_BYTES });
+        let client = HttpClient::new(
+            tls,
+            Limits {
+                timeout,
+                max_body_bytes: MAX_RESPONSE_BYTES,
+            },
+        );
         let last_error = Arc::new(ArcSwapOption::empty());
         let mut otlp = opentelemetry_otlp::SpanExporter::builder()
             .with_http()
-            .with_http_client(Transport { client, last_error: Arc::clone(&last_error) })
+            .with_http_client(Transport {
+                client,
+                last_error: Arc::clone(&last_error),
+            })
             .with_protocol(Protocol::HttpBinary)
             .with_endpoint(endpoint)
             .with_timeout(timeout)
@@ -69,7 +79,14 @@ impl Exporter {
             .map_err(|error| error.to_string())?;
         otlp.set_resource(resource);
         let error_log = LogLimiter::new();
-        Ok(Self { otlp: Arc::new(otlp), runtime: Handle::current(), timeout, counts, last_error, error_log })
+        Ok(Self {
+            otlp: Arc::new(otlp),
+            runtime: Handle::current(),
+            timeout,
+            counts,
+            last_error,
+            error_log,
+        })
     }
 
     fn warn(&self, spans: u64, error: &OTelSdkError) {
@@ -96,7 +113,9 @@ impl SpanExporter for Exporter {
         let (spans, otlp, timeout) = (batch.len() as u64, Arc::clone(&self.otlp), self.timeout);
         self.last_error.store(None);
         let task = self.runtime.spawn(async move {
-            tokio::time::timeout(timeout, otlp.export(batch)).await.unwrap_or(Err(OTelSdkError::Timeout(timeout)))
+            tokio::time::timeout(timeout, otlp.export(batch))
+                .await
+                .unwrap_or(Err(OTelSdkError::Timeout(timeout)))
         });
         if let Err(error) = task.await.map_err(|_| OTelSdkError::AlreadyShutdown)? {
             self.counts.undelivered.fetch_add(spans, Relaxed);

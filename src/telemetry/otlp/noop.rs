@@ -1,4 +1,5 @@
-//! No-op tracing types for builds without the `otlp` feature. They mirror the signatures of the real ones.
+//! No-op tracing types for builds without the `otlp` feature. They mirror the signatures of the
+//! real ones.
 
 #![allow(missing_docs, reason = "the methods are documented on the real types")]
 
@@ -30,13 +31,14 @@ pub struct SpanParent(());
 pub struct UpstreamSpan(());
 
 impl Tracer {
-    /// Warns if an `OTEL_*` endpoint is set. Configuration validation already rejects `telemetry.otlp_endpoint`.
+    /// Warns if an `OTEL_*` endpoint is set. Configuration validation already rejects
+    /// `telemetry.otlp_endpoint`.
     pub fn start(_: &Settings, _: &Self) -> Self {
         if let Some(variable) = endpoint_variable() {
             tracing::warn!(
                 variable,
-                "trace export disabled: this binary was built without the `otlp` feature. Use a release binary or \
-                 `cargo build --release --features otlp`"
+                "trace export disabled: this binary was built without the `otlp` feature. Use a \
+                 release binary or `cargo build --release --features otlp`"
             );
         }
         Self(())
@@ -70,7 +72,11 @@ impl RequestSpan {
 impl SpanParent {
     pub fn record_step(&self, _: &'static str, _: Instant, _: &'static str) {}
 
-    pub fn start_upstream(&self, _: &Method, _: impl FnOnce() -> (String, Option<u16>)) -> UpstreamSpan {
+    pub fn start_upstream(
+        &self,
+        _: &Method,
+        _: impl FnOnce() -> (String, Option<u16>),
+    ) -> UpstreamSpan {
         UpstreamSpan(())
     }
 

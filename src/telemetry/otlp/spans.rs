@@ -7,15 +7,18 @@
 //! └─ INTERNAL "finish"           storing the outcome; can outlive the server span
 //! ```
 //!
-//! Attributes follow the stable HTTP semantic conventions, plus `oncegate.*`. They omit data that could identify a
-//! caller: keys, credentials, client addresses, queries and paths (the route template is used instead).
+//! Attributes follow the stable HTTP semantic conventions, plus `oncegate.*`. They omit data that
+//! could identify a caller: keys, credentials, client addresses, queries and paths (the route
+//! template is used instead).
 
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
 use opentelemetry::{
     Context, KeyValue, SpanId, TraceFlags, TraceId as OtelTraceId,
-    trace::{Span as _, SpanContext, SpanKind, Status, TraceContextExt as _, TraceState, Tracer as _},
+    trace::{
+        Span as _, SpanContext, SpanKind, Status, TraceContextExt as _, TraceState, Tracer as _,
+    },
 };
 use opentelemetry_sdk::trace::{SdkTracer, Span};
 use tokio::time::Instant;
@@ -38,7 +41,8 @@ struct RequestSpanInner {
     as_parent: SpanParentInner,
 }
 
-/// A handle for creating child spans, which can outlive the request. A no-op if tracing is disabled.
+/// A handle for creating child spans, which can outlive the request. A no-op if tracing is
+/// disabled.
 #[derive(Clone, Debug, Default)]
 pub struct SpanParent(Option<Box<SpanParentInner>>);
 
@@ -64,12 +68,17 @@ impl RequestSpan {
     pub(super) fn start(tracer: &SdkTracer, request: &RequestInfo<'_>) -> Self {
         let parent = request.parent.as_ref().map(to_span_context);
         let continues_trace = parent.is_some();
-        let context = parent.map_or_else(Context::new, |parent| Context::new().with_remote_span_context(parent));
+        let context = parent.map_or_else(Context::new, |parent| {
+            Context::new().with_remote_span_context(parent)
+        });
         let method = method_attribute(request.method);
         let mut attributes = vec![
             KeyValue::new("http.request.method", method),
             KeyValue::new("url.scheme", if request.is_tls { "https" } else { "http" }),
-            KeyValue::new("network.protocol.version", version_attribute(request.version)),
+            KeyValue::new(
+                "network.protocol.version",
+                version_attribute(request.version),
+            ),
             KeyValue::new("oncegate.route", request.route.to_owned()),
         ];
         if let Some(template) = request.template {
@@ -81,18 +90,28 @@ impl RequestSpan {
             .with_start_time(to_system_time(request.started))
             .with_attributes(attributes);
         let span = tracer.build_with_context(builder, &context);
-        let as_parent = SpanParentInner { tracer: tracer.clone(), span: span.span_context().clone(), continues_trace };
+        let as_parent = SpanParentInner {
+            tracer: tracer.clone(),
+            span: span.span_context().clone(),
+            continues_trace,
+        };
         Self(Some(Box::new(RequestSpanInner { span, as_parent })))
     }
 
     /// Returns the trace ID, if tracing is enabled.
     pub fn trace_id(&self) -> Option<TraceId> {
-        self.0.as_ref().map(|inner| TraceId(inner.as_parent.span.trace_id().to_bytes()))
+        self.0
+            .as_ref()
+            .map(|inner| TraceId(inner.as_parent.span.trace_id().to_bytes()))
     }
 
     /// Returns a handle for creating child spans.
     pub fn as_parent(&self) -> SpanParent {
-        SpanParent(self.0.as_ref().map(|inner| Box::new(inner.as_parent.clone())))
+        SpanParent(
+            self.0
+                .as_ref()
+                .map(|inner| Box::new(inner.as_parent.clone())),
+        )
     }
 
     /// Links a replay's span to the span of the original request.
@@ -104,17 +123,27 @@ impl RequestSpan {
 
     /// Ends the span after the response has been sent or the client has disconnected.
     pub fn end(&mut self, response_info: impl FnOnce() -> ResponseInfo) {
-        let Some(mut inner) = self.0.take() else { return };
+        let Some(mut inner) = self.0.take() else {
+            return;
+        };
         if !inner.span.is_recording() {
             return;
         }
-        let ResponseInfo { status, outcome, problem, record_id } = response_info();
+        let ResponseInfo {
+            status,
+            outcome,
+            problem,
+            record_id,
+        } = response_info();
         let span = &mut inner.span;
         if let Some(status) = status {
             set_status(span, status, status.is_server_error());
         }
         let attributes = [("oncegate.outcome", outcome), ("oncegate.problem", problem)];
-        for (name, value) in attributes.into_iter().filter_map(|(name, value)| Some((name, value?))) {
+        for (name, value) in attributes
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+        {
             span.set_attribute(KeyValue::new(name, value));
         }
         if let Some(record_id) = record_id {
@@ -125,27 +154,53 @@ impl RequestSpan {
 }
 
 impl SpanParent {
-    /// Records a child span from `started` until now, with attribute `oncegate.<name>` set to `value`.
+    /// Records a child span from `started` until now, with attribute `oncegate.<name>` set to
+    /// `value`.
     pub fn record_step(&self, name: &'static str, started: Instant, value: &'static str) {
-        let Some(inner) = self.0.as_ref().filter(|inner| inner.span.is_sampled()) else { return };
+        let Some(inner) = self.0.as_ref().filter(|inner| inner.span.is_sampled()) else {
+            return;
+        };
         let attributes = vec![KeyValue::new(format!("oncegate.{name}"), value)];
-        inner.start(name.to_owned(), SpanKind::Internal, to_system_time(started), attributes).end();
+        inner
+            .start(
+                name.to_owned(),
+                SpanKind::Internal,
+                to_system_time(started),
+                attributes,
+            )
+            .end();
     }
 
     /// Starts the span for an upstream request. `upstream` returns its host and port.
-    pub fn start_upstream(&self, method: &Method, upstream: impl FnOnce() -> (String, Option<u16>)) -> UpstreamSpan {
-        let Some(inner) = &self.0 else { return UpstreamSpan(None) };
+    pub fn start_upstream(
+        &self,
+        method: &Method,
+        upstream: impl FnOnce() -> (String, Option<u16>),
+    ) -> UpstreamSpan {
+        let Some(inner) = &self.0 else {
+            return UpstreamSpan(None);
+        };
         let method = method_attribute(method);
         let (address, port) = upstream();
-        let mut attributes =
-            vec![KeyValue::new("http.request.method", method), KeyValue::new("server.address", address)];
+        let mut attributes = vec![
+            KeyValue::new("http.request.method", method),
+            KeyValue::new("server.address", address),
+        ];
         attributes.extend(port.map(|port| KeyValue::new("server.port", i64::from(port))));
-        let span = inner.start(method_span_name(method).to_owned(), SpanKind::Client, SystemTime::now(), attributes);
-        UpstreamSpan(Some(Box::new(UpstreamSpanInner { span, continues_trace: inner.continues_trace })))
+        let span = inner.start(
+            method_span_name(method).to_owned(),
+            SpanKind::Client,
+            SystemTime::now(),
+            attributes,
+        );
+        UpstreamSpan(Some(Box::new(UpstreamSpanInner {
+            span,
+            continues_trace: inner.continues_trace,
+        })))
     }
 
-    /// Returns this request's trace context, so that the spans of later replays can link to it. Returns `None` if the
-    /// span is not sampled.
+    /// Returns this request's trace context, so that the spans of later replays can link to it.
+    /// Returns `None` if the span is not sampled.
     pub fn link_context(&self) -> Option<TraceContext> {
         let inner = self.0.as_ref().filter(|inner| inner.span.is_sampled())?;
         Some(to_trace_context(&inner.span))
@@ -153,18 +208,34 @@ impl SpanParent {
 }
 
 impl SpanParentInner {
-    fn start(&self, name: String, kind: SpanKind, at: SystemTime, attributes: Vec<KeyValue>) -> Span {
-        let builder = self.tracer.span_builder(name).with_kind(kind).with_start_time(at).with_attributes(attributes);
-        self.tracer.build_with_context(builder, &Context::new().with_remote_span_context(self.span.clone()))
+    fn start(
+        &self,
+        name: String,
+        kind: SpanKind,
+        at: SystemTime,
+        attributes: Vec<KeyValue>,
+    ) -> Span {
+        let builder = self
+            .tracer
+            .span_builder(name)
+            .with_kind(kind)
+            .with_start_time(at)
+            .with_attributes(attributes);
+        self.tracer.build_with_context(
+            builder,
+            &Context::new().with_remote_span_context(self.span.clone()),
+        )
     }
 }
 
 impl UpstreamSpan {
-    /// Sets `traceparent` to this span. Removes `tracestate` unless the client's trace is continued (W3C Trace Context
-    /// §3.3).
+    /// Sets `traceparent` to this span. Removes `tracestate` unless the client's trace is continued
+    /// (W3C Trace Context §3.3).
     pub fn inject_headers(&self, headers: &mut HeaderMap) {
         let Some(inner) = &self.0 else { return };
-        let Ok(traceparent) = HeaderValue::from_str(&to_trace_context(inner.span.span_context()).to_string()) else {
+        let Ok(traceparent) =
+            HeaderValue::from_str(&to_trace_context(inner.span.span_context()).to_string())
+        else {
             return;
         };
         if !inner.continues_trace && headers.contains_key(TRACESTATE) {
@@ -177,21 +248,30 @@ impl UpstreamSpan {
     /// Ends the span with the upstream's status. 4xx and 5xx are marked as errors.
     pub fn end_with_status(&mut self, status: StatusCode) {
         let Some(inner) = &mut self.0 else { return };
-        set_status(&mut inner.span, status, status.is_client_error() || status.is_server_error());
+        set_status(
+            &mut inner.span,
+            status,
+            status.is_client_error() || status.is_server_error(),
+        );
         inner.span.end();
     }
 
     /// Ends the span after a missing or incomplete response.
     pub fn end_with_error(&mut self, error_type: &'static str) {
         let Some(inner) = &mut self.0 else { return };
-        inner.span.set_attribute(KeyValue::new("error.type", error_type));
+        inner
+            .span
+            .set_attribute(KeyValue::new("error.type", error_type));
         inner.span.set_status(Status::error(""));
         inner.span.end();
     }
 }
 
 fn set_status(span: &mut Span, status: StatusCode, is_error: bool) {
-    span.set_attribute(KeyValue::new("http.response.status_code", i64::from(status.as_u16())));
+    span.set_attribute(KeyValue::new(
+        "http.response.status_code",
+        i64::from(status.as_u16()),
+    ));
     if is_error {
         span.set_attribute(KeyValue::new("error.type", status.as_str().to_owned()));
         span.set_status(Status::error(""));
@@ -199,8 +279,15 @@ fn set_status(span: &mut Span, status: StatusCode, is_error: bool) {
 }
 
 fn to_span_context(context: &TraceContext) -> SpanContext {
-    let flags = if context.sampled { TraceFlags::SAMPLED } else { TraceFlags::default() };
-    let (trace, span) = (OtelTraceId::from_bytes(context.trace.0), SpanId::from_bytes(context.parent));
+    let flags = if context.sampled {
+        TraceFlags::SAMPLED
+    } else {
+        TraceFlags::default()
+    };
+    let (trace, span) = (
+        OtelTraceId::from_bytes(context.trace.0),
+        SpanId::from_bytes(context.parent),
+    );
     let is_remote = true;
     SpanContext::new(trace, span, flags, is_remote, TraceState::default())
 }
@@ -218,10 +305,16 @@ fn to_system_time(instant: Instant) -> SystemTime {
     now.checked_sub(instant.elapsed()).unwrap_or(now)
 }
 
-/// Maps nonstandard methods to `_OTHER`, as the HTTP semantic conventions require to bound cardinality.
+/// Maps nonstandard methods to `_OTHER`, as the HTTP semantic conventions require to bound
+/// cardinality.
 fn method_attribute(method: &Method) -> &'static str {
-    const KNOWN: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
-    KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("_OTHER")
+    const KNOWN: [&str; 9] = [
+        "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH",
+    ];
+    KNOWN
+        .into_iter()
+        .find(|known| *known == method.as_str())
+        .unwrap_or("_OTHER")
 }
 
 fn method_span_name(method: &'static str) -> &'static str {

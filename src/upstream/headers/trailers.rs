@@ -1,12 +1,13 @@
-//! Removes trailers that are unsafe to forward. `upstream::body` calls these filters with the *nominated* names, which
-//! are hop-by-hop because the message's `Connection` header listed them.
+//! Removes trailers that are unsafe to forward. `upstream::body` calls these filters with the
+//! *nominated* names, which are hop-by-hop because the message's `Connection` header listed them.
 
 use http::HeaderMap;
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
 use crate::{idempotency::message::request::filter_headers, upstream::headers};
 
-/// Some upstreams merge trailers into the headers. These names would then override headers that the proxy has checked.
+/// Some upstreams merge trailers into the headers. These names would then override headers that the
+/// proxy has checked.
 const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
     "authorization",
     "cookie",
@@ -37,7 +38,8 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
     filter_headers(&trailers, |name| {
         !is_hop_by_hop(name)
             && !nominated.contains(name)
-            // `nominated` also carries the headers that the configuration uses for keys and in `scope`.
+            // `nominated` also carries the headers that the configuration uses for keys and in
+            // `scope`.
             && !nominated.is_excluded_trailer(name)
             && !forwarded::is_forwarding(name)
             && !headers::is_record_id(name)
@@ -52,7 +54,15 @@ pub(crate) fn filter_response(trailers: HeaderMap, nominated: &NominatedHeaders)
         !is_hop_by_hop(name)
             && !nominated.contains(name)
             && !is_one_of(name, &FRAMING)
-            && !is_one_of(name, &["trailer", "content-encoding", "content-type", "content-range"])
+            && !is_one_of(
+                name,
+                &[
+                    "trailer",
+                    "content-encoding",
+                    "content-type",
+                    "content-range",
+                ],
+            )
     })
 }
 
@@ -67,14 +77,20 @@ mod tests {
         let mut headers = HeaderMap::new();
         for line in lines {
             let (name, value) = line.split_once(": ").unwrap();
-            headers.append(HeaderName::from_bytes(name.as_bytes()).unwrap(), value.parse().unwrap());
+            headers.append(
+                HeaderName::from_bytes(name.as_bytes()).unwrap(),
+                value.parse().unwrap(),
+            );
         }
         headers
     }
 
     fn header_lines(headers: &HeaderMap) -> Vec<String> {
         let text = |value: &HeaderValue| value.to_str().unwrap().to_owned();
-        headers.iter().map(|(name, value)| format!("{name}: {}", text(value))).collect()
+        headers
+            .iter()
+            .map(|(name, value)| format!("{name}: {}", text(value)))
+            .collect()
     }
 
     #[test]
@@ -97,9 +113,15 @@ mod tests {
         ]);
         let nominated_headers = nominated(&lines(&["connection: X-Hop"]));
         let expected = ["x-sum: 1", "x-sum: 2", "grpc-status: 0"];
-        assert_eq!(header_lines(&filter_request(trailers.clone(), &nominated_headers)), expected);
+        assert_eq!(
+            header_lines(&filter_request(trailers.clone(), &nominated_headers)),
+            expected
+        );
         let response_trailers = filter_response(trailers, &nominated_headers);
-        assert!(response_trailers.contains_key("authorization"), "credentials are filtered only from requests");
+        assert!(
+            response_trailers.contains_key("authorization"),
+            "credentials are filtered only from requests"
+        );
         for removed in ["content-length", "transfer-encoding", "host", "te", "x-hop"] {
             assert!(!response_trailers.contains_key(removed), "{removed}");
         }

@@ -1,12 +1,13 @@
 //! The idle HTTP/1.1 connections to one address, and the evidence that they are safe to reuse.
 //!
-//! A request that crosses the upstream's close on the network has an unknown outcome, and some servers close without
-//! notice after every response, or after a short idle time. Therefore:
+//! A request that crosses the upstream's close on the network has an unknown outcome, and some
+//! servers close without notice after every response, or after a short idle time. Therefore:
 //!
-//! 1. Nothing is reused until one connection has stayed open and idle for `idle_reuse`. The others are closed
-//!    meanwhile, because an idle connection can occupy one of the upstream's workers.
+//! 1. Nothing is reused until one connection has stayed open and idle for `idle_reuse`. The others
+//!    are closed meanwhile, because an idle connection can occupy one of the upstream's workers.
 //! 2. A connection is then reused only within half of that time.
-//! 3. An earlier close that was not announced discards the evidence, and starts a pause before the next attempt.
+//! 3. An earlier close that was not announced discards the evidence, and starts a pause before the
+//!    next attempt.
 
 use std::{
     collections::VecDeque,
@@ -26,21 +27,22 @@ use crate::{runtime::workers, upstream::Target};
 const MIN_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// A pause for a remote address ends after this many connections. Linux has about 28,000 local ports, and reserves that
-/// of a closed connection for a minute, except on loopback.
+/// A pause for a remote address ends after this many connections. Linux has about 28,000 local
+/// ports, and reserves that of a closed connection for a minute, except on loopback.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A worker thread prefers its own connection only if it has been idle for at most this long. The window is short
-/// because the upstream may close an older connection just as a request is sent, leaving the outcome unknown.
+/// A worker thread prefers its own connection only if it has been idle for at most this long. The
+/// window is short because the upstream may close an older connection just as a request is sent,
+/// leaving the outcome unknown.
 const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 
 /// A bounded pool of idle connections.
 ///
-/// The most recently used connection is reused first. As an exception, a worker thread prefers a connection that it
-/// drives itself if that connection has only just become idle. This avoids waking another thread for each read and
-/// write. A background task closes expired connections.
+/// The most recently used connection is reused first. As an exception, a worker thread prefers a
+/// connection that it drives itself if that connection has only just become idle. This avoids
+/// waking another thread for each read and write. A background task closes expired connections.
 #[derive(Debug)]
 pub(in crate::upstream) struct Pool {
     /// The address, for log messages.
@@ -73,10 +75,19 @@ struct IdleConnection {
 }
 
 impl Pool {
-    pub(in crate::upstream) fn new(target: &Target, address: Option<SocketAddr>, idle_reuse: Duration) -> Self {
+    pub(in crate::upstream) fn new(
+        target: &Target,
+        address: Option<SocketAddr>,
+        idle_reuse: Duration,
+    ) -> Self {
         let is_remote = address.is_some_and(|address| !address.ip().is_loopback());
         let address = address.map_or_else(|| target.to_string(), |address| address.to_string());
-        Self { address, is_remote, idle_reuse, state: Mutex::default() }
+        Self {
+            address,
+            is_remote,
+            idle_reuse,
+            state: Mutex::default(),
+        }
     }
 
     /// Removes and returns a connection that is safe to reuse.
@@ -93,7 +104,10 @@ impl Pool {
 
     /// Keeps or closes a connection whose response has ended without announcing a close.
     pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
-        let (lifetime, mut state) = (connection.keep_alive.min(self.idle_reuse), self.state.lock());
+        let (lifetime, mut state) = (
+            connection.keep_alive.min(self.idle_reuse),
+            self.state.lock(),
+        );
         if lifetime.is_zero() {
             // Reuse is disabled, or the upstream has announced that it closes at once.
         } else if connection.is_closed() {
@@ -102,9 +116,14 @@ impl Pool {
             if state.idle.len() == MAX_IDLE_CONNECTIONS {
                 state.idle.pop_front();
             }
-            // The pool is locked, so the request that waits for this permit will find the connection.
+            // The pool is locked, so the request that waits for this permit will find the
+            // connection.
             connection.tracker.take_permit();
-            state.idle.push_back(IdleConnection { connection, since: now, lifetime: lifetime.min(stays_open) });
+            state.idle.push_back(IdleConnection {
+                connection,
+                since: now,
+                lifetime: lifetime.min(stays_open),
+            });
         } else if state.is_paused(now) {
             state.closed += 1;
             if self.is_remote && state.closed >= MAX_CLOSED_PER_PAUSE {
@@ -112,8 +131,11 @@ impl Pool {
             }
         } else if state.task.is_none() {
             connection.tracker.take_permit();
-            state.task =
-                Some(AbortOnDropHandle::new(tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime))));
+            state.task = Some(AbortOnDropHandle::new(tokio::spawn(maintain(
+                Arc::downgrade(self),
+                connection,
+                lifetime,
+            ))));
         }
     }
 
@@ -122,10 +144,13 @@ impl Pool {
         self.pause(&mut self.state.lock(), Instant::now());
     }
 
-    /// Records the evidence and closes expired connections. Pauses if there is none, or a connection has closed early.
+    /// Records the evidence and closes expired connections. Pauses if there is none, or a
+    /// connection has closed early.
     fn sweep(&self, stays_open: Option<Duration>) {
         let (mut state, now) = (self.state.lock(), tokio::time::Instant::now().into_std());
-        let closed_early = |entry: &IdleConnection| entry.connection.is_closed() && entry.age(now) < entry.lifetime;
+        let closed_early = |entry: &IdleConnection| {
+            entry.connection.is_closed() && entry.age(now) < entry.lifetime
+        };
         if stays_open.is_none() || state.idle.iter().any(closed_early) {
             self.pause(&mut state, now);
         } else if state.task.is_some() {
@@ -139,9 +164,19 @@ impl Pool {
         if state.is_paused(now) {
             return;
         }
-        let recurs = state.resume_at.is_some_and(|resume_at| now < resume_at + MAX_PAUSE);
-        let pause = if recurs { MAX_PAUSE.min(state.pause * 2) } else { MIN_PAUSE };
-        *state = State { resume_at: Some(now + pause), pause, ..State::default() };
+        let recurs = state
+            .resume_at
+            .is_some_and(|resume_at| now < resume_at + MAX_PAUSE);
+        let pause = if recurs {
+            MAX_PAUSE.min(state.pause * 2)
+        } else {
+            MIN_PAUSE
+        };
+        *state = State {
+            resume_at: Some(now + pause),
+            pause,
+            ..State::default()
+        };
         tracing::info!(
             address = self.address,
             seconds = pause.as_secs(),
@@ -156,8 +191,8 @@ impl State {
     }
 }
 
-/// Watches whether `connection` stays open for `duration`. If so, enables reuse, and closes expired connections until a
-/// pause aborts this task.
+/// Watches whether `connection` stays open for `duration`. If so, enables reuse, and closes expired
+/// connections until a pause aborts this task.
 async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Duration) {
     sleep(duration).await;
     let is_open = connection.is_open_and_idle();
@@ -169,11 +204,13 @@ async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Durat
     }
 }
 
-/// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`], and otherwise of
-/// the newest overall. Either must be fresh.
+/// Returns the index of this worker's newest connection if it is within [`WORKER_AFFINITY_WINDOW`],
+/// and otherwise of the newest overall. Either must be fresh.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<usize> {
     let current_worker = workers::current_index();
-    if let Some(own) = idle.iter().rposition(|entry| entry.connection.worker == current_worker)
+    if let Some(own) = idle
+        .iter()
+        .rposition(|entry| entry.connection.worker == current_worker)
         && idle[own].age(now) <= WORKER_AFFINITY_WINDOW.min(idle[own].lifetime / 2)
     {
         return Some(own);
@@ -218,13 +255,22 @@ mod tests {
     const IDLE_REUSE: Duration = Duration::from_secs(10);
 
     fn pool(address: &str) -> Arc<Pool> {
-        Arc::new(Pool::new(&Target::Unix("unused".into()), address.parse().ok(), IDLE_REUSE))
+        Arc::new(Pool::new(
+            &Target::Unix("unused".into()),
+            address.parse().ok(),
+            IDLE_REUSE,
+        ))
     }
 
     /// Puts a new connection into the pool, and returns the upstream's end.
     async fn put(pool: &Arc<Pool>, now: Instant) -> UnixStream {
         let (client, server) = UnixStream::pair().unwrap();
-        pool.put(Http1Connection::handshake(Box::new(client), &Arc::default()).await.unwrap(), now);
+        pool.put(
+            Http1Connection::handshake(Box::new(client), &Arc::default())
+                .await
+                .unwrap(),
+            now,
+        );
         server
     }
 
@@ -236,9 +282,15 @@ mod tests {
         let _early = put(&pool, now).await;
         assert!(pool.take(now).is_none());
         sleep(Duration::from_millis(20)).await;
-        assert!(pool.take(now).is_none(), "the watched connection is too old");
+        assert!(
+            pool.take(now).is_none(),
+            "the watched connection is too old"
+        );
         let _kept = put(&pool, now).await;
-        assert!(pool.take(now + IDLE_REUSE / 2 + Duration::from_millis(1)).is_none());
+        assert!(
+            pool.take(now + IDLE_REUSE / 2 + Duration::from_millis(1))
+                .is_none()
+        );
         assert!(pool.take(now + IDLE_REUSE / 2).is_some());
     }
 
@@ -248,7 +300,10 @@ mod tests {
         drop(put(&pool, Instant::now()).await);
         sleep(IDLE_REUSE * 2).await;
         let resume_at = pool.state.lock().resume_at.unwrap();
-        for (now, has_evidence) in [(resume_at - Duration::from_millis(1), false), (resume_at, true)] {
+        for (now, has_evidence) in [
+            (resume_at - Duration::from_millis(1), false),
+            (resume_at, true),
+        ] {
             let _server = put(&pool, now).await;
             sleep(IDLE_REUSE * 2).await;
             assert_eq!(pool.state.lock().stays_open.is_some(), has_evidence);
@@ -276,14 +331,22 @@ mod tests {
     async fn full_pool_drops_its_oldest_connection() {
         let (pool, start) = (pool("127.0.0.1:80"), Instant::now());
         pool.assume_evidence();
-        let times: Vec<_> = (0..=MAX_IDLE_CONNECTIONS).map(|n| start + Duration::from_micros(n as u64)).collect();
+        let times: Vec<_> = (0..=MAX_IDLE_CONNECTIONS)
+            .map(|n| start + Duration::from_micros(n as u64))
+            .collect();
         for &now in &times {
-            // To stay within the open file limit, close the upstream's end and let the connection task notice.
-            // The closed connection stays in the pool, because no sweep runs.
+            // To stay within the open file limit, close the upstream's end and let the connection
+            // task notice. The closed connection stays in the pool, because no sweep runs.
             drop(put(&pool, now).await);
             sleep(Duration::from_millis(1)).await;
         }
-        let kept: Vec<_> = pool.state.lock().idle.iter().map(|entry| entry.since).collect();
+        let kept: Vec<_> = pool
+            .state
+            .lock()
+            .idle
+            .iter()
+            .map(|entry| entry.since)
+            .collect();
         assert_eq!(kept, times[1..]);
     }
 
@@ -302,7 +365,11 @@ mod tests {
 
     #[tokio::test]
     async fn pause_ends_before_the_local_ports_run_out() {
-        for (address, stays_paused) in [("192.0.2.1:80", false), ("127.0.0.1:80", true), ("a Unix socket", true)] {
+        for (address, stays_paused) in [
+            ("192.0.2.1:80", false),
+            ("127.0.0.1:80", true),
+            ("a Unix socket", true),
+        ] {
             let pool = pool(address);
             pool.record_early_close();
             pool.state.lock().closed = MAX_CLOSED_PER_PAUSE - 2;

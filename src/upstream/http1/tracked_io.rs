@@ -1,7 +1,7 @@
 //! A socket wrapper for HTTP/1.1 that tracks how much of the current request has been written.
 //!
-//! The byte count, and whether those bytes include the blank line that ends the head, determine the [`SendState`] of a
-//! failed request. Both are final only after the connection task has exited.
+//! The byte count, and whether those bytes include the blank line that ends the head, determine the
+//! [`SendState`] of a failed request. Both are final only after the connection task has exited.
 
 use std::{
     io::{self, IoSlice},
@@ -26,26 +26,30 @@ use crate::{
     upstream::{SendState, UpstreamPermit, socket::Socket},
 };
 
-/// How long to wait for an aborted connection to close. Short, because this wait is part of the last step of shutdown.
+/// How long to wait for an aborted connection to close. Short, because this wait is part of the
+/// last step of shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
 const HEAD_END: &[u8; 4] = b"\r\n\r\n";
 
-/// The socket and its write state, shared between the connection task and the sender of the request.
+/// The socket and its write state, shared between the connection task and the sender of the
+/// request.
 #[derive(Debug, Default)]
 pub(in crate::upstream) struct WriteTracker {
     /// `None` once the connection task has closed the socket.
     socket: Mutex<Option<Box<dyn Socket>>>,
     /// Bytes of the current request accepted by the kernel or buffered by TLS.
     written: AtomicU64,
-    /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the head is complete.
+    /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the
+    /// head is complete.
     head_end_matched: AtomicU8,
     body_ended: AtomicBool,
     /// Whether all bytes written so far have been flushed.
     flushed: AtomicBool,
     /// Once set, later writes are discarded.
     write_failed: AtomicBool,
-    /// The time of the last write. Skipping each request's first write, often its only one, saves reading the clock.
+    /// The time of the last write. Skipping each request's first write, often its only one, saves
+    /// reading the clock.
     last_write: AtomicInstant,
     /// Stored here so that closing the socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,
@@ -56,17 +60,17 @@ pub(in crate::upstream) struct WriteTracker {
 pub struct WriteProgress(pub(in crate::upstream) Arc<WriteTracker>);
 
 impl WriteProgress {
-    /// Returns the time of the last write, not counting the first write of a request. The time may therefore predate
-    /// the current request.
+    /// Returns the time of the last write, not counting the first write of a request. The time may
+    /// therefore predate the current request.
     pub fn last_write(&self) -> Instant {
         self.0.last_write.last()
     }
 
-    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is closed and no byte
-    /// of the request was written.
+    /// Returns `true` if a cancelled request is certain never to reach the upstream: the socket is
+    /// closed and no byte of the request was written.
     ///
-    /// The request may still be queued for the connection task, so this waits briefly for the socket to close. Returns
-    /// `false` if it stays open.
+    /// The request may still be queued for the connection task, so this waits briefly for the
+    /// socket to close. Returns `false` if it stays open.
     pub async fn is_unwritten(&self) -> bool {
         let deadline = Instant::now() + CLOSE_TIMEOUT;
         while self.0.socket.lock().is_some() {
@@ -79,13 +83,15 @@ impl WriteProgress {
     }
 }
 
-/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the full length if it is
-/// found, and otherwise the length of the partial match at the end of `bytes`.
+/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the
+/// full length if it is found, and otherwise the length of the partial match at the end of `bytes`.
 fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
     // Complete or rule out the partial match from the previous write.
     let mut rest = bytes.iter();
     while matched > 0 {
-        let Some(byte) = rest.next() else { return matched };
+        let Some(byte) = rest.next() else {
+            return matched;
+        };
         matched = advance_match(matched, *byte);
         if matched == HEAD_END.len() {
             return matched;
@@ -97,7 +103,8 @@ fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
         return HEAD_END.len();
     }
     let tail = &rest[rest.len().saturating_sub(HEAD_END.len() - 1)..];
-    tail.iter().fold(0, |matched, byte| advance_match(matched, *byte))
+    tail.iter()
+        .fold(0, |matched, byte| advance_match(matched, *byte))
 }
 
 /// Returns the match length after `byte`. `matched` must be less than the full length.
@@ -109,13 +116,17 @@ fn advance_match(matched: usize, byte: u8) -> usize {
     }
 }
 
-/// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes the socket.
+/// The I/O object given to hyper, which records writes in a [`WriteTracker`]. Dropping it closes
+/// the socket.
 #[derive(Debug)]
 pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
 
 impl WriteTracker {
     pub(in crate::upstream) fn new(socket: Box<dyn Socket>) -> (Arc<Self>, Http1Io) {
-        let tracker = Arc::new(Self { socket: Mutex::new(Some(socket)), ..Self::default() });
+        let tracker = Arc::new(Self {
+            socket: Mutex::new(Some(socket)),
+            ..Self::default()
+        });
         (Arc::clone(&tracker), Http1Io(tracker))
     }
 
@@ -127,7 +138,8 @@ impl WriteTracker {
         self.body_ended.store(false, Ordering::Release);
     }
 
-    /// Records the end of the request body. hyper may still buffer its last bytes, so only a later flush counts.
+    /// Records the end of the request body. hyper may still buffer its last bytes, so only a later
+    /// flush counts.
     pub(in crate::upstream) fn mark_body_ended(&self) {
         self.flushed.store(false, Ordering::Release);
         self.body_ended.store(true, Ordering::Release);
@@ -140,8 +152,8 @@ impl WriteTracker {
             && !self.write_failed.load(Ordering::Acquire)
     }
 
-    /// Returns how much of the current request the peer may have received: nothing, part of the head, or the whole head
-    /// or more (`ResponseLost`). Final only once writing has stopped.
+    /// Returns how much of the current request the peer may have received: nothing, part of the
+    /// head, or the whole head or more (`ResponseLost`). Final only once writing has stopped.
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
             SendState::NeverWritten
@@ -157,7 +169,8 @@ impl WriteTracker {
         *self.permit.lock() = Some(permit);
     }
 
-    /// Returns whether the request holds an `upstream.max_connections` permit, as every protected request does.
+    /// Returns whether the request holds an `upstream.max_connections` permit, as every protected
+    /// request does.
     pub(super) fn has_permit(&self) -> bool {
         self.permit.lock().is_some()
     }
@@ -168,7 +181,10 @@ impl WriteTracker {
 
     /// See [`Socket::is_open_and_idle`].
     pub(super) fn is_open_and_idle(&self) -> bool {
-        self.socket.lock().as_mut().is_some_and(|socket| socket.is_open_and_idle())
+        self.socket
+            .lock()
+            .as_mut()
+            .is_some_and(|socket| socket.is_open_and_idle())
     }
 
     fn with_socket<T>(
@@ -183,9 +199,10 @@ impl WriteTracker {
 
     /// Records the result of a write.
     ///
-    /// If the peer closed the connection mid-request, reports success and discards the data, so that hyper still reads
-    /// a response sent before the close. If there is no such response, the read fails promptly. If nothing was written
-    /// there can be no response, so the error is returned.
+    /// If the peer closed the connection mid-request, reports success and discards the data, so
+    /// that hyper still reads a response sent before the close. If there is no such response, the
+    /// read fails promptly. If nothing was written there can be no response, so the error is
+    /// returned.
     fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
         match result {
             Ok(written) => {
@@ -206,8 +223,15 @@ impl WriteTracker {
     /// Returns `Ok` if the error is to be hidden from hyper, as [`Self::record_write`] describes.
     fn record_write_error(&self, error: io::Error) -> io::Result<()> {
         self.write_failed.store(true, Ordering::Release);
-        let peer_closed = matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset);
-        if peer_closed && self.written.load(Ordering::Acquire) > 0 { Ok(()) } else { Err(error) }
+        let peer_closed = matches!(
+            error.kind(),
+            io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
+        );
+        if peer_closed && self.written.load(Ordering::Acquire) > 0 {
+            Ok(())
+        } else {
+            Err(error)
+        }
     }
 
     fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
@@ -225,7 +249,8 @@ impl WriteTracker {
             }
         }
         // `matched` is at most 4.
-        self.head_end_matched.store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
+        self.head_end_matched
+            .store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
     }
 }
 
@@ -234,15 +259,25 @@ fn total_len(slices: &[IoSlice<'_>]) -> usize {
 }
 
 impl AsyncRead for Http1Io {
-    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        // Never fill a 64 KiB buffer: hyper would double it, and a slow client keeps several such buffers allocated.
+    fn poll_read(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        // Never fill a 64 KiB buffer: hyper would double it, and a slow client keeps several such
+        // buffers allocated.
         const MAX_READ_BYTES: u64 = (64 << 10) - 1;
-        self.0.with_socket(|stream| Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf))
+        self.0
+            .with_socket(|stream| Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf))
     }
 }
 
 impl AsyncWrite for Http1Io {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(buf)])
     }
 
@@ -264,8 +299,8 @@ impl AsyncWrite for Http1Io {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper flushes only when its own buffer is empty. TLS may still hold data, so treat a flush error as a write
-        // error.
+        // hyper flushes only when its own buffer is empty. TLS may still hold data, so treat a
+        // flush error as a write error.
         if !self.0.write_failed.load(Ordering::Acquire)
             && let Err(error) = ready!(self.0.with_socket(|stream| stream.poll_flush(cx)))
         {
@@ -323,8 +358,13 @@ mod tests {
     #[tokio::test]
     async fn vectored_write_is_counted() {
         let (tracker, mut socket, _peer) = socket_pair();
-        let written =
-            socket.write_vectored(&[IoSlice::new(b"GET / HTTP/1.1\r\n\r"), IoSlice::new(b"\nbody")]).await.unwrap();
+        let written = socket
+            .write_vectored(&[
+                IoSlice::new(b"GET / HTTP/1.1\r\n\r"),
+                IoSlice::new(b"\nbody"),
+            ])
+            .await
+            .unwrap();
         assert_eq!(written, 22);
         assert_eq!(tracker.send_state(), SendState::ResponseLost);
         assert_eq!(tracker.written.load(Ordering::Acquire), 22);
@@ -364,7 +404,11 @@ mod tests {
         socket.write_all(b"\r\n").await.unwrap();
         socket.write_all(b"body").await.unwrap();
         socket.flush().await.unwrap();
-        assert_eq!(tracker.send_state(), SendState::HeadIncomplete, "discarded bytes should not be counted");
+        assert_eq!(
+            tracker.send_state(),
+            SendState::HeadIncomplete,
+            "discarded bytes should not be counted"
+        );
         assert!(!tracker.is_sent());
         let mut response = [0; 8];
         socket.read_exact(&mut response).await.unwrap();
@@ -403,8 +447,14 @@ mod tests {
         let (tracker, socket, mut peer) = socket_pair();
         drop(socket);
         assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
-        let error = Http1Io(Arc::clone(&tracker)).write_all(b"POST").await.unwrap_err();
-        assert_eq!((error.kind(), tracker.send_state()), (io::ErrorKind::NotConnected, SendState::NeverWritten));
+        let error = Http1Io(Arc::clone(&tracker))
+            .write_all(b"POST")
+            .await
+            .unwrap_err();
+        assert_eq!(
+            (error.kind(), tracker.send_state()),
+            (io::ErrorKind::NotConnected, SendState::NeverWritten)
+        );
     }
 
     #[tokio::test(start_paused = true)]
@@ -418,7 +468,12 @@ mod tests {
 
     #[test]
     fn head_end_is_found_one_byte_at_a_time() {
-        assert_eq!(HEAD_END.chunks(1).fold(0, |matched, byte| match_head_end(byte, matched)), HEAD_END.len());
+        assert_eq!(
+            HEAD_END
+                .chunks(1)
+                .fold(0, |matched, byte| match_head_end(byte, matched)),
+            HEAD_END.len()
+        );
     }
 
     /// Holds written data until it is flushed, as TLS does.
@@ -435,22 +490,44 @@ mod tests {
         tracker.mark_body_ended();
         socket.write_all(b"POST / HTTP/1.1\r\n\r\n").await.unwrap();
         socket.flush().await.unwrap();
-        assert_eq!((tracker.send_state(), tracker.is_sent()), (SendState::ResponseLost, false));
-        assert_eq!(socket.write_vectored(&[IoSlice::new(b"body")]).await.unwrap(), 4);
-        assert_eq!(tracker.written.load(Ordering::Acquire), 19, "discarded bytes should not be counted");
-        assert!(tracker.record_write_error(io::ErrorKind::TimedOut.into()).is_err(), "only a close is hidden");
+        assert_eq!(
+            (tracker.send_state(), tracker.is_sent()),
+            (SendState::ResponseLost, false)
+        );
+        assert_eq!(
+            socket
+                .write_vectored(&[IoSlice::new(b"body")])
+                .await
+                .unwrap(),
+            4
+        );
+        assert_eq!(
+            tracker.written.load(Ordering::Acquire),
+            19,
+            "discarded bytes should not be counted"
+        );
+        assert!(
+            tracker
+                .record_write_error(io::ErrorKind::TimedOut.into())
+                .is_err(),
+            "only a close is hidden"
+        );
     }
 
     #[tokio::test]
     async fn request_is_not_sent_while_its_flush_is_blocked_or_after_it_failed() {
         let (local, _peer) = UnixStream::pair().unwrap();
-        let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::with_capacity(32 << 20, local)));
+        let (tracker, mut socket) =
+            WriteTracker::new(Box::new(BufWriter::with_capacity(32 << 20, local)));
         tracker.mark_body_ended();
         socket.write_all(&vec![0; 16 << 20]).await.unwrap();
         assert!(socket.flush().now_or_never().is_none());
         assert!(!tracker.is_sent());
         tracker.socket.lock().take();
-        assert_eq!(socket.flush().await.unwrap_err().kind(), io::ErrorKind::NotConnected);
+        assert_eq!(
+            socket.flush().await.unwrap_err().kind(),
+            io::ErrorKind::NotConnected
+        );
         assert!(!tracker.is_sent());
     }
 }

@@ -4,8 +4,16 @@ use super::*;
 use crate::BoxError;
 
 /// Sends a request on a pooled connection, replies with `response` and returns the body.
-async fn send_on_pooled(fixture: &TcpFixture, peer: &mut Peer<TcpStream>, response: &str) -> String {
-    let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+async fn send_on_pooled(
+    fixture: &TcpFixture,
+    peer: &mut Peer<TcpStream>,
+    response: &str,
+) -> String {
+    let connection = fixture
+        .upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap();
     assert!(connection.is_reused());
     let (result, ()) = with_timeout(async {
         tokio::join!(connection.send(get("/again")), async {
@@ -44,8 +52,13 @@ async fn connection_serves_sequential_requests() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
     for round in 0..20 {
-        let response = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{round:02}\r\n0\r\n\r\n");
-        assert_eq!(send_on_pooled(&fixture, &mut peer, &response).await, format!("{round:02}"));
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{round:02}\r\n0\r\n\r\n"
+        );
+        assert_eq!(
+            send_on_pooled(&fixture, &mut peer, &response).await,
+            format!("{round:02}")
+        );
         wait_for_idle(&fixture.upstream, 1).await;
     }
     // No second connection was ever made.
@@ -59,13 +72,20 @@ async fn connection_is_pooled_before_permit_is_released() {
     let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
     let mut peer = fixture.add_pooled_connection().await;
     for response in ["Content-Length: 2\r\n\r\nok", "Content-Length: 0\r\n\r\n"].repeat(500) {
-        let permit = with_timeout(fixture.upstream.acquire_permit(None)).await.unwrap();
-        let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+        let permit = with_timeout(fixture.upstream.acquire_permit(None))
+            .await
+            .unwrap();
+        let connection = fixture
+            .upstream
+            .checkout(Freshness::Any, Purpose::Streamed)
+            .await
+            .unwrap();
         assert!(connection.is_reused(), "opened a second connection");
-        let (result, ()) = tokio::join!(connection.with_permit(&permit).send(get("/again")), async {
-            peer.read_head().await;
-            peer.write(&format!("HTTP/1.1 200 OK\r\n{response}")).await;
-        });
+        let (result, ()) =
+            tokio::join!(connection.with_permit(&permit).send(get("/again")), async {
+                peer.read_head().await;
+                peer.write(&format!("HTTP/1.1 200 OK\r\n{response}")).await;
+            });
         drop(permit);
         body_text(result.unwrap()).await;
     }
@@ -74,13 +94,29 @@ async fn connection_is_pooled_before_permit_is_released() {
 #[tokio::test]
 async fn bodyless_responses_allow_reuse() {
     assert!(is_reused_after(get("/"), "HTTP/1.1 204 No Content\r\n\r\n").await);
-    assert!(is_reused_after(get("/"), "HTTP/1.1 304 Not Modified\r\nContent-Length: 123\r\n\r\n").await);
+    assert!(
+        is_reused_after(
+            get("/"),
+            "HTTP/1.1 304 Not Modified\r\nContent-Length: 123\r\n\r\n"
+        )
+        .await
+    );
     let head = Request::head("/").body(empty_body()).unwrap();
     assert!(is_reused_after(head, "HTTP/1.1 200 OK\r\nContent-Length: 123\r\n\r\n").await);
     let head = Request::head("/").body(empty_body()).unwrap();
-    assert!(is_reused_after(head, "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n").await);
     assert!(
-        is_reused_after(get("/"), "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await
+        is_reused_after(
+            head,
+            "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n"
+        )
+        .await
+    );
+    assert!(
+        is_reused_after(
+            get("/"),
+            "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
+        )
+        .await
     );
 }
 
@@ -105,13 +141,21 @@ async fn non_persistent_connection_is_closed() {
 async fn connection_level_auth_prevents_reuse() {
     for scheme in ["NTLM TlRMTVNTUAAB", "negotiate YII="] {
         let mut request = get("/");
-        request.headers_mut().insert("authorization", scheme.parse().unwrap());
-        assert!(!is_reused_after(request, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await, "{scheme}");
+        request
+            .headers_mut()
+            .insert("authorization", scheme.parse().unwrap());
+        assert!(
+            !is_reused_after(request, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await,
+            "{scheme}"
+        );
     }
-    let challenge = "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic, NTLM\r\nContent-Length: 2\r\n\r\nno";
+    let challenge =
+        "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic, NTLM\r\nContent-Length: 2\r\n\r\nno";
     assert!(!is_reused_after(get("/"), challenge).await);
     let mut request = get("/");
-    request.headers_mut().insert("authorization", "Basic eA==".parse().unwrap());
+    request
+        .headers_mut()
+        .insert("authorization", "Basic eA==".parse().unwrap());
     assert!(is_reused_after(request, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await);
 }
 
@@ -133,13 +177,19 @@ async fn request_body_not_polled_to_end_allows_reuse() {
         }
     }
     let (sender, body) = channel_body();
-    sender.send(http_body::Frame::data(Bytes::from_static(b"body"))).await.unwrap();
-    let request = Request::post("/").body(FixedLengthBody(body).boxed_unsync()).unwrap();
+    sender
+        .send(http_body::Frame::data(Bytes::from_static(b"body")))
+        .await
+        .unwrap();
+    let request = Request::post("/")
+        .body(FixedLengthBody(body).boxed_unsync())
+        .unwrap();
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
     let (response, ()) = tokio::join!(connection.send(request), async {
         peer.read_until("body").await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+            .await;
     });
     assert_eq!(body_text(response.unwrap()).await, "ok");
     wait_for_idle(&fixture.upstream, 1).await;
@@ -161,16 +211,23 @@ async fn close_delimited_body_ends_at_eof() {
 
 #[tokio::test]
 async fn truncated_body_is_an_error() {
-    for (head, body) in [("Content-Length: 10", "half"), ("Transfer-Encoding: chunked", "4\r\nhalf\r\n")] {
+    for (head, body) in [
+        ("Content-Length: 10", "half"),
+        ("Transfer-Encoding: chunked", "4\r\nhalf\r\n"),
+    ] {
         let fixture = TcpFixture::new().await;
         let (connection, mut peer) = fixture.connect().await;
         let (response, ()) = tokio::join!(connection.send(get("/")), async {
             peer.read_head().await;
-            peer.write(&format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}")).await;
+            peer.write(&format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}"))
+                .await;
         });
         drop(peer);
         let mut body = response.unwrap().into_body();
-        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "half");
+        assert_eq!(
+            body.frame().await.unwrap().unwrap().into_data().unwrap(),
+            "half"
+        );
         assert!(body.frame().await.unwrap().is_err(), "{head}");
         assert_eq!(idle_count(&fixture.upstream), 0);
     }
@@ -182,7 +239,8 @@ async fn dropping_unread_body_closes_connection() {
     let (connection, mut peer) = fixture.connect().await;
     let (response, ()) = tokio::join!(connection.send(get("/")), async {
         peer.read_head().await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab").await;
+        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab")
+            .await;
     });
     drop(response);
     peer.wait_closed().await;
@@ -197,7 +255,8 @@ async fn early_response_closes_connection() {
     let request = Request::post("/upload").body(request).unwrap();
     let (response, ()) = tokio::join!(connection.send(request), async {
         peer.read_head().await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+            .await;
     });
     assert_eq!(body_text(response.unwrap()).await, "ok");
     peer.wait_closed().await;
@@ -211,13 +270,16 @@ async fn closed_pooled_connection_is_replaced() {
     let peer = fixture.add_pooled_connection().await;
     drop(peer);
     poll_event_loop().await;
-    let (connection, mut peer) =
-        tokio::join!(fixture.upstream.checkout(Freshness::Any, Purpose::Streamed), fixture.accept());
+    let (connection, mut peer) = tokio::join!(
+        fixture.upstream.checkout(Freshness::Any, Purpose::Streamed),
+        fixture.accept()
+    );
     let connection = connection.unwrap();
     assert!(!connection.is_reused() && pool(&fixture.upstream).is_paused());
     let (response, ()) = tokio::join!(connection.send(post("/pay", "body")), async {
         peer.read_until("body").await;
-        peer.write("HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n").await;
+        peer.write("HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
+            .await;
     });
     assert_eq!(response.unwrap().status(), 201);
 }
@@ -226,9 +288,14 @@ async fn closed_pooled_connection_is_replaced() {
 async fn unexpected_data_closes_idle_connection() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
-    peer.write("HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n").await;
+    peer.write("HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n")
+        .await;
     poll_event_loop().await;
-    let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+    let connection = fixture
+        .upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap();
     assert!(!connection.is_reused());
     peer.wait_closed().await;
     assert_eq!(latin1(&peer.received), "");
@@ -238,7 +305,8 @@ async fn unexpected_data_closes_idle_connection() {
 async fn keep_alive_timeout_is_respected() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
-    let response = "HTTP/1.1 200 OK\r\nKeep-Alive: max=10, timeout=0\r\nContent-Length: 2\r\n\r\nok";
+    let response =
+        "HTTP/1.1 200 OK\r\nKeep-Alive: max=10, timeout=0\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(send_on_pooled(&fixture, &mut peer, response).await, "ok");
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);
@@ -248,7 +316,11 @@ async fn keep_alive_timeout_is_respected() {
 async fn new_checkout_bypasses_pool() {
     let fixture = TcpFixture::new().await;
     let _peer = fixture.add_pooled_connection().await;
-    let connection = fixture.upstream.checkout(Freshness::New, Purpose::Streamed).await.unwrap();
+    let connection = fixture
+        .upstream
+        .checkout(Freshness::New, Purpose::Streamed)
+        .await
+        .unwrap();
     assert!(!connection.is_reused());
     assert_eq!(idle_count(&fixture.upstream), 1);
 }
@@ -267,12 +339,40 @@ async fn most_recent_connection_is_reused_first() {
         peer
     };
     wait_for_idle(&fixture.upstream, 2).await;
-    assert_eq!(send_on_pooled(&fixture, &mut second, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2").await, "2");
+    assert_eq!(
+        send_on_pooled(
+            &fixture,
+            &mut second,
+            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2"
+        )
+        .await,
+        "2"
+    );
     wait_for_idle(&fixture.upstream, 2).await;
-    assert_eq!(send_on_pooled(&fixture, &mut second, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2").await, "2");
+    assert_eq!(
+        send_on_pooled(
+            &fixture,
+            &mut second,
+            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2"
+        )
+        .await,
+        "2"
+    );
     wait_for_idle(&fixture.upstream, 2).await;
-    let _newest = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
-    assert_eq!(send_on_pooled(&fixture, &mut first, "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1").await, "1");
+    let _newest = fixture
+        .upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap();
+    assert_eq!(
+        send_on_pooled(
+            &fixture,
+            &mut first,
+            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1"
+        )
+        .await,
+        "1"
+    );
 }
 
 #[tokio::test]
@@ -280,14 +380,23 @@ async fn dropping_upstream_closes_connections() {
     let fixture = TcpFixture::new().await;
     let mut idle_peer = fixture.add_pooled_connection().await;
     let (connection, mut busy_peer) = fixture.connect().await;
-    let TcpFixture { upstream, listener: _listener } = fixture;
+    let TcpFixture {
+        upstream,
+        listener: _listener,
+    } = fixture;
     let (response, ()) = tokio::join!(connection.send(get("/")), async {
         busy_peer.read_head().await;
         drop(upstream);
-        busy_peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await;
+        busy_peer
+            .write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+            .await;
     });
     idle_peer.wait_closed().await;
-    assert_eq!(body_text(response.unwrap()).await, "ok", "the in-flight request should complete");
+    assert_eq!(
+        body_text(response.unwrap()).await,
+        "ok",
+        "the in-flight request should complete"
+    );
     busy_peer.wait_closed().await;
 }
 
@@ -296,7 +405,10 @@ async fn no_address_is_tried_after_the_connect_timeout() {
     let fixture = TcpFixture::new().await;
     let _peer = fixture.add_pooled_connection().await;
     let started = Instant::now() - fixture.upstream.settings.connect_timeout;
-    let result = fixture.upstream.connect(None, Purpose::Streamed, started, Some(http1::IDLE_TIMEOUT)).await;
+    let result = fixture
+        .upstream
+        .connect(None, Purpose::Streamed, started, Some(http1::IDLE_TIMEOUT))
+        .await;
     assert!(matches!(result, Err(ConnectError::ConnectTimeout)));
     assert_eq!(pool(&fixture.upstream).len(), 1);
 }

@@ -12,7 +12,8 @@ async fn expect_send_error<S>(
     peer: Peer<S>,
     script: impl AsyncFnOnce(Peer<S>),
 ) -> SendError {
-    let (response, ()) = with_timeout(async { tokio::join!(connection.send(request), script(peer)) }).await;
+    let (response, ()) =
+        with_timeout(async { tokio::join!(connection.send(request), script(peer)) }).await;
     response.expect_err("the request should fail")
 }
 
@@ -83,7 +84,10 @@ async fn unsupported_transfer_coding_is_response_lost() {
         let (connection, peer) = fixture.connect().await;
         let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
             peer.read_until("body").await;
-            peer.write(&format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n")).await;
+            peer.write(&format!(
+                "HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n"
+            ))
+            .await;
             peer.wait_closed().await;
         })
         .await;
@@ -93,16 +97,25 @@ async fn unsupported_transfer_coding_is_response_lost() {
 
 #[tokio::test]
 async fn unrequested_upgrade_is_response_lost_and_closes() {
-    for (offered, switched) in [(None, "websocket"), (Some("websocket"), "h2c"), (Some("websocket"), "")] {
+    for (offered, switched) in [
+        (None, "websocket"),
+        (Some("websocket"), "h2c"),
+        (Some("websocket"), ""),
+    ] {
         let fixture = TcpFixture::new().await;
         let (connection, peer) = fixture.connect().await;
         let mut request = get("/ws");
         if let Some(protocol) = offered {
-            request.headers_mut().insert("upgrade", protocol.parse().unwrap());
+            request
+                .headers_mut()
+                .insert("upgrade", protocol.parse().unwrap());
         }
         let error = expect_send_error(connection, request, peer, async |mut peer| {
             peer.read_head().await;
-            peer.write(&format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: {switched}\r\n\r\n")).await;
+            peer.write(&format!(
+                "HTTP/1.1 101 Switching Protocols\r\nUpgrade: {switched}\r\n\r\n"
+            ))
+            .await;
             peer.wait_closed().await;
         })
         .await;
@@ -115,24 +128,38 @@ async fn new_connection_closed_before_send_is_never_written() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
     drop(peer);
-    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    let error = with_timeout(connection.send(post("/pay", "body")))
+        .await
+        .unwrap_err();
     assert_eq!(error.state, SendState::NeverWritten);
     let request = error.request.expect("the error should return the request");
     assert_eq!(request.uri(), "/pay");
-    assert_eq!(request.into_body().collect().await.unwrap().to_bytes(), "body");
+    assert_eq!(
+        request.into_body().collect().await.unwrap().to_bytes(),
+        "body"
+    );
 }
 
 #[tokio::test]
 async fn pooled_connection_closed_after_checkout_is_never_written() {
     let fixture = TcpFixture::new().await;
     let peer = fixture.add_pooled_connection().await;
-    let connection = fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+    let connection = fixture
+        .upstream
+        .checkout(Freshness::Any, Purpose::Streamed)
+        .await
+        .unwrap();
     assert!(connection.is_reused());
     drop(peer);
-    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    let error = with_timeout(connection.send(post("/pay", "body")))
+        .await
+        .unwrap_err();
     assert_eq!(error.state, SendState::NeverWritten);
     let request = error.request.expect("the error should return the request");
-    assert!(!request.headers().contains_key("content-length"), "the request should be unmodified");
+    assert!(
+        !request.headers().contains_key("content-length"),
+        "the request should be unmodified"
+    );
     assert!(pool(&fixture.upstream).is_paused());
 }
 
@@ -141,7 +168,9 @@ async fn cancelled_request_reports_whether_it_was_written() {
     let fixture = TcpFixture::new().await;
     for is_written in [false, true] {
         let (connection, mut peer) = fixture.connect().await;
-        let progress = connection.progress().expect("HTTP/1.1 connections track progress");
+        let progress = connection
+            .progress()
+            .expect("HTTP/1.1 connections track progress");
         let mut sending = Box::pin(connection.send(get("/pay")));
         // One poll queues the request. The connection task has not written it yet.
         assert!((&mut sending).now_or_never().is_none());
@@ -159,7 +188,9 @@ async fn partially_written_head_is_head_incomplete() {
     let (connection, peer) = fixture.connect().await;
     let mut request = get("/pay");
     // Larger than the socket buffers.
-    request.headers_mut().insert("x-large", "a".repeat(4 << 20).parse().unwrap());
+    request
+        .headers_mut()
+        .insert("x-large", "a".repeat(4 << 20).parse().unwrap());
     let error = expect_send_error(connection, request, peer, async |mut peer| {
         assert!(peer.read_more().await > 0);
     })
@@ -171,9 +202,14 @@ async fn partially_written_head_is_head_incomplete() {
 async fn partially_written_body_is_response_lost() {
     let fixture = UnixFixture::new();
     let (connection, peer) = fixture.connect().await;
-    let error = expect_send_error(connection, post("/pay", vec![b'a'; 4 << 20]), peer, async |mut peer| {
-        peer.read_head().await;
-    })
+    let error = expect_send_error(
+        connection,
+        post("/pay", vec![b'a'; 4 << 20]),
+        peer,
+        async |mut peer| {
+            peer.read_head().await;
+        },
+    )
     .await;
     assert_eq!(error.state, SendState::ResponseLost);
 }
@@ -205,9 +241,13 @@ async fn reject_upload<S: AsyncRead + AsyncWrite + Unpin>(mut peer: Peer<S>) {
     peer.write(TOO_LARGE).await;
 }
 
-async fn assert_upload_rejected<S: AsyncRead + AsyncWrite + Unpin>(connection: Connection, peer: Peer<S>) {
+async fn assert_upload_rejected<S: AsyncRead + AsyncWrite + Unpin>(
+    connection: Connection,
+    peer: Peer<S>,
+) {
     let request = post("/upload", vec![b'a'; 16 << 20]);
-    let (response, ()) = with_timeout(async { tokio::join!(connection.send(request), reject_upload(peer)) }).await;
+    let (response, ()) =
+        with_timeout(async { tokio::join!(connection.send(request), reject_upload(peer)) }).await;
     let response = response.unwrap();
     assert_eq!(response.status(), 413);
     assert_eq!(body_text(response).await, "big");
@@ -229,8 +269,11 @@ async fn early_response_is_returned_despite_write_error() {
 async fn data_received_before_request_is_not_its_response() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
-    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        .await;
+    let error = with_timeout(connection.send(post("/pay", "body")))
+        .await
+        .unwrap_err();
     assert_eq!(error.state, SendState::NeverWritten);
 }
 
@@ -250,7 +293,11 @@ async fn cancelled_send_closes_connection() {
 }
 
 /// Records and echoes each request's path, then closes without warning after `max_responses`.
-async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc<parking_lot::Mutex<Vec<String>>>) {
+async fn serve_then_close(
+    stream: TcpStream,
+    max_responses: usize,
+    received: Arc<parking_lot::Mutex<Vec<String>>>,
+) {
     let mut peer = Peer::new(stream);
     for _ in 0..max_responses {
         while !peer.received.ends_with(b"\r\n\r\n") {
@@ -261,7 +308,10 @@ async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc
         let head = peer.read_head().await;
         let path = head.split(' ').nth(1).unwrap().to_owned();
         received.lock().push(path.clone());
-        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}", path.len());
+        let response = format!(
+            "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}",
+            path.len()
+        );
         if peer.stream.write_all(response.as_bytes()).await.is_err() {
             return;
         }
@@ -270,7 +320,8 @@ async fn serve_then_close(stream: TcpStream, max_responses: usize, received: Arc
     tokio::task::yield_now().await;
 }
 
-/// Sends requests from several clients on one new pool. Returns each path, and its state if the request failed.
+/// Sends requests from several clients on one new pool. Returns each path, and its state if the
+/// request failed.
 async fn send_concurrently(settings: &Settings, round: usize) -> Vec<(String, Option<SendState>)> {
     let upstream = Arc::new(Upstream::new(settings.clone()));
     pool(&upstream).assume_evidence();
@@ -280,10 +331,17 @@ async fn send_concurrently(settings: &Settings, round: usize) -> Vec<(String, Op
             let mut outcomes = Vec::new();
             for request in 0..4 {
                 let path = format!("/{round}/{client}/{request}");
-                let connection = upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap();
+                let connection = upstream
+                    .checkout(Freshness::Any, Purpose::Streamed)
+                    .await
+                    .unwrap();
                 let outcome = match connection.send(get(&path)).await {
                     Ok(response) => {
-                        assert_eq!(body_text(response).await, path, "received the response to another request");
+                        assert_eq!(
+                            body_text(response).await,
+                            path,
+                            "received the response to another request"
+                        );
                         None
                     }
                     Err(error) => Some(error.state),
@@ -293,7 +351,10 @@ async fn send_concurrently(settings: &Settings, round: usize) -> Vec<(String, Op
             outcomes
         })
     });
-    with_timeout(futures_util::future::try_join_all(clients)).await.unwrap().concat()
+    with_timeout(futures_util::future::try_join_all(clients))
+        .await
+        .unwrap()
+        .concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -304,20 +365,32 @@ async fn never_written_is_accurate_when_racing_with_close() {
     let server = tokio::spawn(async move {
         for max_responses in (1..=4).cycle() {
             let (stream, _) = listener.accept().await.unwrap();
-            tokio::spawn(serve_then_close(stream, max_responses, Arc::clone(&server_log)));
+            tokio::spawn(serve_then_close(
+                stream,
+                max_responses,
+                Arc::clone(&server_log),
+            ));
         }
     });
-    // The first close that a pool notices pauses reuse and ends the race, so each round has its own pool.
+    // The first close that a pool notices pauses reuse and ends the race, so each round has its own
+    // pool.
     let mut outcomes = Vec::new();
     for round in 0.. {
         outcomes.extend(send_concurrently(upstream.settings(), round).await);
         if round >= 75 && outcomes.iter().any(|(_, outcome)| outcome.is_some()) {
             break;
         }
-        assert!(round < 5000, "no request was sent on a connection that the server was closing");
+        assert!(
+            round < 5000,
+            "no request was sent on a connection that the server was closing"
+        );
     }
     for (path, outcome) in outcomes {
-        let times = received.lock().iter().filter(|received| **received == path).count();
+        let times = received
+            .lock()
+            .iter()
+            .filter(|received| **received == path)
+            .count();
         match outcome {
             None => assert_eq!(times, 1, "{path}"),
             Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {
@@ -329,13 +402,20 @@ async fn never_written_is_accurate_when_racing_with_close() {
     server.abort();
 }
 
-/// Forces both results of the race. The server closes after the request has been queued for the connection task, and
-/// goes on reading, so that it sees every byte that is written.
+/// Forces both results of the race. The server closes after the request has been queued for the
+/// connection task, and goes on reading, so that it sees every byte that is written.
 #[test]
 fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
     // This runtime polls for socket events after each task.
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().event_interval(1).build().unwrap();
-    for (is_noticed_first, expected) in [(true, SendState::NeverWritten), (false, SendState::ResponseLost)] {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .event_interval(1)
+        .build()
+        .unwrap();
+    for (is_noticed_first, expected) in [
+        (true, SendState::NeverWritten),
+        (false, SendState::ResponseLost),
+    ] {
         runtime.block_on(async {
             let fixture = UnixFixture::new();
             let (connection, mut peer) = fixture.connect().await;
@@ -345,12 +425,18 @@ fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
                 tokio::spawn(async {});
             }
             let mut sending = Box::pin(connection.send(post("/pay", "body")));
-            assert!((&mut sending).now_or_never().is_none(), "the request should be queued");
+            assert!(
+                (&mut sending).now_or_never().is_none(),
+                "the request should be queued"
+            );
             peer.stream.shutdown().await.unwrap();
             let error = with_timeout(sending).await.unwrap_err();
             peer.wait_closed().await;
             assert_eq!(error.state, expected);
-            assert_eq!((peer.received.is_empty(), error.request.is_some()), (is_noticed_first, is_noticed_first));
+            assert_eq!(
+                (peer.received.is_empty(), error.request.is_some()),
+                (is_noticed_first, is_noticed_first)
+            );
         });
     }
 }
@@ -361,7 +447,9 @@ async fn failed_first_write_is_never_written() {
     let (connection, mut peer) = fixture.connect().await;
     // Writes to the server now fail, although the connection looks open.
     rustix::net::shutdown(&peer.stream, rustix::net::Shutdown::Read).unwrap();
-    let error = with_timeout(connection.send(post("/pay", "body"))).await.unwrap_err();
+    let error = with_timeout(connection.send(post("/pay", "body")))
+        .await
+        .unwrap_err();
     assert_eq!(error.state, SendState::NeverWritten);
     assert_eq!(peer.read_more().await, 0);
 }
@@ -371,17 +459,34 @@ async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
     let (socket, server) = UnixStream::pair().unwrap();
     socket.writable().await.unwrap();
     let filled: usize = std::iter::from_fn(|| socket.try_write(&[0; 4096]).ok()).sum();
-    let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default()).await.unwrap();
-    let checkout = Box::new(Http1Checkout::new(connection, &pool(&UnixFixture::new().upstream), false));
+    let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default())
+        .await
+        .unwrap();
+    let checkout = Box::new(Http1Checkout::new(
+        connection,
+        &pool(&UnixFixture::new().upstream),
+        false,
+    ));
     let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
-    assert!((&mut sending).now_or_never().is_none(), "the request should be queued");
+    assert!(
+        (&mut sending).now_or_never().is_none(),
+        "the request should be queued"
+    );
     poll_event_loop().await;
     let mut peer = Peer::new(server);
-    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await;
+    peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        .await;
     let error = with_timeout(sending).await.unwrap_err();
-    assert_eq!(error.to_string(), "request never written: the upstream responded before the request was sent");
+    assert_eq!(
+        error.to_string(),
+        "request never written: the upstream responded before the request was sent"
+    );
     peer.wait_closed().await;
-    assert_eq!(peer.received.len(), filled, "the request must not be written after the error");
+    assert_eq!(
+        peer.received.len(),
+        filled,
+        "the request must not be written after the error"
+    );
 }
 
 #[tokio::test]
@@ -390,7 +495,11 @@ async fn request_without_room_for_a_framing_header_is_never_written() {
     let (connection, mut peer) = fixture.connect().await;
     let mut request = post("/pay", "body");
     let mut names = (0..).map(|index| header::HeaderName::try_from(format!("x-{index}")).unwrap());
-    while request.headers_mut().try_insert(names.next().unwrap(), header::HeaderValue::from(1)).is_ok() {}
+    while request
+        .headers_mut()
+        .try_insert(names.next().unwrap(), header::HeaderValue::from(1))
+        .is_ok()
+    {}
     let error = connection.send(request).await.unwrap_err();
     assert_eq!(error.to_string(), "request never written: too many headers");
     assert_eq!(peer.read_more().await, 0);

@@ -1,4 +1,5 @@
-//! Checks that parsing a configuration and rendering its diagnostics never panics or leaks environment values.
+//! Checks that parsing a configuration and rendering its diagnostics never panics or leaks
+//! environment values.
 #![no_main]
 
 use std::path::Path;
@@ -15,14 +16,20 @@ fuzz_target!(|text: &str| {
     match config::parse(text, "fuzz.toml", Path::new("/nonexistent"), &env) {
         Ok(loaded) => {
             assert!(loaded.settings.needs_restart(&loaded.settings).is_empty());
-            let _ = (config::render(&loaded.warnings, true), format!("{:?}", loaded.settings));
+            let _ = (
+                config::render(&loaded.warnings, true),
+                format!("{:?}", loaded.settings),
+            );
         }
         Err(diagnostics) => {
             assert!(!diagnostics.0.is_empty());
             let shown = config::render(&diagnostics.0, false);
             let _ = config::to_json(&diagnostics.0);
             // Environment variables may hold secrets, which must not appear in diagnostics.
-            assert!(text.contains("hunter2") || !shown.contains("hunter2"), "{shown}");
+            assert!(
+                text.contains("hunter2") || !shown.contains("hunter2"),
+                "{shown}"
+            );
         }
     }
 });

@@ -1,4 +1,5 @@
-//! Checks that a probe's verdict is conclusive only if its response proves it, according to another JSON parser.
+//! Checks that a probe's verdict is conclusive only if its response proves it, according to another
+//! JSON parser.
 //!
 //! The input is an HTTP/1.1 response. Each route in [`CONFIG`] interprets it.
 #![no_main]
@@ -38,22 +39,43 @@ const ATTEMPT: f64 = 1000.0;
 const NOW: f64 = 1100.0;
 
 static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
-    config::parse(CONFIG, "fuzz.toml", Path::new("/nonexistent"), &|_| None).expect("valid configuration").settings
+    config::parse(CONFIG, "fuzz.toml", Path::new("/nonexistent"), &|_| None)
+        .expect("valid configuration")
+        .settings
 });
 
 fuzz_target!(|data: &[u8]| {
-    let Some((status, headers, body)) = parse(data) else { return };
+    let Some((status, headers, body)) = parse(data) else {
+        return;
+    };
     for route in &SETTINGS.routes.routes {
         let plan = route.policy.probe().expect("a probe");
         let verdict_for = |body| {
-            let response = ProbeResponse { status, headers: &headers, body, received_at: millis(NOW) };
+            let response = ProbeResponse {
+                status,
+                headers: &headers,
+                body,
+                received_at: millis(NOW),
+            };
             plan.verdict(millis(ATTEMPT), &|_| Some(STAMP.to_owned()), &response)
         };
-        let _ = plan.search.as_ref().expect("a search").describe_closest(body, &|_| Some(STAMP.to_owned()));
-        let Ok(verdict) = verdict_for(Some(body)) else { continue };
+        let _ = plan
+            .search
+            .as_ref()
+            .expect("a search")
+            .describe_closest(body, &|_| Some(STAMP.to_owned()));
+        let Ok(verdict) = verdict_for(Some(body)) else {
+            continue;
+        };
         assert_eq!(status, StatusCode::OK);
-        let (_, truncated) = body.trim_ascii_end().split_last().expect("a verdict needs a body");
-        assert!(verdict_for(Some(truncated)).is_err() && verdict_for(None).is_err(), "an incomplete body is trusted");
+        let (_, truncated) = body
+            .trim_ascii_end()
+            .split_last()
+            .expect("a verdict needs a body");
+        assert!(
+            verdict_for(Some(truncated)).is_err() && verdict_for(None).is_err(),
+            "an incomplete body is trusted"
+        );
         // `Value` refuses some valid JSON, such as very large numbers.
         if let Ok(document) = serde_json::from_slice(body) {
             check(plan, verdict, &headers, &document);
@@ -68,24 +90,48 @@ fn check(plan: &ProbePlan, verdict: Verdict<'_>, headers: &HeaderMap, document: 
         None => std::slice::from_ref(document),
     };
     let is_timed = search.timestamp.is_some();
-    assert!(!is_timed || headers.contains_key("date"), "times are compared without the upstream's clock");
-    let is_match = |element: &Value| element["ref"] == STAMP && number(&element["amount"]) == Some(10.0);
-    let is_old = |element: &Value| is_timed && time(&element["at"]).is_some_and(|at| at <= ATTEMPT - 5.0);
+    assert!(
+        !is_timed || headers.contains_key("date"),
+        "times are compared without the upstream's clock"
+    );
+    let is_match =
+        |element: &Value| element["ref"] == STAMP && number(&element["amount"]) == Some(10.0);
+    let is_old =
+        |element: &Value| is_timed && time(&element["at"]).is_some_and(|at| at <= ATTEMPT - 5.0);
     match verdict {
         Verdict::Executed(element) => {
-            let element: Value = serde_json::from_str(element.expect("an element").get()).expect("valid JSON");
-            assert!(elements.contains(&element) && is_match(&element), "another operation is replayed");
-            assert!(!is_timed || time(&element["at"]).is_some_and(|at| (ATTEMPT..=NOW + 5.0).contains(&at)));
+            let element: Value =
+                serde_json::from_str(element.expect("an element").get()).expect("valid JSON");
+            assert!(
+                elements.contains(&element) && is_match(&element),
+                "another operation is replayed"
+            );
+            assert!(
+                !is_timed
+                    || time(&element["at"]).is_some_and(|at| (ATTEMPT..=NOW + 5.0).contains(&at))
+            );
         }
         Verdict::NotExecuted => {
-            assert!(elements.iter().all(|element| !is_match(element) || is_old(element)), "the operation is listed");
+            assert!(
+                elements
+                    .iter()
+                    .all(|element| !is_match(element) || is_old(element)),
+                "the operation is listed"
+            );
             let total = match (&search.results, &search.total) {
                 (None, _) => return assert!(is_old(document), "the object may be the operation's"),
                 (Some(_), None) => Some(0.0),
                 (Some(_), Some(total)) if total.reads_body() => number(&document["total"]),
-                (Some(_), Some(_)) => headers["total"].to_str().ok().and_then(|total| total.parse().ok()),
+                (Some(_), Some(_)) => headers["total"]
+                    .to_str()
+                    .ok()
+                    .and_then(|total| total.parse().ok()),
             };
-            assert_eq!(total, Some(elements.len() as f64), "the list may have another page");
+            assert_eq!(
+                total,
+                Some(elements.len() as f64),
+                "the list may have another page"
+            );
         }
     }
 }
@@ -95,7 +141,13 @@ fn number(value: &Value) -> Option<f64> {
 }
 
 fn time(value: &Value) -> Option<f64> {
-    number(value).or_else(|| Some(OffsetDateTime::parse(value.as_str()?, &Rfc3339).ok()?.unix_timestamp() as f64))
+    number(value).or_else(|| {
+        Some(
+            OffsetDateTime::parse(value.as_str()?, &Rfc3339)
+                .ok()?
+                .unix_timestamp() as f64,
+        )
+    })
 }
 
 fn millis(seconds: f64) -> WallMillis {
@@ -105,10 +157,18 @@ fn millis(seconds: f64) -> WallMillis {
 fn parse(data: &[u8]) -> Option<(StatusCode, HeaderMap, &[u8])> {
     let mut buffer = [httparse::EMPTY_HEADER; 16];
     let mut response = httparse::Response::new(&mut buffer);
-    let httparse::Status::Complete(head) = response.parse(data).ok()? else { return None };
-    let headers = response
-        .headers
-        .iter()
-        .map(|header| Some((HeaderName::try_from(header.name).ok()?, HeaderValue::from_bytes(header.value).ok()?)));
-    Some((StatusCode::from_u16(response.code?).ok()?, headers.collect::<Option<_>>()?, &data[head..]))
+    let httparse::Status::Complete(head) = response.parse(data).ok()? else {
+        return None;
+    };
+    let headers = response.headers.iter().map(|header| {
+        Some((
+            HeaderName::try_from(header.name).ok()?,
+            HeaderValue::from_bytes(header.value).ok()?,
+        ))
+    });
+    Some((
+        StatusCode::from_u16(response.code?).ok()?,
+        headers.collect::<Option<_>>()?,
+        &data[head..],
+    ))
 }

@@ -1,4 +1,5 @@
-//! Checks that record decoding never panics, and that every decoded record encodes back to the same bytes.
+//! Checks that record decoding never panics, and that every decoded record encodes back to the same
+//! bytes.
 #![no_main]
 
 use bytes::Bytes;
@@ -16,9 +17,16 @@ fuzz_target!(|data: &[u8]| {
     }
     if let Ok(record) = codec::decode(&ID, &bytes) {
         assert!(offset.is_ok());
-        assert_eq!(codec::encode(&ID, &record), data, "two encodings of one record");
+        assert_eq!(
+            codec::encode(&ID, &record),
+            data,
+            "two encodings of one record"
+        );
         let mut other = ID;
         other.0[0] ^= 1;
-        assert!(codec::decode(&other, &bytes).is_err(), "the record decoded under a different ID");
+        assert!(
+            codec::decode(&other, &bytes).is_err(),
+            "the record decoded under a different ID"
+        );
     }
 });

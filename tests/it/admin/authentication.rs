@@ -12,7 +12,11 @@ fn health_endpoints_need_no_token() {
     let proxy = Proxy::builder(&upstream).start();
     for path in ["/livez", "/readyz"] {
         assert_eq!(proxy.admin_get(path).status, 200, "{path}");
-        assert_eq!(Req::new("HEAD", path).send(proxy.admin()).status, 200, "{path}");
+        assert_eq!(
+            Req::new("HEAD", path).send(proxy.admin()).status,
+            200,
+            "{path}"
+        );
         let rejected = Req::new("POST", path).send(proxy.admin());
         assert_eq!(rejected.status, 405);
         assert!(rejected.has_header("allow"));
@@ -30,12 +34,19 @@ fn other_endpoints_require_the_token() {
             Req::new("POST", path).auth(""),
             Req::new("POST", path).header("Authorization", &format!("Basic {ADMIN_TOKEN}")),
             Req::new("POST", path).auth(&ADMIN_TOKEN[1..]),
-            Req::new("POST", path).auth(ADMIN_TOKEN).header("Authorization", "Bearer x"),
+            Req::new("POST", path)
+                .auth(ADMIN_TOKEN)
+                .header("Authorization", "Bearer x"),
             Req::new("POST", &format!("{path}?token={ADMIN_TOKEN}")),
         ] {
             let response = request.send(proxy.admin());
             assert_eq!(response.status, 401, "{path}: {response:?}");
-            assert!(response.header("www-authenticate").unwrap().starts_with("Bearer"));
+            assert!(
+                response
+                    .header("www-authenticate")
+                    .unwrap()
+                    .starts_with("Bearer")
+            );
         }
     }
     assert!(proxy.is_running());
@@ -43,17 +54,25 @@ fn other_endpoints_require_the_token() {
     let response = Req::get("/nothing").auth(ADMIN_TOKEN).send(proxy.admin());
     assert_eq!(response.status, 404);
     let response = Req::get("/drain").auth(ADMIN_TOKEN).send(proxy.admin());
-    assert_eq!((response.status, response.header("allow")), (405, Some("POST")));
+    assert_eq!(
+        (response.status, response.header("allow")),
+        (405, Some("POST"))
+    );
 }
 
 #[test]
 fn other_endpoints_are_forbidden_if_no_token_is_configured() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).set("admin", "token = \"\"").set("admin", "token_file = \"\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .set("admin", "token = \"\"")
+        .set("admin", "token_file = \"\"")
+        .start();
     assert_eq!(proxy.admin_get("/livez").status, 200);
-    for request in
-        [Req::new("POST", "/drain"), Req::new("POST", "/drain").auth(""), Req::new("POST", "/drain").auth("x")]
-    {
+    for request in [
+        Req::new("POST", "/drain"),
+        Req::new("POST", "/drain").auth(""),
+        Req::new("POST", "/drain").auth("x"),
+    ] {
         assert_eq!(request.send(proxy.admin()).status, 403);
     }
     assert!(proxy.is_running());
@@ -64,7 +83,9 @@ fn token_is_checked_before_the_body_size() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let path = format!("/records/{}/release", "0".repeat(64));
-    let response = Req::new("POST", &path).body("x".repeat(128 << 10)).send(proxy.admin());
+    let response = Req::new("POST", &path)
+        .body("x".repeat(128 << 10))
+        .send(proxy.admin());
     assert_eq!(response.status, 401);
     assert_eq!(response.header("cache-control"), Some("no-store"));
     assert_eq!(response.header("x-content-type-options"), Some("nosniff"));
@@ -76,9 +97,26 @@ fn token_can_be_read_from_a_file() {
     let builder = Proxy::builder(&upstream);
     let secret = builder.dir().join("admin.token");
     std::fs::write(&secret, "from-a-file\n").unwrap();
-    let proxy = builder.set("admin", &format!("token = \"${{file:{}}}\"", secret.display())).start();
-    assert_eq!(Req::get("/nothing").auth("from-a-file").send(proxy.admin()).status, 404);
-    assert_eq!(Req::get("/nothing").auth("other").send(proxy.admin()).status, 401);
+    let proxy = builder
+        .set(
+            "admin",
+            &format!("token = \"${{file:{}}}\"", secret.display()),
+        )
+        .start();
+    assert_eq!(
+        Req::get("/nothing")
+            .auth("from-a-file")
+            .send(proxy.admin())
+            .status,
+        404
+    );
+    assert_eq!(
+        Req::get("/nothing")
+            .auth("other")
+            .send(proxy.admin())
+            .status,
+        401
+    );
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! The console's files and the endpoints behind it. `tests/compat/console.rs` tests it in a browser.
+//! The console's files and the endpoints behind it. `tests/compat/console.rs` tests it in a
+//! browser.
 
 use serde_json::json;
 
@@ -14,7 +15,10 @@ fn page_needs_no_token_and_has_a_strict_policy() {
     let page = proxy.admin_get("/ui/");
     let policy = page.header("Content-Security-Policy").unwrap();
     assert_eq!(page.status, 200);
-    assert!(policy.starts_with("default-src 'none'") && policy.contains("frame-ancestors 'none'"), "{policy}");
+    assert!(
+        policy.starts_with("default-src 'none'") && policy.contains("frame-ancestors 'none'"),
+        "{policy}"
+    );
     assert!(!policy.contains("unsafe"), "{policy}");
     for path in ["/", "/ui"] {
         assert_eq!(proxy.admin_get(path).header("Location"), Some("ui/"));
@@ -35,7 +39,10 @@ fn only_same_origin_browser_requests_are_accepted() {
         ("https://admin.test:9180", Some("same-site"), 403),
         ("null", None, 403),
     ] {
-        let mut request = Req::get("/overview").host("admin.test:9180").auth(ADMIN_TOKEN).header("Origin", origin);
+        let mut request = Req::get("/overview")
+            .host("admin.test:9180")
+            .auth(ADMIN_TOKEN)
+            .header("Origin", origin);
         if let Some(site) = site {
             request = request.header("Sec-Fetch-Site", site);
         }
@@ -49,13 +56,20 @@ fn overview_counts_protected_requests() {
     let proxy = Proxy::builder(&upstream).start();
     for _ in 0..4 {
         proxy.send(&Req::pay("a"));
-        proxy.send(&Req::pay("a").body("changed")).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&Req::pay("a").body("changed"))
+            .expect(422, "key-reused", "mismatch");
     }
     proxy.send(&Req::get("/unprotected"));
     upstream.set_script(Script::on_request(|exchange| exchange.close()));
-    proxy.send(&Req::pay("b")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("b"))
+        .expect(502, "outcome-unknown", "unknown");
 
-    let overview = Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin()).json();
+    let overview = Req::get("/overview")
+        .auth(ADMIN_TOKEN)
+        .send(proxy.admin())
+        .json();
     assert_eq!(overview["ready"], true);
     assert_eq!(
         overview["routes"],
@@ -66,11 +80,18 @@ fn overview_counts_protected_requests() {
 #[test]
 fn overview_has_the_store_without_credentials_and_each_route() {
     let address = format!("127.0.0.1:{}/2", refused_port());
-    let config = Proxy::builder(&Upstream::payments()).store(&format!("redis://user:secret@{address}"));
-    let proxy = config.defaults("mode = 'shadow'").route("name = 'a'\npath = '/a'\nhost = 'b'\nmode = 'off'").start();
+    let config =
+        Proxy::builder(&Upstream::payments()).store(&format!("redis://user:secret@{address}"));
+    let proxy = config
+        .defaults("mode = 'shadow'")
+        .route("name = 'a'\npath = '/a'\nhost = 'b'\nmode = 'off'")
+        .start();
     let methods = ["POST", "PATCH"];
     assert_eq!(
-        Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin()).json()["configuration"],
+        Req::get("/overview")
+            .auth(ADMIN_TOKEN)
+            .send(proxy.admin())
+            .json()["configuration"],
         json!({
             "store": { "kind": "redis", "address": address, "namespace": "oncegate" },
             "routes": [

@@ -8,7 +8,8 @@ use crate::support::{
     upstream::{Script, Upstream, refused_port},
 };
 
-const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
+const PAY: &str =
+    "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
 
 #[test]
 fn each_request_is_counted_once_by_outcome() {
@@ -16,26 +17,59 @@ fn each_request_is_counted_once_by_outcome() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     let before = Scrape::fetch(&proxy);
     before.expect("pay", &[]);
-    assert_eq!(before.get("oncegate_requests_total{route=\"pay\",mode=\"enforce\",outcome=\"replayed\"}"), 0.0);
+    assert_eq!(
+        before.get("oncegate_requests_total{route=\"pay\",mode=\"enforce\",outcome=\"replayed\"}"),
+        0.0
+    );
 
     let pay = |key: &str| Req::pay(key);
     proxy.send(&pay("k1")).expect(201, "", "executed");
     for _ in 0..3 {
         proxy.send(&pay("k1")).expect(201, "", "replayed");
     }
-    proxy.send(&pay("k1").body("another")).expect(422, "key-reused", "mismatch");
-    proxy.send(&pay("k2").without("Idempotency-Key")).expect(400, "key-missing", "not-executed");
-    proxy.send(&pay("k3").header("Idempotency-Key", "k4")).expect(400, "key-invalid", "not-executed");
+    proxy
+        .send(&pay("k1").body("another"))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&pay("k2").without("Idempotency-Key"))
+        .expect(400, "key-missing", "not-executed");
+    proxy
+        .send(&pay("k3").header("Idempotency-Key", "k4"))
+        .expect(400, "key-invalid", "not-executed");
     assert_eq!(proxy.send(&Req::get("/pay/1")).status, 201);
 
     let after = Scrape::fetch(&proxy);
-    after.expect("pay", &[("executed", 1), ("replayed", 3), ("mismatch", 1), ("key_missing", 1), ("invalid", 1)]);
+    after.expect(
+        "pay",
+        &[
+            ("executed", 1),
+            ("replayed", 3),
+            ("mismatch", 1),
+            ("key_missing", 1),
+            ("invalid", 1),
+        ],
+    );
     after.expect("_defaults", &[("passthrough", 1)]);
-    assert_eq!(after.get("oncegate_duplicates_prevented_total{route=\"pay\"}"), 3.0);
-    assert_eq!(after.get("oncegate_overhead_seconds_count{route=\"pay\",outcome=\"replayed\"}"), 3.0);
-    assert_eq!(after.get("oncegate_upstream_duration_seconds_count{route=\"pay\",code_class=\"2xx\"}"), 1.0);
-    assert_eq!(after.get("oncegate_store_operation_seconds_count{op=\"complete\",backend=\"memory\"}"), 1.0);
-    assert_eq!(after.get("oncegate_executions_in_flight{route=\"pay\"}"), 0.0);
+    assert_eq!(
+        after.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
+        3.0
+    );
+    assert_eq!(
+        after.get("oncegate_overhead_seconds_count{route=\"pay\",outcome=\"replayed\"}"),
+        3.0
+    );
+    assert_eq!(
+        after.get("oncegate_upstream_duration_seconds_count{route=\"pay\",code_class=\"2xx\"}"),
+        1.0
+    );
+    assert_eq!(
+        after.get("oncegate_store_operation_seconds_count{op=\"complete\",backend=\"memory\"}"),
+        1.0
+    );
+    assert_eq!(
+        after.get("oncegate_executions_in_flight{route=\"pay\"}"),
+        0.0
+    );
     assert_eq!(after.get("oncegate_store_up{backend=\"memory\"}"), 1.0);
     assert_eq!(after.get("oncegate_connections_limit"), 10_000.0);
 }
@@ -50,7 +84,8 @@ fn overhead_excludes_upstream_time() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let scrape = Scrape::fetch(&proxy);
     let overhead = scrape.get("oncegate_overhead_seconds_sum{route=\"pay\",outcome=\"executed\"}");
-    let upstream = scrape.get("oncegate_upstream_duration_seconds_sum{route=\"pay\",code_class=\"2xx\"}");
+    let upstream =
+        scrape.get("oncegate_upstream_duration_seconds_sum{route=\"pay\",code_class=\"2xx\"}");
     assert!(upstream >= 1.0, "{upstream}");
     assert!(overhead < 1.0, "{overhead}");
 }
@@ -61,17 +96,32 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
         exchange.execute();
         exchange.reset();
     }));
-    let proxy = Proxy::builder(&upstream).route(&format!("{PAY}\nin_flight = \"wait\"")).start();
-    proxy.send(&Req::pay("lost")).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("lost")).expect(409, "outcome-unknown", "unknown");
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{PAY}\nin_flight = \"wait\""))
+        .start();
+    proxy
+        .send(&Req::pay("lost"))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("lost"))
+        .expect(409, "outcome-unknown", "unknown");
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("unknown_blocked", 1)]);
-    assert_eq!(scrape.get("oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"}"), 1.0);
-    assert_eq!(scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"headers\"}"), 1.0);
+    assert_eq!(
+        scrape.get("oncegate_unknown_outcomes_total{route=\"pay\",reason=\"response_lost\"}"),
+        1.0
+    );
+    assert_eq!(
+        scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"headers\"}"),
+        1.0
+    );
 
     let (arrived, arrival) = std::sync::mpsc::channel();
     let (resume, resumed) = std::sync::mpsc::channel();
-    let (arrived, resumed) = (std::sync::Mutex::new(arrived), std::sync::Mutex::new(resumed));
+    let (arrived, resumed) = (
+        std::sync::Mutex::new(arrived),
+        std::sync::Mutex::new(resumed),
+    );
     upstream.set_script(Script::on_request(move |exchange| {
         arrived.lock().unwrap().send(()).unwrap();
         resumed.lock().unwrap().recv().unwrap();
@@ -81,28 +131,50 @@ fn blocked_and_waiting_duplicates_are_counted_separately() {
     let first = in_background(move || Req::pay("slow").send(&address));
     arrival.recv().unwrap();
     let waiting = in_background(move || Req::pay("slow").send(&second));
-    proxy.wait_until("a duplicate waits", || Scrape::fetch(&proxy).get("oncegate_waiters{route=\"pay\"}") == 1.0);
-    assert_eq!(Scrape::fetch(&proxy).get("oncegate_executions_in_flight{route=\"pay\"}"), 1.0);
+    proxy.wait_until("a duplicate waits", || {
+        Scrape::fetch(&proxy).get("oncegate_waiters{route=\"pay\"}") == 1.0
+    });
+    assert_eq!(
+        Scrape::fetch(&proxy).get("oncegate_executions_in_flight{route=\"pay\"}"),
+        1.0
+    );
     resume.send(()).unwrap();
     first.join().unwrap().expect(201, "", "executed");
     waiting.join().unwrap().expect(201, "", "replayed");
     let scrape = Scrape::fetch(&proxy);
-    scrape.expect("pay", &[("executed", 2), ("unknown_blocked", 1), ("waited", 1)]);
-    assert_eq!(scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"), 2.0);
+    scrape.expect(
+        "pay",
+        &[("executed", 2), ("unknown_blocked", 1), ("waited", 1)],
+    );
+    assert_eq!(
+        scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
+        2.0
+    );
     assert_eq!(scrape.get("oncegate_waiters{route=\"pay\"}"), 0.0);
 }
 
 #[test]
 fn unreachable_upstream_is_counted_as_connect_failure() {
     let proxy = Proxy::builder(&Upstream::payments())
-        .set("upstream", &format!("url = \"http://127.0.0.1:{}\"", refused_port()))
+        .set(
+            "upstream",
+            &format!("url = \"http://127.0.0.1:{}\"", refused_port()),
+        )
         .start();
-    proxy.send(&Req::pay("k1")).expect(502, "upstream-unreachable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "upstream-unreachable", "not-executed");
     assert_eq!(proxy.send(&Req::get("/")).status, 502);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("_defaults", &[("unreachable", 1), ("passthrough", 1)]);
-    assert_eq!(scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"connect\"}"), 2.0);
-    assert_eq!(scrape.get("oncegate_duplicates_prevented_total{route=\"_defaults\"}"), 0.0);
+    assert_eq!(
+        scrape.get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"connect\"}"),
+        2.0
+    );
+    assert_eq!(
+        scrape.get("oncegate_duplicates_prevented_total{route=\"_defaults\"}"),
+        0.0
+    );
 }
 
 #[test]
@@ -124,10 +196,13 @@ fn truncated_stream_is_counted_unless_caused_by_the_client() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
-    let body_failures =
-        || Scrape::fetch(&proxy).get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"body\"}");
+    let body_failures = || {
+        Scrape::fetch(&proxy)
+            .get("oncegate_upstream_failures_total{upstream=\"default\",phase=\"body\"}")
+    };
     // Neither a malformed upload nor a client disconnect counts as an upstream failure.
-    let upload = "PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n";
+    let upload =
+        "PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n";
     let mut client = proxy.send_raw(upload);
     client.read_until(b"data: 1\n\n\r\n");
     client.send(b"nonsense\r\n");
@@ -137,8 +212,13 @@ fn truncated_stream_is_counted_unless_caused_by_the_client() {
     client.reset();
     upstream.wait_closed(0);
     upstream.wait_closed(1);
-    proxy.wait_until("both requests are logged", || proxy.log_count("\"request\"") == 2);
-    assert_eq!((body_failures(), proxy.log_count("was truncated")), (0.0, 0));
+    proxy.wait_until("both requests are logged", || {
+        proxy.log_count("\"request\"") == 2
+    });
+    assert_eq!(
+        (body_failures(), proxy.log_count("was truncated")),
+        (0.0, 0)
+    );
 
     assert!(!proxy.send(&Req::get("/events")).complete);
     proxy.wait_until("the first failure is counted", || body_failures() == 1.0);
@@ -148,7 +228,9 @@ fn truncated_stream_is_counted_unless_caused_by_the_client() {
     latch.open();
     client.expect_closed();
     proxy.wait_until("the second failure is counted", || body_failures() == 2.0);
-    proxy.wait_until("both failures are logged", || proxy.log_count("was truncated") == 2);
+    proxy.wait_until("both failures are logged", || {
+        proxy.log_count("was truncated") == 2
+    });
 }
 
 #[test]
@@ -158,14 +240,24 @@ fn manual_resolution_is_counted() {
         exchange.reset();
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let token = crate::support::proxy::ADMIN_TOKEN;
-    let listed = Req::get("/records?state=unknown").auth(token).send(proxy.admin()).json();
+    let listed = Req::get("/records?state=unknown")
+        .auth(token)
+        .send(proxy.admin())
+        .json();
     let record_id = listed["records"][0]["id"].as_str().unwrap().to_owned();
     let resolve = Req::post(&format!("/records/{record_id}/resolve")).auth(token);
-    let response = resolve.body("{\"executed\": false, \"reason\": \"looked it up\"}").send(proxy.admin());
+    let response = resolve
+        .body("{\"executed\": false, \"reason\": \"looked it up\"}")
+        .send(proxy.admin());
     assert_eq!(response.status, 200, "{}", response.text());
-    assert_eq!(Scrape::fetch(&proxy).get("oncegate_unknown_resolved_total{route=\"pay\",by=\"operator\"}"), 1.0);
+    assert_eq!(
+        Scrape::fetch(&proxy).get("oncegate_unknown_resolved_total{route=\"pay\",by=\"operator\"}"),
+        1.0
+    );
 }
 
 #[test]
@@ -182,7 +274,10 @@ fn reload_preserves_route_counters_and_reports_its_result() {
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("replayed", 1)]);
     scrape.expect("refund", &[]);
-    assert_eq!(scrape.get("oncegate_duplicates_prevented_total{route=\"refund\"}"), 0.0);
+    assert_eq!(
+        scrape.get("oncegate_duplicates_prevented_total{route=\"refund\"}"),
+        0.0
+    );
     assert_eq!(scrape.get("oncegate_config_last_reload_successful"), 1.0);
     let loaded = scrape.get("oncegate_config_last_reload_timestamp_seconds");
 
@@ -191,7 +286,10 @@ fn reload_preserves_route_counters_and_reports_its_result() {
     proxy.wait_event("not reloaded: the file is not valid; keeping the previous configuration");
     let scrape = Scrape::fetch(&proxy);
     assert_eq!(scrape.get("oncegate_config_last_reload_successful"), 0.0);
-    assert_eq!(scrape.get("oncegate_config_last_reload_timestamp_seconds"), loaded);
+    assert_eq!(
+        scrape.get("oncegate_config_last_reload_timestamp_seconds"),
+        loaded
+    );
 }
 
 #[test]
@@ -202,16 +300,29 @@ fn shadow_requests_are_counted_by_verdict() {
         .defaults("mode = \"shadow\"")
         .start();
     let found = |verdict: &str| {
-        Scrape::fetch(&proxy).get(&format!("oncegate_shadow_verdicts_total{{route=\"pay\",verdict=\"{verdict}\"}}"))
+        Scrape::fetch(&proxy).get(&format!(
+            "oncegate_shadow_verdicts_total{{route=\"pay\",verdict=\"{verdict}\"}}"
+        ))
     };
     assert_eq!((found("would_execute"), found("would_replay")), (0.0, 0.0));
     proxy.send(&Req::pay("k1"));
-    proxy.wait_until("the first request is counted", || found("would_execute") == 1.0);
+    proxy.wait_until("the first request is counted", || {
+        found("would_execute") == 1.0
+    });
     proxy.send(&Req::pay("k1"));
-    proxy.wait_until("the second request is counted", || found("would_replay") == 1.0);
+    proxy.wait_until("the second request is counted", || {
+        found("would_replay") == 1.0
+    });
     let scrape = Scrape::fetch(&proxy);
-    assert_eq!(scrape.get("oncegate_requests_total{route=\"pay\",mode=\"shadow\",outcome=\"passthrough\"}"), 2.0);
-    assert_eq!(scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"), 0.0);
+    assert_eq!(
+        scrape
+            .get("oncegate_requests_total{route=\"pay\",mode=\"shadow\",outcome=\"passthrough\"}"),
+        2.0
+    );
+    assert_eq!(
+        scrape.get("oncegate_duplicates_prevented_total{route=\"pay\"}"),
+        0.0
+    );
 }
 
 #[test]
@@ -220,10 +331,18 @@ fn serves_prometheus_and_openmetrics_formats() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     parallel(8, |n| proxy.send(&Req::pay(&format!("k{}", n % 2))).status);
     let response = proxy.admin_get("/metrics");
-    assert_eq!(response.header("content-type"), Some("text/plain; version=0.0.4; charset=utf-8"));
+    assert_eq!(
+        response.header("content-type"),
+        Some("text/plain; version=0.0.4; charset=utf-8")
+    );
 
-    let open = Req::get("/metrics").header("Accept", "application/openmetrics-text;version=1.0.0").send(proxy.admin());
-    assert_eq!(open.header("content-type"), Some("application/openmetrics-text; version=1.0.0; charset=utf-8"));
+    let open = Req::get("/metrics")
+        .header("Accept", "application/openmetrics-text;version=1.0.0")
+        .send(proxy.admin());
+    assert_eq!(
+        open.header("content-type"),
+        Some("application/openmetrics-text; version=1.0.0; charset=utf-8")
+    );
     assert!(open.text().ends_with("# EOF\n"));
     assert_eq!(Req::new("HEAD", "/metrics").send(proxy.admin()).status, 200);
     assert_eq!(Req::post("/metrics").send(proxy.admin()).status, 405);
@@ -235,7 +354,10 @@ fn labels_contain_no_client_data() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     for n in 0..20 {
         let canary = format!("canary{n}");
-        let request = Req::new("POST", &format!("/pay?q={canary}")).key(&canary).host(&canary).auth(&canary);
+        let request = Req::new("POST", &format!("/pay?q={canary}"))
+            .key(&canary)
+            .host(&canary)
+            .auth(&canary);
         proxy.send(&request);
         proxy.send(&Req::new(&format!("CANARY{n}"), &format!("/{canary}")).host(&canary));
     }

@@ -14,16 +14,24 @@ use crate::{
     },
 };
 
-/// Leaves one unknown record per verdict, for the keys `k0`, `k1` and so on. Returns the completed export.
+/// Leaves one unknown record per verdict, for the keys `k0`, `k1` and so on. Returns the completed
+/// export.
 fn start(verdicts: &[&str]) -> (Upstream, Proxy, Vec<Value>) {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = Proxy::builder(&upstream).defaults(r#"reference = ["key", "json:/order"]"#).start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(r#"reference = ["key", "json:/order"]"#)
+        .start();
     let mut rows = Vec::new();
     for (index, verdict) in verdicts.iter().enumerate() {
         let key = format!("k{index}");
-        proxy.send(&Req::pay(&key)).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(&key))
+            .expect(502, "outcome-unknown", "unknown");
         rows.extend(records(&proxy, &["--state", "unknown", "--search", &key]));
-        assert_eq!(std::mem::replace(&mut rows[index]["verdict"], json!(verdict)), "");
+        assert_eq!(
+            std::mem::replace(&mut rows[index]["verdict"], json!(verdict)),
+            ""
+        );
     }
     (upstream, proxy, rows)
 }
@@ -32,14 +40,34 @@ fn start(verdicts: &[&str]) -> (Upstream, Proxy, Vec<Value>) {
 fn apply(proxy: &Proxy, rows: &[Value], flags: &[&str]) -> CliOutput {
     let file = tempfile::NamedTempFile::new().unwrap();
     let lines: Vec<_> = rows.iter().map(Value::to_string).collect();
-    std::fs::write(file.path(), format!("{{\"records\": [\n{}]}}", lines.join(",\n"))).unwrap();
-    keys(proxy, &[&["resolve", "--from", file.path().to_str().unwrap(), "--reason", "in the ledger"], flags].concat())
+    std::fs::write(
+        file.path(),
+        format!("{{\"records\": [\n{}]}}", lines.join(",\n")),
+    )
+    .unwrap();
+    keys(
+        proxy,
+        &[
+            &[
+                "resolve",
+                "--from",
+                file.path().to_str().unwrap(),
+                "--reason",
+                "in the ledger",
+            ],
+            flags,
+        ]
+        .concat(),
+    )
 }
 
 #[track_caller]
 fn expect_summary(output: &CliOutput, code: i32, summary: &str) {
     assert_eq!(output.code, code, "{output:?}");
-    assert!(output.stdout.lines().last().unwrap().starts_with(summary), "{output:?}");
+    assert!(
+        output.stdout.lines().last().unwrap().starts_with(summary),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -47,19 +75,44 @@ fn file_is_previewed_applied_and_applied_again() {
     let (upstream, proxy, mut rows) = start(&["executed", "not-executed", ""]);
     rows[0]["status"] = json!(201);
     rows[0]["body"] = json!("paid");
-    expect_summary(&apply(&proxy, &rows, &["--dry-run"]), 0, "2 to resolve, 0 already applied, 1 skipped, 0 failed");
+    expect_summary(
+        &apply(&proxy, &rows, &["--dry-run"]),
+        0,
+        "2 to resolve, 0 already applied, 1 skipped, 0 failed",
+    );
     let output = apply(&proxy, &rows, &[]);
-    expect_summary(&output, 0, "2 resolved, 0 already applied, 1 skipped, 0 failed");
-    let second = format!("[2/3] line 3  {}  resolved: not executed", rows[1]["id"].as_str().unwrap());
+    expect_summary(
+        &output,
+        0,
+        "2 resolved, 0 already applied, 1 skipped, 0 failed",
+    );
+    let second = format!(
+        "[2/3] line 3  {}  resolved: not executed",
+        rows[1]["id"].as_str().unwrap()
+    );
     assert_eq!(output.stdout.lines().nth(1), Some(second.as_str()));
-    proxy.wait_until("both changes are audited", || proxy.log_count("in the ledger") == 2);
+    proxy.wait_until("both changes are audited", || {
+        proxy.log_count("in the ledger") == 2
+    });
 
     upstream.set_script(Script::pay());
     for status in ["executed", "replayed"] {
-        expect_summary(&apply(&proxy, &rows, &[]), 0, "0 resolved, 2 already applied, 1 skipped, 0 failed");
-        assert_eq!(proxy.send(&Req::pay("k0")).expect(201, "", "replayed").text(), "paid");
+        expect_summary(
+            &apply(&proxy, &rows, &[]),
+            0,
+            "0 resolved, 2 already applied, 1 skipped, 0 failed",
+        );
+        assert_eq!(
+            proxy
+                .send(&Req::pay("k0"))
+                .expect(201, "", "replayed")
+                .text(),
+            "paid"
+        );
         proxy.send(&Req::pay("k1")).expect(201, "", status);
-        proxy.send(&Req::pay("k2")).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("k2"))
+            .expect(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.executions_total(), 4);
 }
@@ -68,12 +121,46 @@ fn file_is_previewed_applied_and_applied_again() {
 fn verdict_is_not_applied_to_a_later_attempt() {
     let (upstream, proxy, rows) = start(&["not-executed"]);
     expect_summary(&apply(&proxy, &rows, &[]), 0, "1 resolved");
-    proxy.send(&Req::pay("k0")).expect(502, "outcome-unknown", "unknown");
-    expect_summary(&apply(&proxy, &rows, &[]), 1, "0 resolved, 0 already applied, 0 skipped, 1 failed");
-    let (id, attempt) = (rows[0]["id"].as_str().unwrap(), rows[0]["attempt"].as_str().unwrap());
-    expect_failure(&keys(&proxy, &["resolve", id, "--not-executed", "--attempt", attempt, "--reason", "r"]), 1, "409");
-    assert_eq!(resolve(&proxy, id, json!({ "executed": false, "attempt": "", "reason": "r" })).status, 400);
-    proxy.send(&Req::pay("k0")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k0"))
+        .expect(502, "outcome-unknown", "unknown");
+    expect_summary(
+        &apply(&proxy, &rows, &[]),
+        1,
+        "0 resolved, 0 already applied, 0 skipped, 1 failed",
+    );
+    let (id, attempt) = (
+        rows[0]["id"].as_str().unwrap(),
+        rows[0]["attempt"].as_str().unwrap(),
+    );
+    expect_failure(
+        &keys(
+            &proxy,
+            &[
+                "resolve",
+                id,
+                "--not-executed",
+                "--attempt",
+                attempt,
+                "--reason",
+                "r",
+            ],
+        ),
+        1,
+        "409",
+    );
+    assert_eq!(
+        resolve(
+            &proxy,
+            id,
+            json!({ "executed": false, "attempt": "", "reason": "r" })
+        )
+        .status,
+        400
+    );
+    proxy
+        .send(&Req::pay("k0"))
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k0"), 2);
 }
 
@@ -81,19 +168,32 @@ fn verdict_is_not_applied_to_a_later_attempt() {
 fn contradictions_fail_without_stopping_other_rows() {
     let (_upstream, proxy, mut rows) = start(&["executed", "not-executed", "executed", ""]);
     expect_summary(&apply(&proxy, &rows, &[]), 0, "3 resolved");
-    for (row, verdict) in rows.iter_mut().zip(["not-executed", "executed", "executed", "executed"]) {
+    for (row, verdict) in rows
+        .iter_mut()
+        .zip(["not-executed", "executed", "executed", "executed"])
+    {
         row["verdict"] = json!(verdict);
     }
     rows[2]["status"] = json!(201);
-    expect_summary(&apply(&proxy, &rows, &[]), 1, "1 resolved, 0 already applied, 0 skipped, 3 failed");
-    proxy.send(&Req::pay("k0")).expect(409, "response-not-stored", "executed");
+    expect_summary(
+        &apply(&proxy, &rows, &[]),
+        1,
+        "1 resolved, 0 already applied, 0 skipped, 3 failed",
+    );
+    proxy
+        .send(&Req::pay("k0"))
+        .expect(409, "response-not-stored", "executed");
 }
 
 #[test]
 fn concurrent_runs_resolve_each_record_once() {
     let (_upstream, proxy, rows) = start(&["executed", "not-executed"].repeat(3));
     let outputs = parallel(3, |_| expect_success(apply(&proxy, &rows, &[])));
-    assert_eq!(outputs.concat().matches("resolved: ").count(), 6, "{outputs:?}");
+    assert_eq!(
+        outputs.concat().matches("resolved: ").count(),
+        6,
+        "{outputs:?}"
+    );
 }
 
 #[test]
@@ -101,7 +201,10 @@ fn malformed_file_changes_nothing_and_a_rejected_token_names_the_line() {
     let (_upstream, mut proxy, rows) = start(&["not-executed", "perhaps"]);
     expect_failure(&apply(&proxy, &rows, &[]), 2, "line 3: `verdict`");
     assert_eq!(records(&proxy, &["--state", "unknown"]).len(), 2);
-    proxy.config = proxy.config.clone().set("admin", "token = \"another-token-of-the-tests\"");
+    proxy.config = proxy
+        .config
+        .clone()
+        .set("admin", "token = \"another-token-of-the-tests\"");
     proxy.config.write();
     proxy.kill_9();
     proxy.restart();
@@ -111,24 +214,50 @@ fn malformed_file_changes_nothing_and_a_rejected_token_names_the_line() {
 #[test]
 fn references_are_inert_in_spreadsheets_and_terminals() {
     let (_upstream, proxy, _) = start(&[]);
-    let values =
-        ["=1+1", "+1", "-1", "@x", " =1", "\t=1", "a;=1", "a;\"=1", "a\",=1", "a\r\n=1", "\x1b[2J\u{9b}\u{202e}"];
+    let values = [
+        "=1+1",
+        "+1",
+        "-1",
+        "@x",
+        " =1",
+        "\t=1",
+        "a;=1",
+        "a;\"=1",
+        "a\",=1",
+        "a\r\n=1",
+        "\x1b[2J\u{9b}\u{202e}",
+    ];
     let mut shown = String::new();
     for (index, value) in values.iter().enumerate() {
         let request = Req::pay(&format!("k{index}")).header("X-Request-Id", "=A()");
-        let problem = proxy.send(&request.body(json!({ "order": value }).to_string())).json();
-        shown += &expect_success(keys(&proxy, &["show", problem["record_id"].as_str().unwrap()]));
+        let problem = proxy
+            .send(&request.body(json!({ "order": value }).to_string()))
+            .json();
+        shown += &expect_success(keys(
+            &proxy,
+            &["show", problem["record_id"].as_str().unwrap()],
+        ));
     }
-    let [text, json, table] =
-        ["text", "json", "csv"].map(|format| expect_success(keys(&proxy, &["list", "--format", format])));
+    let [text, json, table] = ["text", "json", "csv"]
+        .map(|format| expect_success(keys(&proxy, &["list", "--format", format])));
     for output in [&shown, &text, &json, &table] {
         assert!(output.contains("\u{fffd}[2J\u{fffd}\u{fffd}"), "{output:?}");
     }
-    assert_eq!([text.lines().count(), table.lines().count()], [values.len() + 1; 2]);
+    assert_eq!(
+        [text.lines().count(), table.lines().count()],
+        [values.len() + 1; 2]
+    );
     for delimiter in *b",;" {
-        let reader = csv::ReaderBuilder::new().delimiter(delimiter).flexible(true).from_reader(table.as_bytes());
+        let reader = csv::ReaderBuilder::new()
+            .delimiter(delimiter)
+            .flexible(true)
+            .from_reader(table.as_bytes());
         for row in reader.into_records().map(Result::unwrap) {
-            assert!(row.iter().all(|cell| !cell.trim().starts_with(['=', '+', '-', '@'])), "{row:?}");
+            assert!(
+                row.iter()
+                    .all(|cell| !cell.trim().starts_with(['=', '+', '-', '@'])),
+                "{row:?}"
+            );
         }
     }
 }
@@ -139,27 +268,53 @@ fn path_is_kept_until_the_record_is_completed() {
     let eight: Vec<_> = (0..8).map(|index| format!("query:q{index}")).collect();
     let proxy = Proxy::builder(&upstream)
         .route("name = 'off'\npath = '/reset/{secret}'\nkeep_path = false")
-        .route(&format!("name = 'full'\npath = '/full'\nreference = {eight:?}"))
+        .route(&format!(
+            "name = 'full'\npath = '/full'\nreference = {eight:?}"
+        ))
         .start();
-    let show = |id: &str| expect_success(keys(&proxy, &["show", id, "--format", "json"])).parse::<Value>().unwrap();
+    let show = |id: &str| {
+        expect_success(keys(&proxy, &["show", id, "--format", "json"]))
+            .parse::<Value>()
+            .unwrap()
+    };
     let lose = |target: &str| {
         let problem = proxy.send(&Req::post(target).auth("a").key(target)).json();
         show(problem["record_id"].as_str().unwrap())
     };
     let record = lose("/orders/7/capture?secret=1");
-    assert_eq!((&record["path"], record.get("references")), (&json!("/orders/7/capture"), None));
+    assert_eq!(
+        (&record["path"], record.get("references")),
+        (&json!("/orders/7/capture"), None)
+    );
     assert_eq!(lose("/reset/abc").get("path"), None);
     let full = lose("/full?q0=a&q1=a&q2=a&q3=a&q4=a&q5=a&q6=a&q7=a");
-    assert_eq!((full.get("path"), full["references"].as_object().unwrap().len()), (None, 8));
+    assert_eq!(
+        (
+            full.get("path"),
+            full["references"].as_object().unwrap().len()
+        ),
+        (None, 8)
+    );
     for format in ["text", "csv"] {
-        let listed = expect_success(keys(&proxy, &["list", "--search", "orders/7", "--format", format]));
-        assert!(listed.lines().count() == 2 && listed.contains("/orders/7/capture"), "{listed}");
+        let listed = expect_success(keys(
+            &proxy,
+            &["list", "--search", "orders/7", "--format", format],
+        ));
+        assert!(
+            listed.lines().count() == 2 && listed.contains("/orders/7/capture"),
+            "{listed}"
+        );
     }
 
     let id = record["id"].as_str().unwrap();
-    expect_success(keys(&proxy, &["resolve", id, "--executed", "--reason", "r"]));
+    expect_success(keys(
+        &proxy,
+        &["resolve", id, "--executed", "--reason", "r"],
+    ));
     upstream.set_script(Script::pay());
-    proxy.send(&Req::post("/orders/8/capture").auth("a").key("k")).expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/orders/8/capture").auth("a").key("k"))
+        .expect(201, "", "executed");
     assert_eq!(records(&proxy, &["--state", "completed"]).len(), 2);
     assert_eq!(records(&proxy, &["--search", "orders"]), [] as [Value; 0]);
 }
@@ -167,7 +322,11 @@ fn path_is_kept_until_the_record_is_completed() {
 #[test]
 fn response_is_not_attached_if_another_caller_has_the_reference() {
     let (upstream, proxy, _) = start(&[]);
-    let order = |caller: &str, key: &str, id: &str| Req::pay(key).auth(caller).body(json!({ "order": id }).to_string());
+    let order = |caller: &str, key: &str, id: &str| {
+        Req::pay(key)
+            .auth(caller)
+            .body(json!({ "order": id }).to_string())
+    };
     let requests = [
         order("victim", "k0", "A-1"),
         order("stranger", "k1", "a-1 "),
@@ -177,26 +336,55 @@ fn response_is_not_attached_if_another_caller_has_the_reference() {
     ];
     let mut rows = Vec::new();
     for (index, request) in requests.iter().enumerate() {
-        proxy.send(request).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(request)
+            .expect(502, "outcome-unknown", "unknown");
         rows.extend(records(&proxy, &["--search", &format!("k{index}")]));
         (rows[index]["verdict"], rows[index]["status"]) = (json!("executed"), json!(201));
     }
     // The other caller's record need not be unknown, or in the file.
     upstream.set_script(Script::pay());
-    proxy.send(&order("victim", "k5", "B-2")).expect(201, "", "executed");
+    proxy
+        .send(&order("victim", "k5", "B-2"))
+        .expect(201, "", "executed");
 
-    expect_summary(&apply(&proxy, &rows, &["--dry-run"]), 1, "2 to resolve, 0 already applied, 0 skipped, 3 failed");
-    expect_summary(&apply(&proxy, &rows, &[]), 1, "2 resolved, 0 already applied, 0 skipped, 3 failed");
+    expect_summary(
+        &apply(&proxy, &rows, &["--dry-run"]),
+        1,
+        "2 to resolve, 0 already applied, 0 skipped, 3 failed",
+    );
+    expect_summary(
+        &apply(&proxy, &rows, &[]),
+        1,
+        "2 resolved, 0 already applied, 0 skipped, 3 failed",
+    );
     let [victim, stranger] = [0, 1].map(|index| rows[index]["id"].as_str().unwrap());
-    let attach = |id, flags: &[&str]| keys(&proxy, &[&["resolve", id, "--executed", "--reason", "r"], flags].concat());
-    expect_failure(&attach(stranger, &["--status", "201"]), 1, "another caller has the same reference");
+    let attach = |id, flags: &[&str]| {
+        keys(
+            &proxy,
+            &[&["resolve", id, "--executed", "--reason", "r"], flags].concat(),
+        )
+    };
+    expect_failure(
+        &attach(stranger, &["--status", "201"]),
+        1,
+        "another caller has the same reference",
+    );
     for request in &requests[..3] {
-        proxy.send(request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(request)
+            .expect(409, "outcome-unknown", "unknown");
     }
 
     expect_success(attach(victim, &["--status", "201", "--force"]));
     expect_success(attach(stranger, &[]));
-    expect_summary(&apply(&proxy, &rows[2..], &["--force"]), 0, "1 resolved, 2 already applied");
+    expect_summary(
+        &apply(&proxy, &rows[2..], &["--force"]),
+        0,
+        "1 resolved, 2 already applied",
+    );
     proxy.send(&requests[0]).expect(201, "", "replayed");
-    proxy.send(&requests[1]).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&requests[1])
+        .expect(409, "response-not-stored", "executed");
 }

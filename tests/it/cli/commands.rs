@@ -29,7 +29,12 @@ fn usage_errors_exit_2() {
         assert_eq!(output.code, 2, "{args:?}: {output:?}");
         assert!(output.stdout.is_empty(), "{args:?}: {output:?}");
     }
-    for args in [&["--help"][..], &["--version"], &["run", "--help"], &["help"]] {
+    for args in [
+        &["--help"][..],
+        &["--version"],
+        &["run", "--help"],
+        &["help"],
+    ] {
         let output = run_cli(args);
         assert_eq!(output.code, 0, "{args:?}: {output:?}");
         assert!(!output.stdout.is_empty());
@@ -42,7 +47,8 @@ fn config_errors_exit_78_with_locations() {
     let file = dir.path().join("bad.toml");
     std::fs::write(
         &file,
-        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n\n[defaults]\nretension = \"24h\"\nlease = \"30x\"\n\n[server]\nlisten = 7\n",
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n\n[defaults]\nretension = \"24h\"\n\
+         lease = \"30x\"\n\n[server]\nlisten = 7\n",
     )
     .unwrap();
     for args in [
@@ -53,7 +59,8 @@ fn config_errors_exit_78_with_locations() {
         let output = run_cli_in(dir.path(), args);
         assert_eq!(output.code, 78, "{args:?}: {output:?}");
         let text = format!("{}{}", output.stdout, output.stderr);
-        // All errors are reported together, with line and column. The misspelled key gets a suggestion.
+        // All errors are reported together, with line and column. The misspelled key gets a
+        // suggestion.
         for location in ["bad.toml:5:1", "bad.toml:6:9", "bad.toml:9:10"] {
             assert!(text.contains(location), "{args:?}: {location} in {text}");
         }
@@ -68,7 +75,11 @@ fn config_errors_exit_78_with_locations() {
 #[test]
 fn check_accepts_valid_config_and_warns_about_risky_settings() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("good.toml"), "[upstream]\nurl = \"http://127.0.0.1:9000\"\n").unwrap();
+    std::fs::write(
+        dir.path().join("good.toml"),
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+    )
+    .unwrap();
     let output = run_cli_in(dir.path(), &["check", "good.toml"]);
     assert_eq!(output.code, 0, "{output:?}");
     std::fs::write(
@@ -79,20 +90,32 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
     let output = run_cli_in(dir.path(), &["check", "risky.toml"]);
     assert_eq!(output.code, 0, "{output:?}");
     assert!(output.stderr.contains("risky.toml:4:"), "{output:?}");
-    let output = run_cli_in(dir.path(), &["check", "--format", "json", "good.toml", "risky.toml"]);
+    let output = run_cli_in(
+        dir.path(),
+        &["check", "--format", "json", "good.toml", "risky.toml"],
+    );
     assert_eq!(output.code, 0, "{output:?}");
     let diagnostics: Vec<serde_json::Value> = serde_json::from_str(&output.stdout).unwrap();
-    let diagnostic =
-        diagnostics.iter().find(|diagnostic| diagnostic["line"] == 4).expect("expected a warning on line 4");
+    let diagnostic = diagnostics
+        .iter()
+        .find(|diagnostic| diagnostic["line"] == 4)
+        .expect("expected a warning on line 4");
     for member in ["file", "line", "column", "severity", "message", "hint"] {
         assert!(diagnostic.get(member).is_some(), "{member} in {diagnostic}");
     }
     assert_eq!(diagnostic["severity"], "warning");
     std::fs::write(dir.path().join("bad.toml"), "[nonsense]\n").unwrap();
-    let output = run_cli_in(dir.path(), &["check", "--format", "json", "bad.toml", "good.toml"]);
+    let output = run_cli_in(
+        dir.path(),
+        &["check", "--format", "json", "bad.toml", "good.toml"],
+    );
     assert_eq!(output.code, 78, "{output:?}");
     let diagnostics: Vec<serde_json::Value> = serde_json::from_str(&output.stdout).unwrap();
-    assert!(diagnostics.iter().any(|diagnostic| diagnostic["severity"] == "error"));
+    assert!(
+        diagnostics
+            .iter()
+            .any(|diagnostic| diagnostic["severity"] == "error")
+    );
 }
 
 #[test]
@@ -100,12 +123,25 @@ fn check_accepts_valid_config_and_warns_about_risky_settings() {
 fn otlp_endpoint_in_config_is_an_error_without_the_feature() {
     let dir = tempfile::tempdir().unwrap();
     for (endpoint, code) in [("http://127.0.0.1:4318", 78), ("", 0)] {
-        let text = format!("[telemetry]\notlp_endpoint = {endpoint:?}\n[upstream]\nurl = \"http://127.0.0.1:9000\"\n");
+        let text = format!(
+            "[telemetry]\notlp_endpoint = {endpoint:?}\n[upstream]\n\
+             url = \"http://127.0.0.1:9000\"\n"
+        );
         std::fs::write(dir.path().join("c.toml"), text).unwrap();
         let output = run_cli_in(dir.path(), &["check", "c.toml"]);
         assert_eq!(output.code, code, "{endpoint}: {output:?}");
-        let expected = ["c.toml:2:17", "without the `otlp` feature", "cargo build --release --features otlp"];
-        assert!(code == 0 || expected.iter().all(|expected| output.stderr.contains(expected)), "{output:?}");
+        let expected = [
+            "c.toml:2:17",
+            "without the `otlp` feature",
+            "cargo build --release --features otlp",
+        ];
+        assert!(
+            code == 0
+                || expected
+                    .iter()
+                    .all(|expected| output.stderr.contains(expected)),
+            "{output:?}"
+        );
     }
 }
 
@@ -113,12 +149,24 @@ fn otlp_endpoint_in_config_is_an_error_without_the_feature() {
 #[cfg(not(feature = "otlp"))]
 fn otlp_endpoint_in_environment_is_a_warning_without_the_feature() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318").start();
+    let proxy = Proxy::builder(&upstream)
+        .env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:4318")
+        .start();
     proxy.wait_log_text("built without the `otlp` feature");
     let traceparent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-    proxy.send(&Req::pay("k1").header("traceparent", traceparent)).expect(201, "", "executed");
-    assert_eq!(upstream.last_request().headers("traceparent"), [traceparent]);
-    assert!(!proxy.admin_get("/metrics").text().contains("oncegate_spans"));
+    proxy
+        .send(&Req::pay("k1").header("traceparent", traceparent))
+        .expect(201, "", "executed");
+    assert_eq!(
+        upstream.last_request().headers("traceparent"),
+        [traceparent]
+    );
+    assert!(
+        !proxy
+            .admin_get("/metrics")
+            .text()
+            .contains("oncegate_spans")
+    );
 }
 
 #[test]
@@ -127,8 +175,9 @@ fn address_in_use_exits_71() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap();
     for section in ["server", "admin"] {
-        let (code, log) =
-            Proxy::builder(&upstream).set(section, &format!("listen = \"{address}\"")).start_expecting_exit();
+        let (code, log) = Proxy::builder(&upstream)
+            .set(section, &format!("listen = \"{address}\""))
+            .start_expecting_exit();
         assert_eq!(code, 71, "{section}: {log}");
         assert!(log.contains(&address.to_string()), "{log}");
     }
@@ -139,15 +188,26 @@ fn run_without_config_file_protects_keyed_requests() {
     let upstream = Upstream::payments();
     let config = ProxyBuilder::new(&upstream.url());
     let url = upstream.url();
-    let args =
-        ["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--require", "POST /required"];
+    let args = [
+        "run",
+        "--upstream",
+        &url,
+        "--listen",
+        "127.0.0.1:0",
+        "--admin",
+        "127.0.0.1:0",
+        "--require",
+        "POST /required",
+    ];
     let mut proxy = Proxy::spawn_with(&config, &args);
     // The log warns that anonymous callers share one scope.
     proxy.wait_log_text("anonymous");
     let request = Req::post("/pay").key("k1");
     proxy.send(&request).expect(201, "", "executed");
     proxy.send(&request).expect(201, "", "replayed");
-    proxy.send(&Req::post("/required")).expect(400, "key-missing", "not-executed");
+    proxy
+        .send(&Req::post("/required"))
+        .expect(400, "key-missing", "not-executed");
     proxy.send(&Req::get("/required")).expect(201, "", "");
     // The default is the embedded store in the working directory.
     assert!(config.dir().join("oncegate.db").exists());
@@ -164,7 +224,17 @@ fn store_flag_overrides_the_default() {
     let url = upstream.url();
     let proxy = Proxy::spawn_with(
         &config,
-        &["run", "--upstream", &url, "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--store", "memory:"],
+        &[
+            "run",
+            "--upstream",
+            &url,
+            "--listen",
+            "127.0.0.1:0",
+            "--admin",
+            "127.0.0.1:0",
+            "--store",
+            "memory:",
+        ],
     );
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert!(!config.dir().join("oncegate.db").exists());
@@ -173,7 +243,8 @@ fn store_flag_overrides_the_default() {
 #[test]
 fn explain_prints_route_and_record_id_without_sending() {
     let upstream = Upstream::payments();
-    let builder = Proxy::builder(&upstream).route("name = \"create-payment\"\npath = \"/pay\"\nretention = \"7d\"");
+    let builder = Proxy::builder(&upstream)
+        .route("name = \"create-payment\"\npath = \"/pay\"\nretention = \"7d\"");
     builder.write();
     let file = builder.file();
     let file = file.to_str().unwrap();
@@ -194,7 +265,11 @@ fn explain_prints_route_and_record_id_without_sending() {
             body,
         ]);
         assert_eq!(output.code, 0, "{output:?}");
-        assert!(output.stdout.contains("create-payment"), "{}", output.stdout);
+        assert!(
+            output.stdout.contains("create-payment"),
+            "{}",
+            output.stdout
+        );
         output.stdout
     };
     assert_eq!(explain("k1", "{}"), explain("\"k1\"", "{}"));
@@ -206,23 +281,39 @@ fn explain_prints_route_and_record_id_without_sending() {
 #[test]
 fn healthcheck_exit_codes() {
     let upstream = Upstream::payments();
-    let builder = Proxy::builder(&upstream).set("store", &format!("url = \"redis://127.0.0.1:{}/0\"", refused_port()));
+    let builder = Proxy::builder(&upstream).set(
+        "store",
+        &format!("url = \"redis://127.0.0.1:{}/0\"", refused_port()),
+    );
     let proxy = builder.skip_ready_wait().start();
     let admin = proxy.admin_address();
     assert_eq!(run_cli(&["healthcheck", "--admin", &admin]).code, 0);
-    assert_eq!(run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code, 1);
+    assert_eq!(
+        run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code,
+        1
+    );
     let closed_port = format!("127.0.0.1:{}", refused_port());
     assert_eq!(run_cli(&["healthcheck", "--admin", &closed_port]).code, 69);
     let ready = Proxy::builder(&upstream).start();
     let admin = ready.admin_address();
-    assert_eq!(run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code, 0);
+    assert_eq!(
+        run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code,
+        0
+    );
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(
         dir.path().join("c.toml"),
         format!("[upstream]\nurl = \"http://127.0.0.1:1\"\n[admin]\nlisten = \"{admin}\"\n"),
     )
     .unwrap();
-    assert_eq!(run_cli_in(dir.path(), &["healthcheck", "--config", "c.toml", "--ready"]).code, 0);
+    assert_eq!(
+        run_cli_in(
+            dir.path(),
+            &["healthcheck", "--config", "c.toml", "--ready"]
+        )
+        .code,
+        0
+    );
 }
 
 #[test]
@@ -239,7 +330,9 @@ fn schema_completions_and_man_pages_are_printed() {
     let schema = run_cli(&["schema"]);
     assert_eq!(schema.code, 0);
     let schema: serde_json::Value = serde_json::from_str(&schema.stdout).unwrap();
-    for section in ["server", "upstream", "store", "defaults", "route", "admin", "limits", "log"] {
+    for section in [
+        "server", "upstream", "store", "defaults", "route", "admin", "limits", "log",
+    ] {
         assert!(schema["properties"].get(section).is_some(), "{section}");
     }
     for shell in ["bash", "zsh", "fish"] {
@@ -257,15 +350,29 @@ fn config_path_is_read_from_environment() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).set("server", "listen = \"nonsense\"");
     builder.write();
-    let output = Command::new(binary()).arg("run").env("ONCEGATE_CONFIG", builder.file()).output().unwrap();
+    let output = Command::new(binary())
+        .arg("run")
+        .env("ONCEGATE_CONFIG", builder.file())
+        .output()
+        .unwrap();
     assert_eq!(output.status.code(), Some(78));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("oncegate.toml:2:"), "{output:?}");
+    assert!(
+        String::from_utf8_lossy(&output.stderr).contains("oncegate.toml:2:"),
+        "{output:?}"
+    );
 }
 
 /// Runs `oncegate` with the given stdout and returns its exit code and stderr.
 fn run_with_stdout(stdout: impl Into<Stdio>, args: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(binary()).args(args).stdout(stdout).output().unwrap();
-    (output.status.code(), String::from_utf8(output.stderr).unwrap())
+    let output = Command::new(binary())
+        .args(args)
+        .stdout(stdout)
+        .output()
+        .unwrap();
+    (
+        output.status.code(),
+        String::from_utf8(output.stderr).unwrap(),
+    )
 }
 
 #[test]
@@ -288,7 +395,10 @@ fn stdout_write_errors_fail_except_broken_pipe() {
         let full = OpenOptions::new().write(true).open("/dev/full").unwrap();
         let (code, stderr) = run_with_stdout(full, args);
         assert_eq!(code, Some(1), "{args:?}: {stderr}");
-        assert!(stderr.contains("cannot write to standard output: No space left"), "{args:?}: {stderr}");
+        assert!(
+            stderr.contains("cannot write to standard output: No space left"),
+            "{args:?}: {stderr}"
+        );
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let (code, stderr) = run_with_stdout(writer, args);
@@ -301,6 +411,9 @@ fn stdout_write_errors_fail_except_broken_pipe() {
 fn admin_address_needs_a_port() {
     for command in ["healthcheck", "drain"] {
         let output = run_cli(&[command, "--admin", "localhost"]);
-        assert!(output.code == 2 && output.stderr.contains("expected HOST:PORT"), "{output:?}");
+        assert!(
+            output.code == 2 && output.stderr.contains("expected HOST:PORT"),
+            "{output:?}"
+        );
     }
 }

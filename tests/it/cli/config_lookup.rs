@@ -29,14 +29,22 @@ fn run_check_doctor_and_keys_use_the_file_in_the_working_directory() {
     let config = config.set("admin", &format!("listen = \"{}\"", proxy.admin().tcp()));
     fs::write(&file, config.toml()).unwrap();
     let keys = run_cli_in(config.dir(), &["keys", "list", "--state", "completed"]);
-    assert_eq!((keys.code, keys.stdout.matches("completed").count()), (0, 1), "{keys:?}");
+    assert_eq!(
+        (keys.code, keys.stdout.matches("completed").count()),
+        (0, 1),
+        "{keys:?}"
+    );
 }
 
 #[test]
 fn named_file_overrides_the_file_in_the_working_directory() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("oncegate.toml"), "not TOML").unwrap();
-    fs::write(dir.path().join("other.toml"), "[upstream]\nurl = \"http://127.0.0.1:9000\"\n").unwrap();
+    fs::write(
+        dir.path().join("other.toml"),
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+    )
+    .unwrap();
     assert_eq!(run_cli_in(dir.path(), &["check"]).code, 78);
     assert_eq!(run_cli_in(dir.path(), &["check", "other.toml"]).code, 0);
 }
@@ -45,15 +53,26 @@ fn named_file_overrides_the_file_in_the_working_directory() {
 fn check_accepts_the_config_option() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("oncegate.toml"), "not TOML").unwrap();
-    fs::write(dir.path().join("other.toml"), "[upstream]\nurl = \"http://127.0.0.1:9000\"\n").unwrap();
+    fs::write(
+        dir.path().join("other.toml"),
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+    )
+    .unwrap();
     for option in ["--config", "-c"] {
         let output = run_cli_in(dir.path(), &["check", option, "other.toml"]);
         assert_eq!(output.code, 0, "{output:?}");
         assert!(output.stdout.starts_with("other.toml: valid"), "{output:?}");
     }
-    let both = run_cli_in(dir.path(), &["check", "--config", "other.toml", "oncegate.toml"]);
+    let both = run_cli_in(
+        dir.path(),
+        &["check", "--config", "other.toml", "oncegate.toml"],
+    );
     assert_eq!(both.code, 78, "{both:?}");
-    assert!(both.stdout.contains("other.toml: valid") && both.stdout.contains("oncegate.toml: not valid"), "{both:?}");
+    assert!(
+        both.stdout.contains("other.toml: valid")
+            && both.stdout.contains("oncegate.toml: not valid"),
+        "{both:?}"
+    );
 }
 
 #[test]
@@ -75,11 +94,20 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
         .env("ONCEGATE_HASH_KEY", "");
     fs::write(config.file(), ROUTES).unwrap();
     let url = upstream.url();
-    let args = [&FREE_PORTS[..], &["--upstream", &url, "--require", "POST /other"]].concat();
+    let args = [
+        &FREE_PORTS[..],
+        &["--upstream", &url, "--require", "POST /other"],
+    ]
+    .concat();
     let refused = run_cli_in(config.dir(), &args);
-    assert!(refused.code == 78 && refused.stderr.contains("a file that has routes"), "{refused:?}");
+    assert!(
+        refused.code == 78 && refused.stderr.contains("a file that has routes"),
+        "{refused:?}"
+    );
     let proxy = Proxy::spawn_with(&config, &FREE_PORTS);
-    proxy.send(&Req::post("/pay").auth("a")).expect(400, "key-missing", "not-executed");
+    proxy
+        .send(&Req::post("/pay").auth("a"))
+        .expect(400, "key-missing", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
@@ -89,16 +117,24 @@ fn variables_and_flags_combine_with_a_file_of_routes() {
 #[test]
 fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
     let upstream = Upstream::payments();
-    let (url, config) = (upstream.url(), Proxy::builder(&upstream).env("ONCEGATE_STORE", "memory:"));
+    let (url, config) = (
+        upstream.url(),
+        Proxy::builder(&upstream).env("ONCEGATE_STORE", "memory:"),
+    );
     let status = |config, flags: &[&str]| {
-        Proxy::spawn_with(config, &[&FREE_PORTS[..], flags].concat()).send(&Req::post("/a").key("k1")).status
+        Proxy::spawn_with(config, &[&FREE_PORTS[..], flags].concat())
+            .send(&Req::post("/a").key("k1"))
+            .status
     };
     let with_variable = config.clone().env("ONCEGATE_UPSTREAM", &url);
     assert_eq!(status(&with_variable, &[]), 400);
     assert_eq!(status(&config, &["--upstream", &url]), 201);
     fs::write(config.file(), ROUTES).unwrap();
     assert_eq!(status(&config, &["--upstream", &url]), 400);
-    assert_eq!(status(&config, &["--upstream", &url, "--config", "oncegate.toml"]), 400);
+    assert_eq!(
+        status(&config, &["--upstream", &url, "--config", "oncegate.toml"]),
+        400
+    );
     let with_named_file = config.clone().env("ONCEGATE_CONFIG", "oncegate.toml");
     assert_eq!(status(&with_named_file, &["--upstream", &url]), 400);
     assert_eq!(upstream.executions("k1"), 1);
@@ -107,7 +143,9 @@ fn only_the_upstream_flag_without_a_file_shares_anonymous_keys() {
 #[test]
 fn upstream_flag_keeps_the_store_and_scope_of_the_file_in_the_working_directory() {
     let upstream = Upstream::payments();
-    let config = Proxy::builder(&upstream).store("file:records.db").defaults("scope = ['header:X-Merchant']");
+    let config = Proxy::builder(&upstream)
+        .store("file:records.db")
+        .defaults("scope = ['header:X-Merchant']");
     let pay = |merchant| Req::pay("k1").header("X-Merchant", merchant);
     config.start().send(&pay("a")).expect(201, "", "executed");
     let proxy = Proxy::spawn_with(&config, &["run", "--upstream", &upstream.url()]);
@@ -119,12 +157,24 @@ fn upstream_flag_keeps_the_store_and_scope_of_the_file_in_the_working_directory(
 #[test]
 fn run_check_and_doctor_report_overridden_values_and_unknown_variables() {
     let upstream = Upstream::payments();
-    let variables = [("ONCEGATE_STORE", "memory:"), ("ONCEGATE_ADMIN_TOKEN", "new-S3"), ("ONCEGATE_LISTN", "S3")];
+    let variables = [
+        ("ONCEGATE_STORE", "memory:"),
+        ("ONCEGATE_ADMIN_TOKEN", "new-S3"),
+        ("ONCEGATE_LISTN", "S3"),
+    ];
     let config = Proxy::builder(&upstream).store("redis://:old-S3@127.0.0.1:1");
-    let proxy = variables.iter().fold(config, |config, (name, value)| config.env(name, value)).start();
+    let proxy = variables
+        .iter()
+        .fold(config, |config, (name, value)| config.env(name, value))
+        .start();
     proxy.wait_event("ready");
-    let outputs = ["check", "doctor"].map(|command| run_cli_with_env(proxy.config.dir(), &[command], &variables));
-    for text in outputs.map(|output| output.stdout + &output.stderr).into_iter().chain([proxy.log_text()]) {
+    let outputs = ["check", "doctor"]
+        .map(|command| run_cli_with_env(proxy.config.dir(), &[command], &variables));
+    for text in outputs
+        .map(|output| output.stdout + &output.stderr)
+        .into_iter()
+        .chain([proxy.log_text()])
+    {
         for expected in [
             "`store.url` is overridden by ONCEGATE_STORE",
             "`admin.token` is overridden by ONCEGATE_ADMIN_TOKEN",
@@ -140,7 +190,11 @@ fn run_needs_an_explicit_store_in_kubernetes() {
     let upstream = Upstream::payments();
     let (url, config) = (upstream.url(), Proxy::builder(&upstream));
     fs::write(config.file(), ROUTES).unwrap();
-    let pod = [("KUBERNETES_SERVICE_HOST", "10.0.0.1"), ("ONCEGATE_UPSTREAM", &url), ("ONCEGATE_STORE", "")];
+    let pod = [
+        ("KUBERNETES_SERVICE_HOST", "10.0.0.1"),
+        ("ONCEGATE_UPSTREAM", &url),
+        ("ONCEGATE_STORE", ""),
+    ];
     for (flags, variable) in [
         (&[][..], ("ONCEGATE_STORES", "redis://a")),
         (&[], ("ONCEGATE_DEFAULTS", "container")),
@@ -148,25 +202,53 @@ fn run_needs_an_explicit_store_in_kubernetes() {
     ] {
         let args = [&FREE_PORTS[..], flags].concat();
         let output = run_cli_with_env(config.dir(), &args, &[&pod[..], &[variable]].concat());
-        assert!(output.code == 78 && output.stderr.contains("`store.url` must be set"), "{output:?}");
+        assert!(
+            output.code == 78 && output.stderr.contains("`store.url` must be set"),
+            "{output:?}"
+        );
     }
     assert_eq!(run_cli_with_env(config.dir(), &["check"], &pod).code, 0);
-    let config = pod.iter().fold(config, |config, (name, value)| config.env(name, value));
-    Proxy::spawn_with(&config.env("ONCEGATE_STORE", "file:oncegate.db"), &FREE_PORTS).wait_ready();
+    let config = pod
+        .iter()
+        .fold(config, |config, (name, value)| config.env(name, value));
+    Proxy::spawn_with(
+        &config.env("ONCEGATE_STORE", "file:oncegate.db"),
+        &FREE_PORTS,
+    )
+    .wait_ready();
 }
 
 #[test]
 fn run_needs_an_explicit_store_in_the_image() {
     let upstream = Upstream::payments();
-    let config = Proxy::builder(&upstream).env("ONCEGATE_DEFAULTS", "container").env("ONCEGATE_ADMIN_TOKEN", "t");
+    let config = Proxy::builder(&upstream)
+        .env("ONCEGATE_DEFAULTS", "container")
+        .env("ONCEGATE_ADMIN_TOKEN", "t");
     for (variable, advice) in [
-        (("ONCEGATE_STORE", ""), "-v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db"),
-        (("ONCEGATE_STORE_URL", "redis://a"), "did you mean ONCEGATE_STORE?"),
+        (
+            ("ONCEGATE_STORE", ""),
+            "-v oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db",
+        ),
+        (
+            ("ONCEGATE_STORE_URL", "redis://a"),
+            "did you mean ONCEGATE_STORE?",
+        ),
     ] {
-        let output = run_cli_with_env(config.dir(), &FREE_PORTS, &[("ONCEGATE_DEFAULTS", "container"), variable]);
-        assert!(output.code == 78 && output.stderr.contains(advice), "{output:?}");
+        let output = run_cli_with_env(
+            config.dir(),
+            &FREE_PORTS,
+            &[("ONCEGATE_DEFAULTS", "container"), variable],
+        );
+        assert!(
+            output.code == 78 && output.stderr.contains(advice),
+            "{output:?}"
+        );
     }
-    Proxy::spawn_with(&config.env("ONCEGATE_STORE", "file:oncegate.db"), &FREE_PORTS).wait_ready();
+    Proxy::spawn_with(
+        &config.env("ONCEGATE_STORE", "file:oncegate.db"),
+        &FREE_PORTS,
+    )
+    .wait_ready();
 }
 
 #[test]
@@ -174,7 +256,11 @@ fn reload_needs_an_explicit_store_in_kubernetes() {
     let upstream = Upstream::payments();
     let builder = Proxy::builder(&upstream).env("KUBERNETES_SERVICE_HOST", "10.0.0.1");
     let proxy = builder.start();
-    fs::write(builder.file(), builder.toml().replace("url = \"memory:\"", "")).unwrap();
+    fs::write(
+        builder.file(),
+        builder.toml().replace("url = \"memory:\"", ""),
+    )
+    .unwrap();
     proxy.sighup();
     proxy.wait_log_text("not reloaded: `store.url` must be set");
 }
@@ -182,15 +268,30 @@ fn reload_needs_an_explicit_store_in_kubernetes() {
 #[test]
 fn admin_commands_need_only_the_admin_section() {
     let proxy = Proxy::builder(&Upstream::payments()).start();
-    let config = proxy.config.clone().set("admin", &format!("listen = \"{}\"", proxy.admin_address()));
+    let config = proxy
+        .config
+        .clone()
+        .set("admin", &format!("listen = \"{}\"", proxy.admin_address()));
     for text in [
-        config.clone().store("${UNSET}").defaults("retension = 1").toml(),
+        config
+            .clone()
+            .store("${UNSET}")
+            .defaults("retension = 1")
+            .toml(),
         config.clone().set("admin", "lisen = 1").toml(),
         config.toml() + "[[route]\nname = ",
     ] {
         fs::write(config.file(), &text).unwrap();
-        for command in [&["keys", "list"][..], &["report"], &["token"], &["healthcheck"]] {
-            let output = run_cli_in(config.dir(), &[command, &["--config", "oncegate.toml"]].concat());
+        for command in [
+            &["keys", "list"][..],
+            &["report"],
+            &["token"],
+            &["healthcheck"],
+        ] {
+            let output = run_cli_in(
+                config.dir(),
+                &[command, &["--config", "oncegate.toml"]].concat(),
+            );
             assert_eq!(output.code, 0, "{command:?} {text}: {output:?}");
         }
     }

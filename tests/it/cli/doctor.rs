@@ -10,7 +10,8 @@ use crate::support::{
 #[test]
 fn exits_69_if_unreachable_and_78_if_config_is_invalid() {
     let upstream = Upstream::payments();
-    let config = Proxy::builder(&upstream).store(&format!("redis://127.0.0.1:{}/0", refused_port()));
+    let config =
+        Proxy::builder(&upstream).store(&format!("redis://127.0.0.1:{}/0", refused_port()));
     config.write();
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 69, "{rows:?}");
@@ -40,18 +41,32 @@ fn embedded_store_is_checked_while_in_use() {
     for check in ["store file", "store disk", "store sync"] {
         assert_ne!(check_status(&rows, check), "fail", "{}", row(&rows, check));
     }
-    assert!(row(&rows, "store file").contains("in use by an instance"), "{}", row(&rows, "store file"));
+    assert!(
+        row(&rows, "store file").contains("in use by an instance"),
+        "{}",
+        row(&rows, "store file")
+    );
     // The temporary file was removed, and the proxy can still use the store.
-    let names: Vec<_> =
-        std::fs::read_dir(proxy.config.dir()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
-    assert!(!names.iter().any(|name| name.to_string_lossy().contains("doctor")), "{names:?}");
+    let names: Vec<_> = std::fs::read_dir(proxy.config.dir())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name())
+        .collect();
+    assert!(
+        !names
+            .iter()
+            .any(|name| name.to_string_lossy().contains("doctor")),
+        "{names:?}"
+    );
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 
     let config = Proxy::builder(&upstream).store("file:nowhere/records.db");
     config.write();
     let (code, rows) = doctor(&config.file());
     assert_eq!(code, 1, "{rows:?}");
-    assert!(row(&rows, "store directory").contains("create it"), "{rows:?}");
+    assert!(
+        row(&rows, "store directory").contains("create it"),
+        "{rows:?}"
+    );
 }
 
 #[test]
@@ -59,7 +74,10 @@ fn unknown_store_format_fails_doctor_and_startup() {
     let upstream = Upstream::payments();
     let config = Proxy::builder(&upstream).store("file:oncegate.db");
     config.write();
-    let (file, contents) = (config.dir().join("oncegate.db"), "another format".repeat(20));
+    let (file, contents) = (
+        config.dir().join("oncegate.db"),
+        "another format".repeat(20),
+    );
     std::fs::write(&file, &contents).unwrap();
     let message = "not a valid oncegate store";
 
@@ -72,5 +90,8 @@ fn unknown_store_format_fails_doctor_and_startup() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), contents);
 
     std::fs::remove_file(file).unwrap();
-    config.start().send(&Req::pay("k1")).expect(201, "", "executed");
+    config
+        .start()
+        .send(&Req::pay("k1"))
+        .expect(201, "", "executed");
 }

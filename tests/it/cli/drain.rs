@@ -19,13 +19,22 @@ fn drain_lets_running_requests_finish() {
     let admin = proxy.admin_address();
 
     let output = run_cli(&["drain", "--admin", &admin, "--token", "wrong"]);
-    assert!(output.code == 69 && output.stderr.contains("401"), "{output:?}");
+    assert!(
+        output.code == 69 && output.stderr.contains("401"),
+        "{output:?}"
+    );
     let closed_port = format!("127.0.0.1:{}", refused_port());
-    assert_eq!(run_cli(&["drain", "--admin", &closed_port, "--token", ADMIN_TOKEN]).code, 69);
+    assert_eq!(
+        run_cli(&["drain", "--admin", &closed_port, "--token", ADMIN_TOKEN]).code,
+        69
+    );
 
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
-    assert_eq!(run_cli(&["drain", "--admin", &admin, "--token", ADMIN_TOKEN]).code, 0);
+    assert_eq!(
+        run_cli(&["drain", "--admin", &admin, "--token", ADMIN_TOKEN]).code,
+        0
+    );
     wait_listener_closed(&proxy);
     latch.open();
     running.response().expect(201, "", "executed");
@@ -35,12 +44,28 @@ fn drain_lets_running_requests_finish() {
 
 #[test]
 fn drain_works_if_the_file_is_not_toml() {
-    let proxy = Proxy::builder(&Upstream::payments()).set("server", "shutdown_delay = \"60s\"").start();
-    let admin = format!("[admin]\nlisten = '{}'\ntoken = '${{UNSET}}'\n", proxy.admin_address());
+    let proxy = Proxy::builder(&Upstream::payments())
+        .set("server", "shutdown_delay = \"60s\"")
+        .start();
+    let admin = format!(
+        "[admin]\nlisten = '{}'\ntoken = '${{UNSET}}'\n",
+        proxy.admin_address()
+    );
     for garbage in [&b"not TOML"[..], b"\xff\xfe", b"[[route]\nname = 'a"] {
-        fs::write(proxy.config.file(), [garbage, b"\n", admin.as_bytes()].concat()).unwrap();
-        let output = run_cli_with_env(proxy.config.dir(), &["drain"], &[("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)]);
-        assert!(output.code == 0 && output.stderr.contains("invalid TOML"), "{output:?}");
+        fs::write(
+            proxy.config.file(),
+            [garbage, b"\n", admin.as_bytes()].concat(),
+        )
+        .unwrap();
+        let output = run_cli_with_env(
+            proxy.config.dir(),
+            &["drain"],
+            &[("ONCEGATE_ADMIN_TOKEN", ADMIN_TOKEN)],
+        );
+        assert!(
+            output.code == 0 && output.stderr.contains("invalid TOML"),
+            "{output:?}"
+        );
     }
     assert_eq!(proxy.admin_get("/readyz").status, 503);
 }

@@ -7,10 +7,22 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
     let dir = tempfile::tempdir().unwrap();
     let printed = run_cli_in(dir.path(), &["init"]);
     assert_eq!(printed.code, 0, "{printed:?}");
-    let sections: Vec<_> = printed.stdout.lines().filter(|line| line.starts_with('[')).collect();
-    assert_eq!(sections, ["[upstream]", "[defaults]"], "other sections have addresses and paths");
+    let sections: Vec<_> = printed
+        .stdout
+        .lines()
+        .filter(|line| line.starts_with('['))
+        .collect();
+    assert_eq!(
+        sections,
+        ["[upstream]", "[defaults]"],
+        "other sections have addresses and paths"
+    );
     assert!(printed.stdout.contains("\nin_flight = \"wait\"\n"));
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "no file should be written without --out");
+    assert_eq!(
+        std::fs::read_dir(dir.path()).unwrap().count(),
+        0,
+        "no file should be written without --out"
+    );
 
     let written = run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]);
     assert_eq!(written.code, 0, "{written:?}");
@@ -31,8 +43,19 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
 #[test]
 fn starter_config_stores_the_key_as_a_reference() {
     let dir = tempfile::tempdir().unwrap();
-    assert_eq!(run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]).code, 0);
-    let request = ["explain", "POST", "/pay", "-H", "Authorization: a", "-H", "Idempotency-Key: order-1"];
+    assert_eq!(
+        run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]).code,
+        0
+    );
+    let request = [
+        "explain",
+        "POST",
+        "/pay",
+        "-H",
+        "Authorization: a",
+        "-H",
+        "Idempotency-Key: order-1",
+    ];
     let output = run_cli_in(dir.path(), &request);
     assert!(output.stdout.contains("key = order-1"), "{output:?}");
 }

@@ -12,36 +12,78 @@ use crate::{
 };
 
 const CALLER: &str = "Authorization: Bearer a";
-const SOURCES: [&str; 5] = ["header:x-once", "query:requestId", "json:/id", "form:token", "request-hash"];
+const SOURCES: [&str; 5] = [
+    "header:x-once",
+    "query:requestId",
+    "json:/id",
+    "form:token",
+    "request-hash",
+];
 
 fn builder(upstream: &Upstream) -> ProxyBuilder {
-    let route = format!("name = 'pay'\npath = '/pay'\nkey = {{ sources = {SOURCES:?}, window = '1h' }}");
+    let route =
+        format!("name = 'pay'\npath = '/pay'\nkey = {{ sources = {SOURCES:?}, window = '1h' }}");
     let builder = Proxy::builder(upstream).route(&route);
     builder.write();
     builder
 }
 
 fn run(config: &ProxyBuilder, args: &[&str]) -> String {
-    expect_success(run_cli(&[args, &["--config", config.file().to_str().unwrap()]].concat()))
+    expect_success(run_cli(
+        &[args, &["--config", config.file().to_str().unwrap()]].concat(),
+    ))
 }
 
 #[test]
 fn explain_and_keys_find_the_record_of_each_source() {
     let upstream = Upstream::payments();
     for (target, body, description) in [
-        ("/pay?requestId=s3cret,+1", "{}", "yes: query:requestId carries a key of 9 bytes"),
+        (
+            "/pay?requestId=s3cret,+1",
+            "{}",
+            "yes: query:requestId carries a key of 9 bytes",
+        ),
         ("/pay", r#"{"id":"s3cret, 1"}"#, "yes: json:/id carries"),
         ("/pay", "token=s3cret,+1", "yes: form:token carries"),
         ("/pay", "{}", "yes: by request-hash"),
     ] {
         let proxy = builder(&upstream).start();
-        proxy.send(&Req::new("POST", target).auth("a").body(body)).expect(201, "", "executed");
+        proxy
+            .send(&Req::new("POST", target).auth("a").body(body))
+            .expect(201, "", "executed");
         let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
-        let text = run(&proxy.config, &["explain", "POST", target, "-H", CALLER, "-H", "Host: api.test", "-d", body]);
-        assert!(text.contains(description) && text.contains(&id) && !text.contains("s3cret"), "{text}");
+        let text = run(
+            &proxy.config,
+            &[
+                "explain",
+                "POST",
+                target,
+                "-H",
+                CALLER,
+                "-H",
+                "Host: api.test",
+                "-d",
+                body,
+            ],
+        );
+        assert!(
+            text.contains(description) && text.contains(&id) && !text.contains("s3cret"),
+            "{text}"
+        );
         if description.contains("carries") {
             let admin = proxy.admin_address();
-            let args = ["keys", "show", "--key", "s3cret, 1", "--caller", CALLER, "--route", "pay", "--admin", &admin];
+            let args = [
+                "keys",
+                "show",
+                "--key",
+                "s3cret, 1",
+                "--caller",
+                CALLER,
+                "--route",
+                "pay",
+                "--admin",
+                &admin,
+            ];
             assert!(run(&proxy.config, &args).contains(&id));
         }
     }
@@ -51,7 +93,10 @@ fn explain_and_keys_find_the_record_of_each_source() {
 fn explain_reports_unreadable_bodies() {
     let config = builder(&Upstream::payments()).defaults("max_request_body = '4B'");
     config.write();
-    for (body, expected) in [("{", "rejected: 400 key-invalid"), ("{    ", "rejected: 413 request-too-large")] {
+    for (body, expected) in [
+        ("{", "rejected: 400 key-invalid"),
+        ("{    ", "rejected: 413 request-too-large"),
+    ] {
         let text = run(&config, &["explain", "POST", "/pay", "-d", body]);
         assert!(text.contains(expected), "{text}");
     }
@@ -63,17 +108,35 @@ fn openapi_describes_each_source() {
     let file = config.dir().join("api.yaml");
     let head = "openapi: 3.0.3\ninfo: {title: t, version: '1'}\npaths:\n  /pay:\n    post:\n";
     let responses = "      responses:\n        '201':\n          description: paid\n";
-    for parameters in ["", "      parameters: []\n", "      parameters:\n        - {name: X-Once, in: header}\n"] {
+    for parameters in [
+        "",
+        "      parameters: []\n",
+        "      parameters:\n        - {name: X-Once, in: header}\n",
+    ] {
         std::fs::write(&file, format!("{head}{responses}{parameters}")).unwrap();
-        let document: Value = serde_saphyr::from_str(&run(&config, &["openapi", file.to_str().unwrap()])).unwrap();
+        let document: Value =
+            serde_saphyr::from_str(&run(&config, &["openapi", file.to_str().unwrap()])).unwrap();
         let operation = &document["paths"]["/pay"]["post"];
         let declared = operation["parameters"].as_array().unwrap().iter();
-        let names: Vec<Value> = declared.map(|parameter| json!([parameter["in"], parameter["name"]])).collect();
-        assert_eq!(names, [json!(["header", "X-Once"]), json!(["query", "requestId"])]);
+        let names: Vec<Value> = declared
+            .map(|parameter| json!([parameter["in"], parameter["name"]]))
+            .collect();
+        assert_eq!(
+            names,
+            [json!(["header", "X-Once"]), json!(["query", "requestId"])]
+        );
         assert_eq!(operation["x-idempotency-key"]["sources"], json!(SOURCES));
-        let text = operation["x-idempotency-key"]["description"].as_str().unwrap();
-        assert!(text.contains("the JSON member `/id` or the form field `token`"), "{text}");
-        assert!(text.contains("1 hour after it ends, even if the repeat is intentional"), "{text}");
+        let text = operation["x-idempotency-key"]["description"]
+            .as_str()
+            .unwrap();
+        assert!(
+            text.contains("the JSON member `/id` or the form field `token`"),
+            "{text}"
+        );
+        assert!(
+            text.contains("1 hour after it ends, even if the repeat is intentional"),
+            "{text}"
+        );
     }
 }
 
@@ -87,10 +150,24 @@ fn check_refuses_request_hash_in_the_defaults_and_warns_about_updates() {
     };
     let builder = || ProxyBuilder::new("http://127.0.0.1:9000");
     let (code, text) = check(builder().defaults(HASH).route("name = 'r'\npath = '/r'"));
-    assert!(code == 78 && text.matches("`request-hash` is not allowed in `[defaults]`").count() == 1, "{text}");
-    for (methods, warning) in [("", Some("PATCH")), ("methods = ['PUT']", Some("PUT")), ("methods = ['POST']", None)] {
-        let (code, text) = check(builder().route(&format!("name = 'r'\npath = '/r'\n{HASH}\n{methods}")));
-        let method = text.split_once("`request-hash` covers ").and_then(|(_, rest)| rest.split(',').next());
+    assert!(
+        code == 78
+            && text
+                .matches("`request-hash` is not allowed in `[defaults]`")
+                .count()
+                == 1,
+        "{text}"
+    );
+    for (methods, warning) in [
+        ("", Some("PATCH")),
+        ("methods = ['PUT']", Some("PUT")),
+        ("methods = ['POST']", None),
+    ] {
+        let (code, text) =
+            check(builder().route(&format!("name = 'r'\npath = '/r'\n{HASH}\n{methods}")));
+        let method = text
+            .split_once("`request-hash` covers ")
+            .and_then(|(_, rest)| rest.split(',').next());
         assert_eq!((code, method), (0, warning), "{text}");
     }
 }

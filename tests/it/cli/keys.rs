@@ -4,7 +4,9 @@ use serde_json::{Value, json};
 
 use crate::{
     all_stores::encryption::{KEY, OTHER, with_keys},
-    all_stores::keys_command::{execute_and_disconnect, expect_failure, expect_success, keys, records},
+    all_stores::keys_command::{
+        execute_and_disconnect, expect_failure, expect_success, keys, records,
+    },
     support::{
         client::Req,
         proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
@@ -19,7 +21,9 @@ fn key_lookup_works_after_encryption_key_rotation() {
     let with = |keys: &[&str]| with_keys(builder.clone(), &format!("{keys:?}"));
     drop(with(&[KEY]).start());
     let proxy = with(&[OTHER]).start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let (file, address) = (proxy.config.file(), proxy.admin_address());
     let config = ["--config", file.to_str().unwrap()];
     let connection_args = [&config[..], &["--admin", &address, "--token", ADMIN_TOKEN]].concat();
@@ -30,18 +34,41 @@ fn key_lookup_works_after_encryption_key_rotation() {
         &[
             &["explain"],
             &config[..],
-            &["POST", "/pay", "-H", "Authorization: Bearer a", "-H", "Idempotency-Key: k1", "-H", "Host: api.test"],
+            &[
+                "POST",
+                "/pay",
+                "-H",
+                "Authorization: Bearer a",
+                "-H",
+                "Idempotency-Key: k1",
+                "-H",
+                "Host: api.test",
+            ],
         ]
         .concat(),
     ));
     assert!(explained.contains(&record_id), "{explained}");
-    let shown = expect_success(run_cli(&[&["keys", "show"], &connection_args[..], &key_args].concat()));
+    let shown = expect_success(run_cli(
+        &[&["keys", "show"], &connection_args[..], &key_args].concat(),
+    ));
     assert!(shown.contains(&record_id), "{shown}");
-    let resolve_args = ["keys", "resolve", "--not-executed", "--reason", "no trace of it"];
-    let resolved = expect_success(run_cli(&[&resolve_args[..], &connection_args, &key_args].concat()));
+    let resolve_args = [
+        "keys",
+        "resolve",
+        "--not-executed",
+        "--reason",
+        "no trace of it",
+    ];
+    let resolved = expect_success(run_cli(
+        &[&resolve_args[..], &connection_args, &key_args].concat(),
+    ));
     assert_eq!(resolved, format!("{record_id}  unknown -> free\n"));
     // If no candidate ID exists, the command reports 404 for one of them.
-    expect_failure(&run_cli(&[&["keys", "show"], &connection_args[..], &key_args].concat()), 1, "404");
+    expect_failure(
+        &run_cli(&[&["keys", "show"], &connection_args[..], &key_args].concat()),
+        1,
+        "404",
+    );
 }
 
 #[test]
@@ -49,29 +76,78 @@ fn record_is_found_by_key_and_caller() {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = Proxy::builder(&upstream)
         .set("admin", "listen = \"127.0.0.1:0\"")
-        .route("name = \"partners\"\npath = \"/partners/{*rest}\"\nscope = [\"header:X-Partner-Key\"]")
+        .route(
+            "name = \"partners\"\npath = \"/partners/{*rest}\"\nscope = [\"header:X-Partner-Key\"]",
+        )
         .start();
-    proxy.send(&Req::pay("k 1")).expect(502, "outcome-unknown", "unknown");
-    let partner = Req::post("/partners/x").header("X-Partner-Key", "p").header("Authorization", "Bearer a").key("k1");
-    proxy.send(&partner).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k 1"))
+        .expect(502, "outcome-unknown", "unknown");
+    let partner = Req::post("/partners/x")
+        .header("X-Partner-Key", "p")
+        .header("Authorization", "Bearer a")
+        .key("k1");
+    proxy
+        .send(&partner)
+        .expect(502, "outcome-unknown", "unknown");
     let (file, address) = (proxy.config.file(), proxy.admin_address());
     let connection_args = ["--config", file.to_str().unwrap(), "--admin", &address];
-    let show = |args: &[&str]| run_cli(&[&["keys", "show", "--format", "json"], &connection_args[..], args].concat());
-    let route_of = |output| serde_json::from_str::<Value>(&expect_success(output)).unwrap()["route"].clone();
+    let show = |args: &[&str]| {
+        run_cli(
+            &[
+                &["keys", "show", "--format", "json"],
+                &connection_args[..],
+                args,
+            ]
+            .concat(),
+        )
+    };
+    let route_of =
+        |output| serde_json::from_str::<Value>(&expect_success(output)).unwrap()["route"].clone();
 
     let pay = show(&["--key", "\"k 1\"", "--caller", "Authorization: Bearer a"]);
     assert_eq!(route_of(pay), json!("_defaults"));
     let partner = show(&["--key", "k1", "--caller", "X-Partner-Key: p"]);
     assert_eq!(route_of(partner), json!("partners"));
     // These headers identify a different caller on each route.
-    let both = ["--key", "k1", "--caller", "X-Partner-Key: p", "--caller", "authorization: Bearer a"];
+    let both = [
+        "--key",
+        "k1",
+        "--caller",
+        "X-Partner-Key: p",
+        "--caller",
+        "authorization: Bearer a",
+    ];
     expect_failure(&show(&both), 2, "--route");
-    assert_eq!(route_of(show(&[&both[..], &["--route", "partners"]].concat())), json!("partners"));
-    expect_failure(&show(&[&both[..], &["--route", "_defaults"]].concat()), 1, "404");
-    expect_failure(&show(&[&both[..], &["--route", "nothing"]].concat()), 2, "no such route");
-    expect_failure(&show(&["--key", "k1", "--caller", "X-Other: p"]), 2, "cannot identify the caller");
-    expect_failure(&show(&["--key", "k1", "--caller", "secret-without-a-name"]), 2, "number 1");
-    expect_failure(&show(&["--key", "k,1", "--caller", "Authorization: Bearer a"]), 2, "--key");
+    assert_eq!(
+        route_of(show(&[&both[..], &["--route", "partners"]].concat())),
+        json!("partners")
+    );
+    expect_failure(
+        &show(&[&both[..], &["--route", "_defaults"]].concat()),
+        1,
+        "404",
+    );
+    expect_failure(
+        &show(&[&both[..], &["--route", "nothing"]].concat()),
+        2,
+        "no such route",
+    );
+    expect_failure(
+        &show(&["--key", "k1", "--caller", "X-Other: p"]),
+        2,
+        "cannot identify the caller",
+    );
+    expect_failure(
+        &show(&["--key", "k1", "--caller", "secret-without-a-name"]),
+        2,
+        "number 1",
+    );
+    expect_failure(
+        &show(&["--key", "k,1", "--caller", "Authorization: Bearer a"]),
+        2,
+        "--key",
+    );
     let explained = run_cli(&[
         "explain",
         "--config",
@@ -85,17 +161,30 @@ fn record_is_found_by_key_and_caller() {
     ]);
     let record_id = expect_success(explained)
         .lines()
-        .find_map(|line| line.strip_prefix("record ID ").map(|record_id| record_id.trim().to_owned()))
+        .find_map(|line| {
+            line.strip_prefix("record ID ")
+                .map(|record_id| record_id.trim().to_owned())
+        })
         .unwrap();
     let done = run_cli(
         &[
             &["keys", "release"],
             &connection_args[..],
-            &["--key", "\"k 1\"", "--caller", "Authorization: Bearer a", "--reason", "r"],
+            &[
+                "--key",
+                "\"k 1\"",
+                "--caller",
+                "Authorization: Bearer a",
+                "--reason",
+                "r",
+            ],
         ]
         .concat(),
     );
-    assert_eq!(expect_success(done), format!("{record_id}  unknown -> free\n"));
+    assert_eq!(
+        expect_success(done),
+        format!("{record_id}  unknown -> free\n")
+    );
 }
 
 #[test]
@@ -104,17 +193,43 @@ fn admin_address_and_token_are_read_from_the_config() {
     // The port is assigned at startup, so write it to the file afterwards.
     let proxy = Proxy::builder(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.config.clone().set("admin", &format!("listen = {:?}", proxy.admin_address())).write();
+    proxy
+        .config
+        .clone()
+        .set("admin", &format!("listen = {:?}", proxy.admin_address()))
+        .write();
     let file = proxy.config.file();
     let file = file.to_str().unwrap();
-    assert_eq!(expect_success(run_cli(&["keys", "list", "--config", file])).lines().count(), 2);
+    assert_eq!(
+        expect_success(run_cli(&["keys", "list", "--config", file]))
+            .lines()
+            .count(),
+        2
+    );
     // An empty token, a disabled listener and an invalid file each produce an error.
-    proxy.config.clone().set("admin", "token = \"\"").set("admin", "token_file = \"\"").write();
-    expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "admin.token");
-    proxy.config.clone().set("admin", "listen = \"off\"").write();
+    proxy
+        .config
+        .clone()
+        .set("admin", "token = \"\"")
+        .set("admin", "token_file = \"\"")
+        .write();
+    expect_failure(
+        &run_cli(&["keys", "list", "--config", file]),
+        69,
+        "admin.token",
+    );
+    proxy
+        .config
+        .clone()
+        .set("admin", "listen = \"off\"")
+        .write();
     expect_failure(&run_cli(&["keys", "list", "--config", file]), 69, "off");
     proxy.config.clone().set("admin", "listen = 1").write();
-    expect_failure(&run_cli(&["keys", "list", "--config", file]), 78, "oncegate.toml");
+    expect_failure(
+        &run_cli(&["keys", "list", "--config", file]),
+        78,
+        "oncegate.toml",
+    );
     proxy.config.write();
 }
 
@@ -124,16 +239,46 @@ fn authentication_and_connection_errors_are_reported() {
     let proxy = Proxy::builder(&upstream).start();
     let address = proxy.admin_address();
     let record_id = "0".repeat(64);
-    expect_failure(&run_cli(&["keys", "list", "--admin", &address, "--token", "wrong"]), 69, "401");
+    expect_failure(
+        &run_cli(&["keys", "list", "--admin", &address, "--token", "wrong"]),
+        69,
+        "401",
+    );
     // The exit code is the same as for a configuration without a token.
-    expect_failure(&run_cli(&["keys", "list", "--admin", &address]), 69, "ONCEGATE_ADMIN_TOKEN");
+    expect_failure(
+        &run_cli(&["keys", "list", "--admin", &address]),
+        69,
+        "ONCEGATE_ADMIN_TOKEN",
+    );
     let free = format!("127.0.0.1:{}", refused_port());
-    expect_failure(&run_cli(&["keys", "show", &record_id, "--admin", &free, "--token", "t"]), 69, "cannot connect");
+    expect_failure(
+        &run_cli(&["keys", "show", &record_id, "--admin", &free, "--token", "t"]),
+        69,
+        "cannot connect",
+    );
     // This address is an HTTP server, but not oncegate.
     let other = upstream.address().to_string();
-    expect_failure(&run_cli(&["keys", "list", "--admin", &other, "--token", "t"]), 1, "is this the oncegate admin API");
-    let tokenless = Proxy::builder(&upstream).set("admin", "token = \"\"").set("admin", "token_file = \"\"").start();
-    expect_failure(&run_cli(&["keys", "list", "--admin", &tokenless.admin_address(), "--token", "t"]), 69, "403");
+    expect_failure(
+        &run_cli(&["keys", "list", "--admin", &other, "--token", "t"]),
+        1,
+        "is this the oncegate admin API",
+    );
+    let tokenless = Proxy::builder(&upstream)
+        .set("admin", "token = \"\"")
+        .set("admin", "token_file = \"\"")
+        .start();
+    expect_failure(
+        &run_cli(&[
+            "keys",
+            "list",
+            "--admin",
+            &tokenless.admin_address(),
+            "--token",
+            "t",
+        ]),
+        69,
+        "403",
+    );
 }
 
 #[test]
@@ -145,19 +290,71 @@ fn invalid_arguments_are_usage_errors() {
         &["keys"][..],
         &["keys", "forget", record_id],
         &["keys", "show"],
-        &["keys", "show", "abc", "--admin", "127.0.0.1:1", "--token", "t"],
+        &[
+            "keys",
+            "show",
+            "abc",
+            "--admin",
+            "127.0.0.1:1",
+            "--token",
+            "t",
+        ],
         &["keys", "show", record_id, "--key", "k"],
         &["keys", "show", record_id, "--caller", "A: b"],
         &["keys", "list", "--state", "expired"],
         &["keys", "list", "--format", "yaml"],
         &["keys", "resolve", record_id, "--reason", "r"],
         &["keys", "resolve", record_id, "--executed"],
-        &["keys", "resolve", record_id, "--executed", "--not-executed", "--reason", "r"],
-        &["keys", "resolve", record_id, "--not-executed", "--status", "200", "--reason", "r"],
-        &["keys", "resolve", record_id, "--executed", "--body", "x", "--reason", "r"],
-        &["keys", "resolve", record_id, "--executed", "--status", "many", "--reason", "r"],
+        &[
+            "keys",
+            "resolve",
+            record_id,
+            "--executed",
+            "--not-executed",
+            "--reason",
+            "r",
+        ],
+        &[
+            "keys",
+            "resolve",
+            record_id,
+            "--not-executed",
+            "--status",
+            "200",
+            "--reason",
+            "r",
+        ],
+        &[
+            "keys",
+            "resolve",
+            record_id,
+            "--executed",
+            "--body",
+            "x",
+            "--reason",
+            "r",
+        ],
+        &[
+            "keys",
+            "resolve",
+            record_id,
+            "--executed",
+            "--status",
+            "many",
+            "--reason",
+            "r",
+        ],
         &["keys", "release", record_id],
-        &["keys", "show", "--key", "k", "--admin", "127.0.0.1:1", "--token", "t"],
+        &[
+            "keys",
+            "show",
+            "--key",
+            "k",
+            "--admin",
+            "127.0.0.1:1",
+            "--token",
+            "t",
+        ],
     ] {
         let output = run_cli_in(dir.path(), args);
         assert_eq!(output.code, 2, "{args:?}: {output:?}");
@@ -169,14 +366,26 @@ fn invalid_arguments_are_usage_errors() {
 fn missing_argument_error_lists_the_alternatives() {
     let record_id = "0".repeat(64);
     let choices = "<--executed|--not-executed|--from <FILE>>";
-    expect_failure(&run_cli(&["keys", "resolve", &record_id, "--reason", "r"]), 2, choices);
+    expect_failure(
+        &run_cli(&["keys", "resolve", &record_id, "--reason", "r"]),
+        2,
+        choices,
+    );
     let help = expect_success(run_cli(&["keys", "resolve", "--help"]));
     assert!(help.contains(choices), "{help}");
-    for args in [&["show"][..], &["release", "--reason", "r"], &["resolve", "--executed", "--reason", "r"]] {
+    for args in [
+        &["show"][..],
+        &["release", "--reason", "r"],
+        &["resolve", "--executed", "--reason", "r"],
+    ] {
         expect_failure(
             &run_cli(&[&["keys"], args].concat()),
             2,
-            if args[0] == "resolve" { "<RECORD_ID|--key <KEY>|--from <FILE>>" } else { "<RECORD_ID|--key <KEY>>" },
+            if args[0] == "resolve" {
+                "<RECORD_ID|--key <KEY>|--from <FILE>>"
+            } else {
+                "<RECORD_ID|--key <KEY>>"
+            },
         );
     }
 }
@@ -187,26 +396,60 @@ fn help_lists_connection_options() {
     assert!(help.contains("ONCEGATE_ADMIN_TOKEN"), "{help}");
     for command in ["list", "show", "resolve", "release"] {
         let help = expect_success(run_cli(&["keys", command, "--help"]));
-        assert!(help.contains("--config") && help.contains("--admin"), "{help}");
+        assert!(
+            help.contains("--config") && help.contains("--admin"),
+            "{help}"
+        );
     }
 }
 
 #[test]
 fn short_id_selects_only_an_unresolved_record() {
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = Proxy::builder(&upstream).defaults("reference = ['key']").start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let proxy = Proxy::builder(&upstream)
+        .defaults("reference = ['key']")
+        .start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let id = records(&proxy, &[])[0]["id"].as_str().unwrap().to_owned();
     let short = &id[..12];
     // A client cannot redirect the command by sending the ID as a reference.
-    proxy.send(&Req::pay(short)).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay(short))
+        .expect(502, "outcome-unknown", "unknown");
 
     assert!(expect_success(keys(&proxy, &["show", short])).contains(&id));
-    expect_failure(&keys(&proxy, &["show", &id[..11]]), 2, "the first 12 or more");
-    expect_failure(&keys(&proxy, &["show", &id[1..13]]), 1, "0 unresolved records");
-    expect_success(keys(&proxy, &["resolve", short, "--executed", "--status", "201", "--reason", "r"]));
-    expect_failure(&keys(&proxy, &["release", short, "--reason", "r"]), 1, "0 unresolved records");
+    expect_failure(
+        &keys(&proxy, &["show", &id[..11]]),
+        2,
+        "the first 12 or more",
+    );
+    expect_failure(
+        &keys(&proxy, &["show", &id[1..13]]),
+        1,
+        "0 unresolved records",
+    );
+    expect_success(keys(
+        &proxy,
+        &[
+            "resolve",
+            short,
+            "--executed",
+            "--status",
+            "201",
+            "--reason",
+            "r",
+        ],
+    ));
+    expect_failure(
+        &keys(&proxy, &["release", short, "--reason", "r"]),
+        1,
+        "0 unresolved records",
+    );
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay(short)).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay(short))
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 2);
 }

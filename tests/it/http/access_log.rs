@@ -10,49 +10,89 @@ use crate::support::{
 
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
-const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
+const PAY: &str =
+    "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
 
 /// Returns the access log lines, asserting that there are exactly `n`.
 #[track_caller]
 fn access_lines(proxy: &Proxy, n: usize) -> Vec<Value> {
     let is_access = |line: &String| line.contains("\"oncegate::access\"");
-    let all = || proxy.log_lines().into_iter().filter(is_access).collect::<Vec<_>>();
+    let all = || {
+        proxy
+            .log_lines()
+            .into_iter()
+            .filter(is_access)
+            .collect::<Vec<_>>()
+    };
     proxy.wait_until(&format!("there are {n} access lines"), || all().len() >= n);
     // Send a marker request: any unexpected extra line would be logged before the marker's line.
     proxy.send(&Req::get("/the-last"));
     proxy.wait_until("the marker request is logged", || all().len() > n);
     let found = all();
     assert_eq!(found.len(), n + 1, "{found:#?}");
-    found[..n].iter().map(|line| serde_json::from_str(line).unwrap()).collect()
+    found[..n]
+        .iter()
+        .map(|line| serde_json::from_str(line).unwrap())
+        .collect()
 }
 
 #[track_caller]
 fn text<'a>(line: &'a Value, name: &str) -> &'a str {
-    log_field(line, name).and_then(Value::as_str).unwrap_or_else(|| panic!("no {name} in {line}"))
+    log_field(line, name)
+        .and_then(Value::as_str)
+        .unwrap_or_else(|| panic!("no {name} in {line}"))
 }
 
 #[track_caller]
 fn number(line: &Value, name: &str) -> f64 {
-    log_field(line, name).and_then(Value::as_f64).unwrap_or_else(|| panic!("no {name} in {line}"))
+    log_field(line, name)
+        .and_then(Value::as_f64)
+        .unwrap_or_else(|| panic!("no {name} in {line}"))
 }
 
 #[test]
 fn each_request_logs_one_line_with_its_outcome() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    let pay = || Req::post("/pay?secret=q").auth("a").key("k1").header("X-Request-Id", "req-1");
-    proxy.send(&pay().header("traceparent", TRACEPARENT)).expect(201, "", "executed");
+    let pay = || {
+        Req::post("/pay?secret=q")
+            .auth("a")
+            .key("k1")
+            .header("X-Request-Id", "req-1")
+    };
+    proxy
+        .send(&pay().header("traceparent", TRACEPARENT))
+        .expect(201, "", "executed");
     proxy.send(&pay()).expect(201, "", "replayed");
-    proxy.send(&pay().body("another")).expect(422, "key-reused", "mismatch");
-    proxy.send(&Req::post("/pay").auth("a")).expect(400, "key-missing", "not-executed");
+    proxy
+        .send(&pay().body("another"))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::post("/pay").auth("a"))
+        .expect(400, "key-missing", "not-executed");
     proxy.send(&Req::get("/users/42/orders?secret=q"));
     proxy.send(&Req::new("TRACE", "/"));
     let lines = access_lines(&proxy, 6);
-    let [executed, replayed, mismatch, missing, unprotected, rejected] = &lines[..] else { unreachable!() };
+    let [executed, replayed, mismatch, missing, unprotected, rejected] = &lines[..] else {
+        unreachable!()
+    };
 
-    assert_eq!((text(executed, "method"), text(executed, "route"), text(executed, "path")), ("POST", "pay", "/pay"));
-    assert_eq!((number(executed, "status"), text(executed, "outcome")), (201.0, "executed"));
-    assert_eq!(text(executed, "trace_id"), "4bf92f3577b34da6a3ce929d0e0e4736");
+    assert_eq!(
+        (
+            text(executed, "method"),
+            text(executed, "route"),
+            text(executed, "path")
+        ),
+        ("POST", "pay", "/pay")
+    );
+    assert_eq!(
+        (number(executed, "status"), text(executed, "outcome")),
+        (201.0, "executed")
+    );
+    assert_eq!(
+        text(executed, "trace_id"),
+        "4bf92f3577b34da6a3ce929d0e0e4736"
+    );
     assert_eq!(text(executed, "request_id"), "req-1");
     assert_eq!(number(executed, "bytes"), 10.0);
     assert!(number(executed, "duration_ms") >= number(executed, "upstream_ms"));
@@ -62,16 +102,30 @@ fn each_request_logs_one_line_with_its_outcome() {
     assert_eq!(text(replayed, "outcome"), "replayed");
     assert_eq!(text(replayed, "record_id"), text(executed, "record_id"));
     assert!(number(replayed, "age_seconds") >= 0.0);
-    assert!(log_field(replayed, "upstream_ms").is_none() && log_field(replayed, "trace_id").is_none());
+    assert!(
+        log_field(replayed, "upstream_ms").is_none() && log_field(replayed, "trace_id").is_none()
+    );
 
-    assert_eq!((text(mismatch, "outcome"), text(mismatch, "problem")), ("mismatch", "key-reused"));
-    assert_eq!((number(missing, "status"), text(missing, "problem")), (400.0, "key-missing"));
+    assert_eq!(
+        (text(mismatch, "outcome"), text(mismatch, "problem")),
+        ("mismatch", "key-reused")
+    );
+    assert_eq!(
+        (number(missing, "status"), text(missing, "problem")),
+        (400.0, "key-missing")
+    );
     assert!(log_field(missing, "record_id").is_none());
 
     // The path of an unmatched request is omitted because it may contain secrets.
-    assert_eq!((text(unprotected, "route"), text(unprotected, "outcome")), ("_defaults", "unprotected"));
+    assert_eq!(
+        (text(unprotected, "route"), text(unprotected, "outcome")),
+        ("_defaults", "unprotected")
+    );
     assert!(log_field(unprotected, "path").is_none());
-    assert_eq!((text(rejected, "route"), number(rejected, "status")), ("-", 405.0));
+    assert_eq!(
+        (text(rejected, "route"), number(rejected, "status")),
+        ("-", 405.0)
+    );
     assert!(!proxy.log_text().contains("secret=q") && !proxy.log_text().contains("/users/42"));
 }
 
@@ -93,7 +147,10 @@ fn client_disconnect_is_logged() {
     let line = proxy.wait_log("the abandoned request", |event| {
         log_field(event, "target").and_then(Value::as_str) == Some("oncegate::access")
     });
-    assert_eq!((text(&line, "route"), text(&line, "outcome")), ("_defaults", "abandoned"));
+    assert_eq!(
+        (text(&line, "route"), text(&line, "outcome")),
+        ("_defaults", "abandoned")
+    );
     assert!(log_field(&line, "status").is_none());
     drop(release_tx);
 }
@@ -104,12 +161,18 @@ fn warn_level_disables_access_log() {
     let proxy = Proxy::builder(&upstream).route(PAY).start();
     let loaded_at = || {
         let text = proxy.admin_get("/metrics").text();
-        let line = text.lines().find(|line| line.starts_with("oncegate_config_last_reload_timestamp_seconds "));
+        let line = text
+            .lines()
+            .find(|line| line.starts_with("oncegate_config_last_reload_timestamp_seconds "));
         line.unwrap().to_owned()
     };
     let reload = |level: &str| {
         let before = loaded_at();
-        std::fs::write(proxy.config.file(), format!("{}[log]\nlevel = \"{level}\"\n", proxy.config.toml())).unwrap();
+        std::fs::write(
+            proxy.config.file(),
+            format!("{}[log]\nlevel = \"{level}\"\n", proxy.config.toml()),
+        )
+        .unwrap();
         proxy.sighup();
         proxy.wait_until("the config is reloaded", || loaded_at() != before);
     };
@@ -125,10 +188,22 @@ fn warn_level_disables_access_log() {
 fn request_id_revealing_the_key_is_omitted() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    for id in ["the-key-itself", "key-it", "\"the-key-itself\"", "two words", &"x".repeat(129)] {
+    for id in [
+        "the-key-itself",
+        "key-it",
+        "\"the-key-itself\"",
+        "two words",
+        &"x".repeat(129),
+    ] {
         proxy.send(&Req::pay("the-key-itself").header("X-Request-Id", id));
     }
-    assert!(access_lines(&proxy, 5).iter().all(|line| log_field(line, "request_id").is_none()), "{}", proxy.log_text());
+    assert!(
+        access_lines(&proxy, 5)
+            .iter()
+            .all(|line| log_field(line, "request_id").is_none()),
+        "{}",
+        proxy.log_text()
+    );
     assert!(!proxy.log_text().contains("key-it"), "{}", proxy.log_text());
 }
 
@@ -141,13 +216,21 @@ fn request_or_trace_id_containing_the_key_is_omitted() {
     let traceparent = format!("00-{TRACE}-00f067aa0ba902b7-01");
     let request = |key: &str| proxy.send(&Req::pay(key).header("traceparent", &traceparent));
     proxy.send(&Req::pay("order-1").header("X-Request-Id", "order-1-first-try"));
-    for key in [TRACE, UUID, "00f067aa0ba902b7", "a3ce929d0e0e4736", &traceparent] {
+    for key in [
+        TRACE,
+        UUID,
+        "00f067aa0ba902b7",
+        "a3ce929d0e0e4736",
+        &traceparent,
+    ] {
         request(key).expect(201, "", "executed");
     }
     // A short key often appears in a trace ID by chance, so the trace ID is still logged.
     request("4b").expect(201, "", "executed");
     let lines = access_lines(&proxy, 7);
-    let has_ids = |line: &Value| log_field(line, "request_id").is_some() || log_field(line, "trace_id").is_some();
+    let has_ids = |line: &Value| {
+        log_field(line, "request_id").is_some() || log_field(line, "trace_id").is_some()
+    };
     assert!(!lines[..6].iter().any(has_ids), "{}", proxy.log_text());
     assert_eq!(text(&lines[6], "trace_id"), TRACE);
 }
@@ -156,18 +239,40 @@ fn request_or_trace_id_containing_the_key_is_omitted() {
 fn trace_context_is_forwarded_but_not_replayed() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        exchange.respond(201, &[("traceparent", "00-11111111111111111111111111111111-2222222222222222-01")], b"paid");
+        exchange.respond(
+            201,
+            &[(
+                "traceparent",
+                "00-11111111111111111111111111111111-2222222222222222-01",
+            )],
+            b"paid",
+        );
     }));
     let proxy = Proxy::builder(&upstream).route(PAY).start();
-    let traced = |request: Req| request.header("traceparent", TRACEPARENT).header("tracestate", "a=b,c=d");
-    proxy.send(&traced(Req::pay("k1"))).expect(201, "", "executed");
+    let traced = |request: Req| {
+        request
+            .header("traceparent", TRACEPARENT)
+            .header("tracestate", "a=b,c=d")
+    };
+    proxy
+        .send(&traced(Req::pay("k1")))
+        .expect(201, "", "executed");
     let received = upstream.last_request();
-    assert_eq!((received.headers("traceparent"), received.headers("tracestate")), (vec![TRACEPARENT], vec!["a=b,c=d"]));
+    assert_eq!(
+        (
+            received.headers("traceparent"),
+            received.headers("tracestate")
+        ),
+        (vec![TRACEPARENT], vec!["a=b,c=d"])
+    );
     let replay = proxy.send(&traced(Req::pay("k1")));
     replay.expect(201, "", "replayed");
     assert!(!replay.has_header("traceparent"));
     proxy.send(&traced(Req::get("/status")));
-    assert_eq!(upstream.last_request().headers("traceparent"), [TRACEPARENT]);
+    assert_eq!(
+        upstream.last_request().headers("traceparent"),
+        [TRACEPARENT]
+    );
     // Without trace export, even an invalid header is forwarded unchanged.
     proxy.send(&Req::get("/status").header("traceparent", "nonsense"));
     assert_eq!(upstream.last_request().headers("traceparent"), ["nonsense"]);
@@ -183,16 +288,24 @@ fn client_address_honours_only_trusted_proxies() {
         (&["203.0.113.7, ::ffff:10.0.0.2"], "203.0.113.7"),
     ];
     let upstream = Upstream::payments();
-    for (networks, is_trusted) in [(r#"["127.0.0.0/8", "10.0.0.0/8"]"#, true), (r#"["10.0.0.0/8"]"#, false)] {
-        let proxy = Proxy::builder(&upstream).set("server", &format!("trusted_proxies = {networks}")).start();
+    for (networks, is_trusted) in [
+        (r#"["127.0.0.0/8", "10.0.0.0/8"]"#, true),
+        (r#"["10.0.0.0/8"]"#, false),
+    ] {
+        let proxy = Proxy::builder(&upstream)
+            .set("server", &format!("trusted_proxies = {networks}"))
+            .start();
         let mut client = proxy.connect();
         for (lines, _) in cases {
-            client.expect_usable(
-                &lines.iter().fold(Req::get("/"), |request, line| request.header("X-Forwarded-For", line)),
-            );
+            client.expect_usable(&lines.iter().fold(Req::get("/"), |request, line| {
+                request.header("X-Forwarded-For", line)
+            }));
         }
         for (line, (_, address)) in access_lines(&proxy, cases.len()).iter().zip(cases) {
-            assert_eq!(text(line, "client"), if is_trusted { address } else { "127.0.0.1" });
+            assert_eq!(
+                text(line, "client"),
+                if is_trusted { address } else { "127.0.0.1" }
+            );
         }
     }
 }
@@ -202,7 +315,10 @@ fn client_that_resets_before_it_is_accepted_is_not_trusted() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     proxy.sigstop();
-    Req::pay("k").header("X-Forwarded-For", "203.0.113.7").begin(proxy.address()).reset();
+    Req::pay("k")
+        .header("X-Forwarded-For", "203.0.113.7")
+        .begin(proxy.address())
+        .reset();
     proxy.sigcont();
     assert_eq!(text(&access_lines(&proxy, 1)[0], "client"), "127.0.0.1");
 }

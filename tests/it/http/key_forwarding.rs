@@ -20,7 +20,11 @@ fn key_headers_are_withheld_on_enforcing_routes() {
         .start();
     let send = |method: &str, path: &str| {
         let request = Req::new(method, path).auth("a");
-        proxy.send(&KEY_HEADERS.iter().fold(request, |request, name| request.header(name, path)))
+        proxy.send(
+            &KEY_HEADERS
+                .iter()
+                .fold(request, |request, name| request.header(name, path)),
+        )
     };
     for (method, path, status, is_forwarded) in [
         ("POST", "/pay", "executed", false),
@@ -31,7 +35,11 @@ fn key_headers_are_withheld_on_enforcing_routes() {
     ] {
         send(method, path).expect(201, "", status);
         let received = upstream.last_request();
-        assert_eq!(KEY_HEADERS.map(|name| received.header(name).is_some()), [is_forwarded; 3], "{path}");
+        assert_eq!(
+            KEY_HEADERS.map(|name| received.header(name).is_some()),
+            [is_forwarded; 3],
+            "{path}"
+        );
     }
     send("POST", "/pay").expect(201, "", "replayed");
     assert_eq!(upstream.executions("/pay"), 1);
@@ -54,6 +62,10 @@ fn a_resending_proxy_is_reported_once() {
         }
         proxy.sigterm();
         proxy.wait_exit(DEADLINE);
-        assert_eq!(proxy.log_count("key.forward = false"), warnings, "{header:?}, {setting}");
+        assert_eq!(
+            proxy.log_count("key.forward = false"),
+            warnings,
+            "{header:?}, {setting}"
+        );
     }
 }

@@ -16,19 +16,29 @@ use crate::{
 #[test]
 fn oversized_body_is_413_and_claims_nothing() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"1KiB\"").start();
-    proxy.send(&Req::pay("fits").body(vec![b'x'; 1024])).expect(201, "", "executed");
-    proxy.send(&Req::pay("fits chunked").body(vec![b'x'; 1024]).chunked()).expect(201, "", "executed");
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"1KiB\"")
+        .start();
+    proxy
+        .send(&Req::pay("fits").body(vec![b'x'; 1024]))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("fits chunked").body(vec![b'x'; 1024]).chunked())
+        .expect(201, "", "executed");
     for request in [
         Req::pay("k1").body(vec![b'x'; 1025]),
         Req::pay("k1").body(vec![b'x'; 1025]).chunked(),
         Req::pay("k1").body(vec![b'x'; 300_000]),
     ] {
-        proxy.send(&request).expect(413, "request-too-large", "not-executed");
+        proxy
+            .send(&request)
+            .expect(413, "request-too-large", "not-executed");
     }
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     // Unprotected bodies have no limit.
-    proxy.send(&Req::post("/pay").body(vec![b'x'; 300_000])).expect(201, "", "");
+    proxy
+        .send(&Req::post("/pay").body(vec![b'x'; 300_000]))
+        .expect(201, "", "");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -39,21 +49,33 @@ fn default_body_limit_is_32_mib_and_the_413_names_it() {
     let upload = Req::pay("k1").body(vec![b'x'; 3 << 20]);
     proxy.send(&upload).expect(201, "", "executed");
     proxy.send(&upload).expect(201, "", "replayed");
-    let oversized = Req::pay("k2").header("Content-Length", "33554433").header("Expect", "100-continue");
+    let oversized = Req::pay("k2")
+        .header("Content-Length", "33554433")
+        .header("Expect", "100-continue");
     let response = proxy.send_raw(oversized.head_bytes()).response();
-    let detail = response.expect(413, "request-too-large", "not-executed").json()["detail"].to_string();
-    assert!(detail.contains("33554432 bytes") && detail.contains("max_request_body"), "{detail}");
+    let detail = response
+        .expect(413, "request-too-large", "not-executed")
+        .json()["detail"]
+        .to_string();
+    assert!(
+        detail.contains("33554432 bytes") && detail.contains("max_request_body"),
+        "{detail}"
+    );
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
 fn slow_upload_is_408_and_claims_nothing() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "body_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "body_timeout = \"1s\"")
+        .start();
     let request = Req::pay("k1");
     let bytes = request.bytes();
     let mut client = proxy.send_raw(&bytes[..bytes.len() - 1]);
-    client.response().expect(408, "request-timeout", "not-executed");
+    client
+        .response()
+        .expect(408, "request-timeout", "not-executed");
     client.expect_closed();
     proxy.send(&request).expect(201, "", "executed");
     assert_eq!(upstream.requests().len(), 1);
@@ -117,22 +139,30 @@ fn idle_timeout_closes_keep_alive_connection() {
 #[test]
 fn oversized_headers_are_431() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"16KiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_header_bytes = \"16KiB\"")
+        .start();
     let large = Req::pay("k1").header("X-Large", &"x".repeat(20_000));
     let mut client = large.begin(proxy.address());
     assert_eq!(client.response().status, 431);
-    let many = (0..600)
-        .fold(Req::pay("k1"), |request, index| request.header(&format!("X-{index}"), "0123456789abcdef0123456789"));
+    let many = (0..600).fold(Req::pay("k1"), |request, index| {
+        request.header(&format!("X-{index}"), "0123456789abcdef0123456789")
+    });
     let mut client = many.begin(proxy.address());
     assert_eq!(client.response().status, 431);
     let long = Req::get(&format!("/{}", "x".repeat(20_000)));
     let mut client = long.begin(proxy.address());
     let status = client.response().status;
     assert!([414, 431].contains(&status), "{status}");
-    proxy.send(&Req::pay("k1").header("X-Fits", &"x".repeat(12_000))).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("X-Fits", &"x".repeat(12_000)))
+        .expect(201, "", "executed");
     // In HTTP/2, the limit applies to the header list size.
     let mut h2 = H2Client::connect(proxy.address());
-    let response = h2.try_send(H2Client::request("GET", "/").header("x-large", "x".repeat(20_000)), b"");
+    let response = h2.try_send(
+        H2Client::request("GET", "/").header("x-large", "x".repeat(20_000)),
+        b"",
+    );
     assert!(response.is_err() || response.is_ok_and(|response| response.status == 431));
     assert_eq!(upstream.requests().len(), 1);
 }
@@ -140,22 +170,35 @@ fn oversized_headers_are_431() {
 #[test]
 fn target_over_64_kib_is_414() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"256KiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_header_bytes = \"256KiB\"")
+        .start();
     let mut client = Req::get(&format!("/{}", "x".repeat(70_000))).begin(proxy.address());
     assert_eq!(client.response().status, 414);
-    assert_eq!(proxy.send(&Req::get(&format!("/{}", "x".repeat(60_000)))).status, 201);
+    assert_eq!(
+        proxy
+            .send(&Req::get(&format!("/{}", "x".repeat(60_000))))
+            .status,
+        201
+    );
     assert_eq!(upstream.requests().len(), 1);
 }
 
 #[test]
 fn running_requests_without_a_body_count_against_body_memory() {
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"256KiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("limits", "body_memory = \"256KiB\"")
+        .start();
     let request = |number: usize| Req::pay(&format!("k{number}")).body("");
     // Each request counts as 1/32 of this budget, and small requests may exceed it by 1/16.
-    let running: Vec<_> = (0..34).map(|number| request(number).begin(proxy.address())).collect();
+    let running: Vec<_> = (0..34)
+        .map(|number| request(number).begin(proxy.address()))
+        .collect();
     upstream.wait_requests(34);
-    proxy.send(&request(34)).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&request(34))
+        .expect(503, "overloaded", "not-executed");
     latch.open();
     for mut client in running {
         client.response().expect(201, "", "executed");
@@ -179,14 +222,20 @@ fn exhausted_body_memory_is_503() {
     rejected.expect(503, "overloaded", "not-executed");
     assert!(rejected.has_header("retry-after"));
     // Chunked bodies count too.
-    proxy.send(&request("k3").chunked()).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&request("k3").chunked())
+        .expect(503, "overloaded", "not-executed");
     // Unprotected bodies are streamed and do not count.
-    let mut unprotected = Req::post("/pay").body(vec![b'x'; 800_000]).begin(proxy.address());
+    let mut unprotected = Req::post("/pay")
+        .body(vec![b'x'; 800_000])
+        .begin(proxy.address());
     upstream.wait_requests(2);
     latch.open();
     unprotected.response().expect(201, "", "");
     first.response().expect(201, "", "executed");
-    proxy.wait_until("body memory is released", || proxy.send(&request("k2")).status == 201);
+    proxy.wait_until("body memory is released", || {
+        proxy.send(&request("k2")).status == 201
+    });
     assert_eq!(upstream.executions("k2"), 1);
 }
 
@@ -215,9 +264,13 @@ fn request_is_rejected_if_no_upstream_connection_becomes_free() {
         .set("upstream", "max_connections = 2")
         .set("upstream", "connect_timeout = \"2s\"")
         .start();
-    let mut running: Vec<_> = (0..2).map(|index| Req::pay(&format!("r{index}")).begin(proxy.address())).collect();
+    let mut running: Vec<_> = (0..2)
+        .map(|index| Req::pay(&format!("r{index}")).begin(proxy.address()))
+        .collect();
     upstream.wait_requests(2);
-    proxy.send(&Req::pay("k1")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "overloaded", "not-executed");
     latch.open();
     for client in &mut running {
         client.response().expect(201, "", "executed");
@@ -230,7 +283,9 @@ fn request_is_rejected_if_no_upstream_connection_becomes_free() {
 #[test]
 fn connections_beyond_the_limit_wait_to_be_accepted() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 2").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_connections = 2")
+        .start();
     let mut first = proxy.connect();
     first.expect_usable(&Req::get("/1"));
     let mut second = proxy.connect();
@@ -251,9 +306,20 @@ fn requests_sharing_a_small_pool_all_execute() {
         .start();
     proxy.wait_for_reuse();
     let before = upstream.connections();
-    let summaries = parallel(100, |index| proxy.send(&Req::pay(&format!("k{index}"))).summary());
-    assert!(summaries.iter().all(|summary| summary == &(201, String::new(), "executed".to_owned())), "{summaries:?}");
-    assert!(upstream.connections() <= before + 4, "{} connections", upstream.connections() - before);
+    let summaries = parallel(100, |index| {
+        proxy.send(&Req::pay(&format!("k{index}"))).summary()
+    });
+    assert!(
+        summaries
+            .iter()
+            .all(|summary| summary == &(201, String::new(), "executed".to_owned())),
+        "{summaries:?}"
+    );
+    assert!(
+        upstream.connections() <= before + 4,
+        "{} connections",
+        upstream.connections() - before
+    );
 }
 
 #[test]
@@ -266,12 +332,20 @@ fn body_limits_apply_to_h2() {
         .start();
     let mut h2 = H2Client::connect(proxy.address());
     let large = h2.send(H2Client::pay("k1"), &LARGE);
-    assert_eq!((large.status.as_u16(), large.problem_type().as_str()), (413, "request-too-large"));
+    assert_eq!(
+        (large.status.as_u16(), large.problem_type().as_str()),
+        (413, "request-too-large")
+    );
     assert_eq!(large.header("idempotency-status"), Some("not-executed"));
     let mut slow = h2.start(H2Client::pay("k1"), false);
-    slow.body.send_data(bytes::Bytes::from_static(b"{"), false).unwrap();
+    slow.body
+        .send_data(bytes::Bytes::from_static(b"{"), false)
+        .unwrap();
     let slow = h2.finish(slow).unwrap();
-    assert_eq!((slow.status.as_u16(), slow.problem_type().as_str()), (408, "request-timeout"));
+    assert_eq!(
+        (slow.status.as_u16(), slow.problem_type().as_str()),
+        (408, "request-timeout")
+    );
     // Other streams on the connection are unaffected.
     let complete = h2.send(H2Client::pay("k1"), b"{}");
     assert_eq!(complete.header("idempotency-status"), Some("executed"));
@@ -282,20 +356,34 @@ fn body_limits_apply_to_h2() {
 #[test]
 fn execution_counts_toward_limit_after_disconnect_timeout_and_reload() {
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"300ms\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"300ms\"")
+        .start();
     let client = Req::pay("left").begin(proxy.address());
     let mut late = Req::pay("late").begin(proxy.address());
     latch.wait_for_waiters(2);
     client.reset();
-    late.response().expect(504, "outcome-unknown", "in-progress");
+    late.response()
+        .expect(504, "outcome-unknown", "in-progress");
     // Both executions started before the limit was configured.
-    proxy.config.clone().defaults("max_executions = 2").set("upstream", "response_timeout = \"1m\"").write();
+    proxy
+        .config
+        .clone()
+        .defaults("max_executions = 2")
+        .set("upstream", "response_timeout = \"1m\"")
+        .write();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("beyond"))
+        .expect(503, "overloaded", "not-executed");
     latch.open();
-    proxy.send_until_not(&Req::pay("left"), "in-progress").expect(201, "", "replayed");
-    proxy.send_until_not(&Req::pay("late"), "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&Req::pay("left"), "in-progress")
+        .expect(201, "", "replayed");
+    proxy
+        .send_until_not(&Req::pay("late"), "in-progress")
+        .expect(201, "", "replayed");
     proxy.send(&Req::pay("beyond")).expect(201, "", "executed");
     assert_eq!(upstream.executions("beyond"), 1);
 }
@@ -307,8 +395,13 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
         exchange.execute();
         exchange.close();
     }));
-    let proxy = Proxy::builder(&upstream).defaults("max_executions = 1").defaults("unknown = \"retry\"").start();
-    proxy.send(&Req::pay("lost")).expect(502, "outcome-unknown", "unknown");
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_executions = 1")
+        .defaults("unknown = \"retry\"")
+        .start();
+    proxy
+        .send(&Req::pay("lost"))
+        .expect(502, "outcome-unknown", "unknown");
     let script_latch = latch.clone();
     upstream.set_script(Script::on_request(move |exchange| {
         script_latch.wait();
@@ -316,9 +409,13 @@ fn takeover_over_execution_limit_leaves_record_unchanged() {
     }));
     let mut running = Req::pay("running").begin(proxy.address());
     latch.wait_for_waiters(1);
-    proxy.send(&Req::pay("lost")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("lost"))
+        .expect(503, "overloaded", "not-executed");
     // The record and its fingerprint are still stored.
-    proxy.send(&Req::pay("lost").body("other")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("lost").body("other"))
+        .expect(422, "key-reused", "mismatch");
     latch.open();
     running.response().expect(201, "", "executed");
     proxy.send(&Req::pay("lost")).expect(201, "", "executed");
@@ -331,12 +428,18 @@ fn streaming_response_releases_request_body_memory() {
         exchange.begin_events(b"hello");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"1MiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("limits", "body_memory = \"1MiB\"")
+        .start();
     let clients: Vec<_> = (1..=4)
         .map(|index| {
-            let mut client = Req::pay(&format!("k{index}")).body(vec![b'x'; 700 << 10]).begin(proxy.address());
+            let mut client = Req::pay(&format!("k{index}"))
+                .body(vec![b'x'; 700 << 10])
+                .begin(proxy.address());
             client.read_until(b"hello");
-            proxy.wait_until("only the recordings use memory", || body_memory(&proxy) == f64::from(index << 16));
+            proxy.wait_until("only the recordings use memory", || {
+                body_memory(&proxy) == f64::from(index << 16)
+            });
             client
         })
         .collect();
@@ -346,28 +449,45 @@ fn streaming_response_releases_request_body_memory() {
 #[test]
 fn recorded_stream_counts_towards_max_executions_until_it_ends() {
     let (upstream, latch) = Upstream::events(b"hello", b"");
-    let proxy = Proxy::builder(&upstream).defaults("max_executions = 2").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_executions = 2")
+        .start();
     let mut connected = Req::pay("stays").begin(proxy.address());
     let mut disconnecting = Req::pay("leaves").begin(proxy.address());
     connected.read_until(b"hello");
     disconnecting.read_until(b"hello");
-    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("beyond"))
+        .expect(503, "overloaded", "not-executed");
     disconnecting.reset();
-    proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == 1);
-    proxy.send(&Req::pay("beyond")).expect(503, "overloaded", "not-executed");
+    proxy.wait_until("the disconnect is logged", || {
+        proxy.log_count("\"bytes\":5,") == 1
+    });
+    proxy
+        .send(&Req::pay("beyond"))
+        .expect(503, "overloaded", "not-executed");
     latch.open();
     connected.read_until(b"0\r\n\r\n");
-    assert_eq!(proxy.send_until_not(&Req::pay("beyond"), "overloaded").text(), "hello");
+    assert_eq!(
+        proxy
+            .send_until_not(&Req::pay("beyond"), "overloaded")
+            .text(),
+        "hello"
+    );
     assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]
 fn forged_tokens_do_not_use_the_new_key_limit_of_their_subject() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("limits", "new_keys_per_caller = 1").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("limits", "new_keys_per_caller = 1")
+        .start();
     for signature in ["Zm9yZ2Vk", "Zm9yZ2Vy", "cmVhbGx5"] {
         let token = crate::all_stores::caller_scope::jwt(r#"{"sub":"alice"}"#, signature);
-        proxy.send(&Req::pay(signature).auth(&token)).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(signature).auth(&token))
+            .expect(201, "", "executed");
     }
     assert_eq!(upstream.executions_total(), 3);
 }

@@ -1,5 +1,5 @@
-//! Closing a connection during an upload: the client still receives the response, and the proxy does not linger
-//! indefinitely.
+//! Closing a connection during an upload: the client still receives the response, and the proxy
+//! does not linger indefinitely.
 
 use std::{
     io::Write,
@@ -19,28 +19,52 @@ const LARGE: usize = 48 << 20;
 
 /// Starts an upstream that responds with 413 without reading the body.
 fn early_rejecting_upstream() -> Upstream {
-    Upstream::start(Script::on_head(|exchange| exchange.respond(413, &[("Connection", "close")], b"too much")))
+    Upstream::start(Script::on_head(|exchange| {
+        exchange.respond(413, &[("Connection", "close")], b"too much")
+    }))
 }
 
 #[test]
 fn early_response_reaches_client_that_finishes_uploading_first() {
     let upstream = early_rejecting_upstream();
     let ca = TestCa::new();
-    let (plain, tls) = (Proxy::builder(&upstream).start(), tls_proxy(&ca, &upstream, "").start());
+    let (plain, tls) = (
+        Proxy::builder(&upstream).start(),
+        tls_proxy(&ca, &upstream, "").start(),
+    );
     let tls_client = TlsClient::trusting(&ca);
-    let connections: [&dyn Fn() -> Client; 2] = [&|| plain.connect(), &|| tls_client.connect(tls.address())];
+    let connections: [&dyn Fn() -> Client; 2] =
+        [&|| plain.connect(), &|| tls_client.connect(tls.address())];
     let length = LARGE.to_string();
-    let sized = |request: Req| request.body("").header("Content-Length", &length).head_bytes();
+    let sized = |request: Req| {
+        request
+            .body("")
+            .header("Content-Length", &length)
+            .head_bytes()
+    };
     let large_head = b"GET / HTTP/1.1\r\nHost: api.test\r\nX-Large: ".to_vec();
     let rest = vec![b'x'; LARGE];
     for connect in connections {
         for (head, status) in [
-            // Rejections by the proxy, the upstream and the HTTP parser, and a request with `Connection: close`.
+            // Rejections by the proxy, the upstream and the HTTP parser, and a request with
+            // `Connection: close`.
             (sized(Req::pay("k1")), 413),
-            (sized(Req::pay("k1").header("Connection", "Upgrade").header("Upgrade", "h2c")), 413),
+            (
+                sized(
+                    Req::pay("k1")
+                        .header("Connection", "Upgrade")
+                        .header("Upgrade", "h2c"),
+                ),
+                413,
+            ),
             (sized(Req::new("PUT", "/up")), 413),
             (large_head.clone(), 431),
-            (Req::new("TRACE", "/").header("Connection", "close").head_bytes(), 405),
+            (
+                Req::new("TRACE", "/")
+                    .header("Connection", "close")
+                    .head_bytes(),
+                405,
+            ),
         ] {
             let mut client = connect();
             assert!(
@@ -53,28 +77,40 @@ fn early_response_reaches_client_that_finishes_uploading_first() {
     }
 }
 
-/// Without the header, the client could send another request and be unable to determine whether it executed.
+/// Without the header, the client could send another request and be unable to determine whether it
+/// executed.
 #[test]
 fn early_response_has_connection_close() {
-    let upstream = Upstream::start(Script::on_head(|exchange| exchange.respond(200, &[], b"early")));
+    let upstream = Upstream::start(Script::on_head(|exchange| {
+        exchange.respond(200, &[], b"early")
+    }));
     let proxy = Proxy::builder(&upstream).start();
-    let mut client = proxy.send_raw("POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\n");
+    let mut client =
+        proxy.send_raw("POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\n");
     let response = client.response();
-    assert_eq!((response.text(), response.header("connection")), ("early".into(), Some("close")));
+    assert_eq!(
+        (response.text(), response.header("connection")),
+        ("early".into(), Some("close"))
+    );
     client.send(b"late");
     client.expect_closed();
 }
 
 #[test]
 fn response_to_complete_request_keeps_connection_open() {
-    let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"ok")));
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"ok")
+    }));
     let proxy = Proxy::builder(&upstream).start();
     let mut client = proxy.connect();
     for _ in 0..20 {
         client.send(b"POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\n");
         client.send(b"late");
         let response = client.response();
-        assert_eq!((response.status, response.header("connection")), (200, None));
+        assert_eq!(
+            (response.status, response.header("connection")),
+            (200, None)
+        );
     }
 }
 
@@ -87,7 +123,10 @@ fn connection_stays_open_while_upstream_is_down() {
     for _ in 0..3 {
         client.send(b"POST /up HTTP/1.1\r\nHost: api.test\r\nContent-Length: 4\r\n\r\nsent");
         let response = client.response();
-        assert_eq!((response.status, response.header("connection")), (502, None));
+        assert_eq!(
+            (response.status, response.header("connection")),
+            (502, None)
+        );
     }
 }
 
@@ -113,9 +152,16 @@ fn shutdown_does_not_wait_for_lingering_upload() {
     let upstream = early_rejecting_upstream();
     let mut proxy = Proxy::builder(&upstream).start();
     let mut client = proxy.connect();
-    client.send(&Req::pay("k1").body("").header("Content-Length", &LARGE.to_string()).head_bytes());
+    client.send(
+        &Req::pay("k1")
+            .body("")
+            .header("Content-Length", &LARGE.to_string())
+            .head_bytes(),
+    );
     client.send(&vec![b'x'; 1 << 20]);
-    client.response().expect(413, "request-too-large", "not-executed");
+    client
+        .response()
+        .expect(413, "request-too-large", "not-executed");
     let sending = in_background(move || {
         while client.send(b"x") {
             std::thread::sleep(Duration::from_millis(100));

@@ -1,4 +1,5 @@
-//! Error responses are RFC 9457 problem documents. Neither they nor the log contain request secrets.
+//! Error responses are RFC 9457 problem documents. Neither they nor the log contain request
+//! secrets.
 
 use std::collections::BTreeMap;
 
@@ -16,15 +17,27 @@ fn assert_problem(
     problem_type: &str,
     extra_members: &[&str],
 ) -> BTreeMap<String, serde_json::Value> {
-    assert_eq!(response.headers("content-type"), ["application/problem+json"]);
+    assert_eq!(
+        response.headers("content-type"),
+        ["application/problem+json"]
+    );
     assert_eq!(response.headers("content-language"), ["en"]);
     assert_eq!(response.headers("cache-control"), ["no-store"]);
-    let document: BTreeMap<String, serde_json::Value> = serde_json::from_slice(&response.body).unwrap();
+    let document: BTreeMap<String, serde_json::Value> =
+        serde_json::from_slice(&response.body).unwrap();
     let mut members = vec!["detail", "error", "status", "title", "type"];
     members.extend(extra_members);
     members.sort_unstable();
-    assert_eq!(document.keys().collect::<Vec<_>>(), members, "{}", response.text());
-    assert_eq!(document["type"], format!("urn:oncegate:problem:{problem_type}"));
+    assert_eq!(
+        document.keys().collect::<Vec<_>>(),
+        members,
+        "{}",
+        response.text()
+    );
+    assert_eq!(
+        document["type"],
+        format!("urn:oncegate:problem:{problem_type}")
+    );
     assert_eq!(document["status"], response.status);
     let category = match problem_type {
         "key-missing" | "key-invalid" | "key-reused" | "in-progress" => "idempotency_error",
@@ -35,7 +48,10 @@ fn assert_problem(
     assert_eq!(document["error"], error);
     for member in ["title", "detail"] {
         let text = document[member].as_str().unwrap();
-        assert!(!text.is_empty() && !text.contains("canary"), "{member}: {text}");
+        assert!(
+            !text.is_empty() && !text.contains("canary"),
+            "{member}: {text}"
+        );
     }
     document
 }
@@ -44,14 +60,16 @@ fn assert_problem(
 fn every_rejection_is_a_problem_document() {
     let latch = Latch::new();
     let script_latch = latch.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.target.as_str() {
-        "/slow" => {
-            script_latch.wait();
-            exchange.pay();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        match exchange.request.target.as_str() {
+            "/slow" => {
+                script_latch.wait();
+                exchange.pay();
+            }
+            "/lost" => exchange.close(),
+            "/large" => exchange.respond(201, &[], &[b'x'; 5000]),
+            _ => exchange.pay(),
         }
-        "/lost" => exchange.close(),
-        "/large" => exchange.respond(201, &[], &[b'x'; 5000]),
-        _ => exchange.pay(),
     }));
     let proxy = Proxy::builder(&upstream)
         .defaults("max_request_body = \"1KiB\"")
@@ -60,28 +78,71 @@ fn every_rejection_is_a_problem_document() {
         .start();
     let post = |path: &str, key: &str| Req::post(path).auth("canary").key(key).body("canary");
 
-    assert_problem(&proxy.send(&Req::post("/required").auth("canary")), "key-missing", &[]);
-    assert_problem(&proxy.send(&post("/pay", "\u{e9}canary")), "key-invalid", &[]);
-    assert_problem(&proxy.send(&Req::post("/pay").key("canary")), "caller-unknown", &[]);
-    assert_problem(&proxy.send(&post("/pay", "canary").header("Authorization", "canary")), "request-invalid", &[]);
-    assert_problem(&proxy.send(&post("/pay", "canary").body(vec![b'x'; 2000])), "request-too-large", &[]);
-    assert_problem(&proxy.send(&Req::new("TRACE", "/")), "method-not-allowed", &[]);
+    assert_problem(
+        &proxy.send(&Req::post("/required").auth("canary")),
+        "key-missing",
+        &[],
+    );
+    assert_problem(
+        &proxy.send(&post("/pay", "\u{e9}canary")),
+        "key-invalid",
+        &[],
+    );
+    assert_problem(
+        &proxy.send(&Req::post("/pay").key("canary")),
+        "caller-unknown",
+        &[],
+    );
+    assert_problem(
+        &proxy.send(&post("/pay", "canary").header("Authorization", "canary")),
+        "request-invalid",
+        &[],
+    );
+    assert_problem(
+        &proxy.send(&post("/pay", "canary").body(vec![b'x'; 2000])),
+        "request-too-large",
+        &[],
+    );
+    assert_problem(
+        &proxy.send(&Req::new("TRACE", "/")),
+        "method-not-allowed",
+        &[],
+    );
 
-    proxy.send(&post("/pay", "canary")).expect(201, "", "executed");
-    assert_problem(&proxy.send(&post("/pay?", "canary")), "key-reused", &["record_id"]);
+    proxy
+        .send(&post("/pay", "canary"))
+        .expect(201, "", "executed");
+    assert_problem(
+        &proxy.send(&post("/pay?", "canary")),
+        "key-reused",
+        &["record_id"],
+    );
 
     let mut slow = post("/slow", "canary-slow").begin(proxy.address());
     latch.wait_for_waiters(1);
-    assert_problem(&proxy.send(&post("/slow", "canary-slow")), "in-progress", &["record_id"]);
+    assert_problem(
+        &proxy.send(&post("/slow", "canary-slow")),
+        "in-progress",
+        &["record_id"],
+    );
     latch.open();
     slow.response().expect(201, "", "executed");
 
-    assert_problem(&proxy.send(&post("/lost", "canary-lost")), "outcome-unknown", &["record_id"]);
-    let unknown =
-        assert_problem(&proxy.send(&post("/lost", "canary-lost")), "outcome-unknown", &["record_id", "since"]);
+    assert_problem(
+        &proxy.send(&post("/lost", "canary-lost")),
+        "outcome-unknown",
+        &["record_id"],
+    );
+    let unknown = assert_problem(
+        &proxy.send(&post("/lost", "canary-lost")),
+        "outcome-unknown",
+        &["record_id", "since"],
+    );
     assert!(unknown["since"].is_string());
 
-    proxy.send(&post("/large", "canary-large")).expect(201, "", "executed");
+    proxy
+        .send(&post("/large", "canary-large"))
+        .expect(201, "", "executed");
     let not_stored = assert_problem(
         &proxy.send(&post("/large", "canary-large")),
         "response-not-stored",
@@ -90,13 +151,20 @@ fn every_rejection_is_a_problem_document() {
     assert_eq!(not_stored["original_status"], 201);
 
     upstream.stop();
-    assert_problem(&proxy.send(&post("/pay", "canary-refused")), "upstream-unreachable", &[]);
+    assert_problem(
+        &proxy.send(&post("/pay", "canary-refused")),
+        "upstream-unreachable",
+        &[],
+    );
 }
 
 #[test]
 fn admin_problems_have_the_error_member() {
     let upstream = Upstream::payments();
-    let document = Proxy::builder(&upstream).start().admin_get("/records").json();
+    let document = Proxy::builder(&upstream)
+        .start()
+        .admin_get("/records")
+        .json();
     assert_eq!(document["error"]["type"], "invalid_request_error");
     assert_eq!(document["error"]["code"], "unauthorized");
     assert_eq!(document["error"]["message"], document["detail"]);
@@ -107,7 +175,10 @@ fn key_reuse_warns_that_the_first_request_may_have_run() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
-    let text = proxy.send(&Req::pay("k").body("other")).expect(422, "key-reused", "mismatch").text();
+    let text = proxy
+        .send(&Req::pay("k").body("other"))
+        .expect(422, "key-reused", "mismatch")
+        .text();
     assert!(text.contains("may have been executed"), "{text}");
 }
 
@@ -117,18 +188,29 @@ fn a_space_in_a_key_is_reported_as_a_space() {
     let proxy = Proxy::builder(&upstream).start();
     let response = proxy.send(&Req::post("/pay").auth("a").header("Idempotency-Key", "a b"));
     response.expect(400, "key-invalid", "not-executed");
-    let explain = run_cli_in(proxy.config.dir(), &["explain", "POST", "/pay", "-H", "Idempotency-Key: a b"]);
+    let explain = run_cli_in(
+        proxy.config.dir(),
+        &["explain", "POST", "/pay", "-H", "Idempotency-Key: a b"],
+    );
     for text in [response.text(), explain.stdout] {
-        assert!(text.contains("contains a space") && !text.contains("printable"), "{text}");
+        assert!(
+            text.contains("contains a space") && !text.contains("printable"),
+            "{text}"
+        );
     }
 }
 
 #[test]
 fn problem_base_is_configurable() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "problem_base = \"https://errors.example/\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "problem_base = \"https://errors.example/\"")
+        .start();
     let response = proxy.send(&Req::pay("bad key\u{e9}"));
-    assert_eq!(response.json()["type"], "https://errors.example/key-invalid");
+    assert_eq!(
+        response.json()["type"],
+        "https://errors.example/key-invalid"
+    );
 }
 
 #[test]
@@ -149,10 +231,17 @@ fn keys_credentials_and_bodies_are_never_logged() {
         if exchange.request.target.starts_with("/lost") {
             exchange.close();
         } else {
-            exchange.respond(201, &[("X-Secret", "canary-response-header")], b"canary-response-body");
+            exchange.respond(
+                201,
+                &[("X-Secret", "canary-response-header")],
+                b"canary-response-body",
+            );
         }
     }));
-    let proxy = Proxy::builder(&upstream).set("log", "level = \"trace\"").store("file:records.db").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("log", "level = \"trace\"")
+        .store("file:records.db")
+        .start();
     let request = |path: &str, key: &str| {
         Req::post(path)
             .auth("canary-credential")
@@ -161,14 +250,20 @@ fn keys_credentials_and_bodies_are_never_logged() {
             .key(key)
             .body("canary-body")
     };
-    for (path, key) in [("/pay", "canary-key"), ("/lost", "canary-lost"), ("/pay", "canary-\u{e9}")] {
+    for (path, key) in [
+        ("/pay", "canary-key"),
+        ("/lost", "canary-lost"),
+        ("/pay", "canary-\u{e9}"),
+    ] {
         proxy.send(&request(path, key));
         proxy.send(&request(path, key));
         proxy.send(&request(path, key).body("canary-other"));
     }
     proxy.send(&request("/pay", "canary-key").header("Connection", "Idempotency-Key"));
     proxy.send(&request("/pay", "canary-key").header("X-API-Key", "canary-second"));
-    proxy.send_raw("POST /pay HTTP/1.1\r\nHost: canary host\r\nIdempotency-Key: canary\r\n\r\n").response();
+    proxy
+        .send_raw("POST /pay HTTP/1.1\r\nHost: canary host\r\nIdempotency-Key: canary\r\n\r\n")
+        .response();
     upstream.stop();
     proxy.send(&request("/pay", "canary-refused"));
     let mut proxy = proxy;
@@ -181,6 +276,9 @@ fn keys_credentials_and_bodies_are_never_logged() {
     }
     // All output is JSON lines on stderr.
     for line in log.lines().filter(|line| !line.is_empty()) {
-        assert!(serde_json::from_str::<serde_json::Value>(line).is_ok(), "not JSON: {line}");
+        assert!(
+            serde_json::from_str::<serde_json::Value>(line).is_ok(),
+            "not JSON: {line}"
+        );
     }
 }

@@ -50,10 +50,15 @@ fn unprotected_upload_is_streamed() {
         exchange.respond(200, &[], b"early");
     }));
     let proxy = Proxy::builder(&upstream).start();
-    let mut client =
-        proxy.send_raw("PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n");
+    let mut client = proxy.send_raw(
+        "PUT /up HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nfirst\r\n",
+    );
     latch.wait();
-    assert_eq!(client.response().text(), "early", "an early response should be forwarded");
+    assert_eq!(
+        client.response().text(),
+        "early",
+        "an early response should be forwarded"
+    );
 }
 
 /// Builds a WebSocket handshake with the sample key from RFC 6455.
@@ -66,7 +71,8 @@ fn websocket() -> Req {
         .header("Sec-WebSocket-Protocol", "chat")
 }
 
-const SWITCHING: &[u8] = b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
+const SWITCHING: &[u8] =
+    b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: chat\r\n\r\n";
 
 #[test]
@@ -78,14 +84,41 @@ fn websocket_tunnel_supports_half_close() {
     let proxy = Proxy::builder(&upstream).start();
     let mut client = websocket().begin(proxy.address());
     let head = client.next_head().unwrap();
-    assert!(head.start_line.starts_with("HTTP/1.1 101 "), "{}", head.start_line);
-    assert_eq!(head.value("upgrade").map(str::to_ascii_lowercase).as_deref(), Some("websocket"));
-    assert_eq!(head.value("sec-websocket-accept"), Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo="));
+    assert!(
+        head.start_line.starts_with("HTTP/1.1 101 "),
+        "{}",
+        head.start_line
+    );
+    assert_eq!(
+        head.value("upgrade")
+            .map(str::to_ascii_lowercase)
+            .as_deref(),
+        Some("websocket")
+    );
+    assert_eq!(
+        head.value("sec-websocket-accept"),
+        Some("s3pPLMBiTxaQ9kYGzzhZRbK+xOo=")
+    );
     assert_eq!(head.value("sec-websocket-protocol"), Some("chat"));
     let received = upstream.last_request();
-    assert_eq!(received.header("upgrade").map(str::to_ascii_lowercase).as_deref(), Some("websocket"));
-    assert!(received.headers("connection").concat().to_ascii_lowercase().contains("upgrade"));
-    assert_eq!(received.headers("sec-websocket-key"), ["dGhlIHNhbXBsZSBub25jZQ=="]);
+    assert_eq!(
+        received
+            .header("upgrade")
+            .map(str::to_ascii_lowercase)
+            .as_deref(),
+        Some("websocket")
+    );
+    assert!(
+        received
+            .headers("connection")
+            .concat()
+            .to_ascii_lowercase()
+            .contains("upgrade")
+    );
+    assert_eq!(
+        received.headers("sec-websocket-key"),
+        ["dGhlIHNhbXBsZSBub25jZQ=="]
+    );
     for text in ["one", "two", "three"] {
         client.send(text.as_bytes());
         assert_eq!(client.read_exactly(text.len()), text.as_bytes());
@@ -134,7 +167,9 @@ fn a_tunnel_outlives_the_idle_and_response_timeouts() {
 
 #[test]
 fn websocket_frames_are_not_forwarded_without_101() {
-    let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"no upgrade")));
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"no upgrade")
+    }));
     let proxy = Proxy::builder(&upstream).start();
     let mut bytes = websocket().bytes();
     bytes.extend_from_slice(b"\x81\x05smuggled-frame");
@@ -147,7 +182,9 @@ fn websocket_frames_are_not_forwarded_without_101() {
 #[test]
 fn unexpected_101_is_502() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: other\r\n\r\n");
+        exchange.send(
+            b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: other\r\n\r\n",
+        );
         exchange.read_to_end();
     }));
     let proxy = Proxy::builder(&upstream).start();
@@ -156,18 +193,30 @@ fn unexpected_101_is_502() {
         exchange.send(SWITCHING);
         exchange.read_to_end();
     }));
-    assert_eq!(proxy.send(&Req::get("/")).status, 502, "an unsolicited 101 should be rejected");
+    assert_eq!(
+        proxy.send(&Req::get("/")).status,
+        502,
+        "an unsolicited 101 should be rejected"
+    );
 }
 
 #[test]
 fn upgrade_is_removed_from_protected_request() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    let request = Req::pay("k1").header("Connection", "Upgrade").header("Upgrade", "websocket");
+    let request = Req::pay("k1")
+        .header("Connection", "Upgrade")
+        .header("Upgrade", "websocket");
     proxy.send(&request).expect(201, "", "executed");
     let received = upstream.last_request();
     assert!(received.headers("upgrade").is_empty());
-    assert!(!received.headers("connection").concat().to_ascii_lowercase().contains("upgrade"));
+    assert!(
+        !received
+            .headers("connection")
+            .concat()
+            .to_ascii_lowercase()
+            .contains("upgrade")
+    );
     // `Upgrade: h2c` is removed from unprotected requests too.
     let request = Req::get("/")
         .header("Connection", "Upgrade, HTTP2-Settings")
@@ -180,39 +229,58 @@ fn upgrade_is_removed_from_protected_request() {
 #[test]
 fn response_trailers_are_forwarded_if_client_accepts_them() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        exchange.chunked(200, &[("Content-Type", "application/grpc"), ("Trailer", "grpc-status, grpc-message")]);
+        exchange.chunked(
+            200,
+            &[
+                ("Content-Type", "application/grpc"),
+                ("Trailer", "grpc-status, grpc-message"),
+            ],
+        );
         exchange.chunk(b"\0\0\0\0\x02hi");
         exchange.last_chunk(&[("grpc-status", "0"), ("grpc-message", "fine")]);
     }));
     let proxy = Proxy::builder(&upstream).start();
     let mut h2 = H2Client::connect(proxy.address());
-    let call =
-        H2Client::request("POST", "/svc/Method").header("content-type", "application/grpc").header("te", "trailers");
+    let call = H2Client::request("POST", "/svc/Method")
+        .header("content-type", "application/grpc")
+        .header("te", "trailers");
     let response = h2.send(call, b"\0\0\0\0\x02hi");
     assert_eq!(response.body, b"\0\0\0\0\x02hi");
     assert_eq!(response.trailers.get("grpc-status").unwrap(), "0");
     assert_eq!(response.trailers.get("grpc-message").unwrap(), "fine");
     assert_eq!(upstream.last_request().headers("te"), ["trailers"]);
-    let response = proxy.send(&Req::get("/").header("TE", "trailers").header("Connection", "TE"));
+    let response = proxy.send(
+        &Req::get("/")
+            .header("TE", "trailers")
+            .header("Connection", "TE"),
+    );
     assert_eq!(trailer(&response, "grpc-status"), ["0"]);
     let response = proxy.send(&Req::get("/"));
-    assert_eq!((pairs(&response.trailers), response.complete), (vec![], true));
+    assert_eq!(
+        (pairs(&response.trailers), response.complete),
+        (vec![], true)
+    );
     let response = h2.send(H2Client::request("GET", "/"), b"");
     assert_eq!((response.body.len(), response.trailers.len()), (7, 0));
 }
 
 #[test]
 fn unprotected_request_trailers_are_forwarded() {
-    let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"")));
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"")
+    }));
     let proxy = Proxy::builder(&upstream).start();
     let mut client = proxy.send_raw(
-        "PUT / HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nhello\r\n0\r\nX-Sum: 5\r\n\r\n",
+        "PUT / HTTP/1.1\r\nHost: api.test\r\nTrailer: X-Sum\r\nTransfer-Encoding: chunked\r\n\r\n\
+         5\r\nhello\r\n0\r\nX-Sum: 5\r\n\r\n",
     );
     assert_eq!(client.response().status, 200);
     let received = upstream.last_request();
     assert_eq!(received.body.bytes, b"hello");
-    let trailers: Vec<(String, &str)> =
-        pairs(&received.body.trailers).into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect();
+    let trailers: Vec<(String, &str)> = pairs(&received.body.trailers)
+        .into_iter()
+        .map(|(name, value)| (name.to_ascii_lowercase(), value))
+        .collect();
     assert_eq!(trailers, [("x-sum".to_owned(), "5")]);
 }
 
@@ -227,7 +295,10 @@ fn truncated_unprotected_response_stays_truncated() {
     let response = proxy.send(&Req::get("/"));
     assert_eq!((response.status, response.complete), (200, false));
     let mut h2 = H2Client::connect(proxy.address());
-    assert!(h2.try_send(H2Client::request("GET", "/"), b"").is_err(), "the stream is reset");
+    assert!(
+        h2.try_send(H2Client::request("GET", "/"), b"").is_err(),
+        "the stream is reset"
+    );
     upstream.set_script(Script::on_request(|exchange| {
         exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf");
         exchange.reset();
@@ -243,7 +314,11 @@ fn http_1_0_response_is_chunked_so_truncation_is_visible() {
         let cut = exchange.request.target.ends_with("/cut");
         exchange.send(b"HTTP/1.0 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata: 1\n\n");
         script_latch.wait();
-        if cut { exchange.reset() } else { exchange.close() }
+        if cut {
+            exchange.reset()
+        } else {
+            exchange.close()
+        }
     }));
     let proxy = Proxy::builder(&upstream).start();
     let protected = |path: &str| Req::post(path).auth("a").key(path);
@@ -251,7 +326,11 @@ fn http_1_0_response_is_chunked_so_truncation_is_visible() {
         for (path, complete) in [("/cut", false), ("/whole", true)] {
             let mut client = request(path).begin(proxy.address());
             let head = client.next_head().unwrap();
-            assert!(head.start_line.starts_with("HTTP/1.1 200 "), "{}", head.start_line);
+            assert!(
+                head.start_line.starts_with("HTTP/1.1 200 "),
+                "{}",
+                head.start_line
+            );
             assert!(head.is_chunked());
             client.read_until(b"data: 1\n\n\r\n");
             latch.release_one();
@@ -270,7 +349,10 @@ fn unix_sockets_on_both_sides() {
     let upstream = Upstream::start_unix(dir.path().join("up.sock"), Script::pay());
     let listen = dir.path().join("proxy.sock");
     let proxy = ProxyBuilder::new(&upstream.url())
-        .set("server", &format!("listen = {:?}", format!("unix:{}", listen.display())))
+        .set(
+            "server",
+            &format!("listen = {:?}", format!("unix:{}", listen.display())),
+        )
         .start();
     assert_eq!(proxy.address(), &Address::Unix(listen.clone()));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -290,7 +372,9 @@ fn unix_sockets_on_both_sides() {
 #[test]
 fn response_timeout_does_not_apply_between_events() {
     let (upstream, latch) = Upstream::events(b"data: 1\n\n", b"data: 2\n\n");
-    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"1s\"")
+        .start();
     for request in [Req::get("/events"), Req::pay("k1")] {
         let mut client = request.begin(proxy.address());
         client.read_until(b"data: 1\n\n");

@@ -18,27 +18,56 @@ use crate::support::{
 fn http_1_and_h2_are_served_and_forwarded_as_https() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let proxy = tls_proxy(&ca, &upstream, "").set("upstream", "forwarded = \"both\"").start();
+    let proxy = tls_proxy(&ca, &upstream, "")
+        .set("upstream", "forwarded = \"both\"")
+        .start();
     let client = TlsClient::trusting(&ca);
-    for (index, alpn) in [&[][..], &["http/1.1"][..], &["unheard-of", "http/1.1"][..]].iter().enumerate() {
+    for (index, alpn) in [&[][..], &["http/1.1"][..], &["unheard-of", "http/1.1"][..]]
+        .iter()
+        .enumerate()
+    {
         let mut connection = client.clone().alpn(alpn).connect(proxy.address());
         let key = format!("k{index}");
-        connection.expect_usable(&Req::pay(&key)).expect(201, "", "executed");
-        connection.expect_usable(&Req::pay(&key)).expect(201, "", "replayed");
+        connection
+            .expect_usable(&Req::pay(&key))
+            .expect(201, "", "executed");
+        connection
+            .expect_usable(&Req::pay(&key))
+            .expect(201, "", "replayed");
         let received = upstream.last_request();
         assert_eq!(received.header("x-forwarded-proto"), Some("https"));
-        assert!(received.header("forwarded").unwrap().ends_with(";proto=https"), "{received:?}");
+        assert!(
+            received
+                .header("forwarded")
+                .unwrap()
+                .ends_with(";proto=https"),
+            "{received:?}"
+        );
     }
     let mut h2 = H2Client::connect_tls(proxy.address(), &client);
     let replay = h2.send(H2Client::pay("k0"), br#"{"amount":1}"#);
-    assert_eq!((replay.status.as_u16(), replay.header("idempotency-status")), (201, Some("replayed")));
+    assert_eq!(
+        (replay.status.as_u16(), replay.header("idempotency-status")),
+        (201, Some("replayed"))
+    );
     let first = h2.send(H2Client::pay("k9"), b"{}");
-    assert_eq!((first.status.as_u16(), first.header("idempotency-status")), (201, Some("executed")));
+    assert_eq!(
+        (first.status.as_u16(), first.header("idempotency-status")),
+        (201, Some("executed"))
+    );
     let received = upstream.last_request();
-    assert_eq!((received.header("x-forwarded-proto"), received.header("host")), (Some("https"), Some(HOST)));
+    assert_eq!(
+        (
+            received.header("x-forwarded-proto"),
+            received.header("host")
+        ),
+        (Some("https"), Some(HOST))
+    );
     // The default port does not affect the fingerprint.
     let with_port = Req::pay("k1").host(&format!("{HOST}:443"));
-    client.send(proxy.address(), &with_port).expect(201, "", "replayed");
+    client
+        .send(proxy.address(), &with_port)
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 4);
 }
 
@@ -49,11 +78,19 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
     let proxy = tls_proxy(&ca, &upstream, "").start();
     for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
         let client = TlsClient::with_version(&ca, version);
-        client.send(proxy.address(), &Req::get("/")).expect(201, "", "");
+        client
+            .send(proxy.address(), &Req::get("/"))
+            .expect(201, "", "");
         // This connection may resume the session.
-        client.send(proxy.address(), &Req::get("/")).expect(201, "", "");
+        client
+            .send(proxy.address(), &Req::get("/"))
+            .expect(201, "", "");
     }
-    assert!(!TlsClient::trusting(&ca).alpn(&["smtp"]).is_served(proxy.address()));
+    assert!(
+        !TlsClient::trusting(&ca)
+            .alpn(&["smtp"])
+            .is_served(proxy.address())
+    );
     assert!(
         !TlsClient::trusting(&TestCa::new()).is_served(proxy.address()),
         "the test client should verify certificates"
@@ -64,26 +101,37 @@ fn tls_1_2_and_1_3_work_and_unknown_alpn_is_rejected() {
 fn stalled_handshakes_and_plaintext_do_not_block_other_clients() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"60s\"").start();
+    let proxy = tls_proxy(&ca, &upstream, "")
+        .set("server", "header_timeout = \"60s\"")
+        .start();
     let mut silent: Vec<Client> = (0..50).map(|_| proxy.connect()).collect();
     for peer in silent.iter_mut().skip(25) {
         peer.send(b"\x16\x03\x01");
     }
-    TlsClient::trusting(&ca).send(proxy.address(), &Req::pay("k1")).expect(201, "", "executed");
+    TlsClient::trusting(&ca)
+        .send(proxy.address(), &Req::pay("k1"))
+        .expect(201, "", "executed");
     let mut plain = proxy.send_raw(Req::pay("k2").bytes());
     let response = plain.response();
     assert_eq!(response.status, 400);
-    assert!(response.complete && response.text().contains("HTTPS"), "{response:?}");
+    assert!(
+        response.complete && response.text().contains("HTTPS"),
+        "{response:?}"
+    );
     plain.expect_closed();
     proxy.send_raw(b"\x16\x03\x01\x00\x05hello").read_to_end();
-    TlsClient::trusting(&ca).send(proxy.address(), &Req::pay("k1")).expect(201, "", "replayed");
+    TlsClient::trusting(&ca)
+        .send(proxy.address(), &Req::pay("k1"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
 fn stalled_handshake_times_out() {
     let (ca, upstream) = (TestCa::new(), Upstream::payments());
-    let proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"1s\"").start();
+    let proxy = tls_proxy(&ca, &upstream, "")
+        .set("server", "header_timeout = \"1s\"")
+        .start();
     for mut peer in [proxy.connect(), proxy.send_raw(b"\x16\x03\x01")] {
         let (_, closed) = peer.read_to_end();
         assert!(closed);
@@ -130,13 +178,19 @@ fn reload_enables_tls_for_new_connections() {
     let tls = tls_proxy(&ca, &upstream, "");
     let proxy = tls.clone().set("server", "tls = {}").start();
     let mut connection = proxy.connect();
-    connection.expect_usable(&Req::pay("k1")).expect(201, "", "executed");
+    connection
+        .expect_usable(&Req::pay("k1"))
+        .expect(201, "", "executed");
     let client = TlsClient::trusting(&ca);
     std::fs::write(proxy.config.file(), tls.toml()).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    client.send(proxy.address(), &Req::pay("k1")).expect(201, "", "replayed");
-    connection.expect_usable(&Req::pay("k1")).expect(201, "", "replayed");
+    client
+        .send(proxy.address(), &Req::pay("k1"))
+        .expect(201, "", "replayed");
+    connection
+        .expect_usable(&Req::pay("k1"))
+        .expect(201, "", "replayed");
 }
 
 #[test]
@@ -170,7 +224,10 @@ fn client_auth_modes() {
         [true, true, true, false, false],
         "`optional` should accept a missing certificate but not an invalid one"
     );
-    assert_eq!(served(", client_ca = \"ca.crt\", client_auth = \"required\""), [false, true, true, false, false]);
+    assert_eq!(
+        served(", client_ca = \"ca.crt\", client_auth = \"required\""),
+        [false, true, true, false, false]
+    );
 }
 
 #[test]
@@ -180,27 +237,47 @@ fn client_certificate_identifies_caller_across_renewals() {
         ca.issue_with(file, "client.test", |params| {
             params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
             params.distinguished_name = rcgen::DistinguishedName::new();
-            params.distinguished_name.push(rcgen::DnType::CommonName, name);
+            params
+                .distinguished_name
+                .push(rcgen::DnType::CommonName, name);
             if let Some(uri) = uri {
-                params.subject_alt_names.push(rcgen::SanType::URI(uri.try_into().unwrap()));
+                params
+                    .subject_alt_names
+                    .push(rcgen::SanType::URI(uri.try_into().unwrap()));
             }
         });
         TlsClient::with_client_cert(&ca, &ca, file)
     };
     let upstream = Upstream::payments();
     let tls = ", client_ca = \"ca.crt\", client_auth = \"optional\"";
-    let proxy = tls_proxy(&ca, &upstream, tls).defaults("scope = [\"client-cert\"]").start();
+    let proxy = tls_proxy(&ca, &upstream, tls)
+        .defaults("scope = [\"client-cert\"]")
+        .start();
     let request = Req::post("/pay").key("k1");
     let summary = |client: &TlsClient| client.send(proxy.address(), &request).summary();
     let expected = |status: u16, problem_type: &str, idempotency_status: &str| {
-        (status, problem_type.to_owned(), idempotency_status.to_owned())
+        (
+            status,
+            problem_type.to_owned(),
+            idempotency_status.to_owned(),
+        )
     };
     let (executed, replayed) = (expected(201, "", "executed"), expected(201, "", "replayed"));
     // A URI SAN takes precedence over the subject.
-    assert_eq!(summary(&issue("a", Some("spiffe://test/a"), "old")), executed);
-    assert_eq!(summary(&issue("a2", Some("spiffe://test/a"), "new")), replayed);
-    assert_eq!(summary(&issue("b", Some("spiffe://test/b"), "old")), executed);
-    // Without a URI SAN, the subject is used. A subject that resembles a URI is still a different caller.
+    assert_eq!(
+        summary(&issue("a", Some("spiffe://test/a"), "old")),
+        executed
+    );
+    assert_eq!(
+        summary(&issue("a2", Some("spiffe://test/a"), "new")),
+        replayed
+    );
+    assert_eq!(
+        summary(&issue("b", Some("spiffe://test/b"), "old")),
+        executed
+    );
+    // Without a URI SAN, the subject is used. A subject that resembles a URI is still a different
+    // caller.
     assert_eq!(summary(&issue("c", None, "spiffe://test/a")), executed);
     assert_eq!(summary(&issue("c2", None, "spiffe://test/a")), replayed);
     assert_eq!(summary(&issue("d", None, "d")), executed);
@@ -215,15 +292,50 @@ fn client_certificate_identifies_caller_across_renewals() {
     let record_id_for = |file: &str| {
         let (config, cert) = (proxy.config.file(), ca.path(&format!("{file}.crt")));
         let (config, cert) = (config.to_str().unwrap(), cert.to_str().unwrap());
-        let args = ["explain", "--config", config, "POST", "/pay", "-H", "Idempotency-Key: k1", "--client-cert", cert];
+        let args = [
+            "explain",
+            "--config",
+            config,
+            "POST",
+            "/pay",
+            "-H",
+            "Idempotency-Key: k1",
+            "--client-cert",
+            cert,
+        ];
         let output = run_cli(&args);
-        assert!(output.code == 0 && output.stdout.contains("by client-cert, certificate not verified"), "{output:?}");
-        let record_id =
-            output.stdout.lines().find_map(|line| line.strip_prefix("record ID ")).unwrap().trim().to_owned();
+        assert!(
+            output.code == 0
+                && output
+                    .stdout
+                    .contains("by client-cert, certificate not verified"),
+            "{output:?}"
+        );
+        let record_id = output
+            .stdout
+            .lines()
+            .find_map(|line| line.strip_prefix("record ID "))
+            .unwrap()
+            .trim()
+            .to_owned();
         let admin = proxy.admin_address();
-        let args = ["keys", "show", "--config", config, "--admin", &admin, "--key", "k1", "--client-cert", cert];
+        let args = [
+            "keys",
+            "show",
+            "--config",
+            config,
+            "--admin",
+            &admin,
+            "--key",
+            "k1",
+            "--client-cert",
+            cert,
+        ];
         let show_output = run_cli(&args);
-        assert!(show_output.code == 0 && show_output.stdout.contains(&record_id), "{record_id} in {show_output:?}");
+        assert!(
+            show_output.code == 0 && show_output.stdout.contains(&record_id),
+            "{record_id} in {show_output:?}"
+        );
         record_id
     };
     assert_eq!(record_id_for("a"), record_id_for("a2"));
@@ -232,37 +344,69 @@ fn client_certificate_identifies_caller_across_renewals() {
     assert_eq!(distinct.len(), 4);
     // A private key is rejected as `--client-cert`.
     let (config, key) = (proxy.config.file(), ca.path("a.key"));
-    let explain = ["explain", "--config", config.to_str().unwrap(), "POST", "/pay", "-H", "Idempotency-Key: k1"];
+    let explain = [
+        "explain",
+        "--config",
+        config.to_str().unwrap(),
+        "POST",
+        "/pay",
+        "-H",
+        "Idempotency-Key: k1",
+    ];
     let output = run_cli(&[&explain[..], &["--client-cert", key.to_str().unwrap()]].concat());
-    assert!(output.code == 1 && output.stderr.contains("no PEM certificate found"), "{output:?}");
-    // So is a PEM block with invalid contents.
-    let junk = ca.path("junk.crt");
-    std::fs::write(&junk, "-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n").unwrap();
-    let output = run_cli(&[&explain[..], &["--client-cert", junk.to_str().unwrap()]].concat());
     assert!(
-        output.code == 1 && output.stderr.contains("junk.crt: the PEM data is not a valid X.509 certificate"),
+        output.code == 1 && output.stderr.contains("no PEM certificate found"),
         "{output:?}"
     );
-    assert!(run_cli(&explain).stdout.contains("rejected: 400 caller-unknown"));
+    // So is a PEM block with invalid contents.
+    let junk = ca.path("junk.crt");
+    std::fs::write(
+        &junk,
+        "-----BEGIN CERTIFICATE-----\naGVsbG8=\n-----END CERTIFICATE-----\n",
+    )
+    .unwrap();
+    let output = run_cli(&[&explain[..], &["--client-cert", junk.to_str().unwrap()]].concat());
+    assert!(
+        output.code == 1
+            && output
+                .stderr
+                .contains("junk.crt: the PEM data is not a valid X.509 certificate"),
+        "{output:?}"
+    );
+    assert!(
+        run_cli(&explain)
+            .stdout
+            .contains("rejected: 400 caller-unknown")
+    );
     // A `Client-Cert` header cannot replace a certificate.
     let without = TlsClient::trusting(&ca);
     let spoofed = Req::pay("k1").header("Client-Cert", "spiffe://test/a");
-    without.send(proxy.address(), &spoofed).expect(400, "caller-unknown", "not-executed");
+    without
+        .send(proxy.address(), &spoofed)
+        .expect(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.executions("k1"), 4);
     // The `client-cert` scope requires `client_auth`.
     let without_client_auth = Proxy::builder(&upstream).defaults("scope = [\"client-cert\"]");
     let (code, log) = without_client_auth.start_expecting_exit();
-    assert!(code == 78 && log.contains("`client-cert` requires `server.tls.client_auth`"), "{log}");
+    assert!(
+        code == 78 && log.contains("`client-cert` requires `server.tls.client_auth`"),
+        "{log}"
+    );
 }
 
 #[test]
 fn pending_handshakes_count_toward_connection_limit() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let proxy = tls_proxy(&ca, &upstream, "").set("server", "max_connections = 2").start();
+    let proxy = tls_proxy(&ca, &upstream, "")
+        .set("server", "max_connections = 2")
+        .start();
     let silent = [proxy.connect(), proxy.connect()];
     let mut third = proxy.send_raw(Req::get("/").bytes());
-    assert!(third.is_silent_for(Duration::from_millis(200)), "the third connection should not be accepted yet");
+    assert!(
+        third.is_silent_for(Duration::from_millis(200)),
+        "the third connection should not be accepted yet"
+    );
     drop(silent);
     assert_eq!(third.response().status, 400);
 }
@@ -271,11 +415,15 @@ fn pending_handshakes_count_toward_connection_limit() {
 fn shutdown_does_not_wait_for_handshakes() {
     let ca = TestCa::new();
     let upstream = Upstream::payments();
-    let mut proxy = tls_proxy(&ca, &upstream, "").set("server", "header_timeout = \"60s\"").start();
+    let mut proxy = tls_proxy(&ca, &upstream, "")
+        .set("server", "header_timeout = \"60s\"")
+        .start();
     let _silent = proxy.connect();
     let _begun = proxy.send_raw(b"\x16\x03\x01");
     let mut connection = TlsClient::trusting(&ca).connect(proxy.address());
-    connection.expect_usable(&Req::pay("k1")).expect(201, "", "executed");
+    connection
+        .expect_usable(&Req::pay("k1"))
+        .expect(201, "", "executed");
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     connection.expect_closed();
@@ -296,7 +444,10 @@ fn check_reports_mismatched_key_and_expired_certificate() {
     let output = check();
     assert_eq!(output.code, 78);
     assert!(
-        output.stderr.contains("the private key does not match the certificate") && output.stderr.contains("tls.key"),
+        output
+            .stderr
+            .contains("the private key does not match the certificate")
+            && output.stderr.contains("tls.key"),
         "{output:?}"
     );
     ca.issue_with("expired", HOST, |params| {
@@ -307,14 +458,20 @@ fn check_reports_mismatched_key_and_expired_certificate() {
     let output = check();
     assert_eq!(output.code, 0);
     assert!(
-        output.stderr.contains("the certificate in `server.tls.cert` has expired (valid until 2021-01-01T00:00:00Z)"),
+        output.stderr.contains(
+            "the certificate in `server.tls.cert` has expired (valid until 2021-01-01T00:00:00Z)"
+        ),
         "{output:?}"
     );
 }
 
-/// Issues a certificate valid from `before` hours ago until `after` hours from now. Returns its expiry in Unix seconds.
+/// Issues a certificate valid from `before` hours ago until `after` hours from now. Returns its
+/// expiry in Unix seconds.
 fn issue_with_validity(ca: &TestCa, file: &str, before: u64, after: u64) -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    let now = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs();
     let (begin, end) = (now - before * 3600, now + after * 3600);
     let at = |seconds| date_time_ymd(1970, 1, 1) + Duration::from_secs(seconds);
     ca.issue_with(file, HOST, |params| {
@@ -344,17 +501,40 @@ fn check_and_doctor_warn_about_expiring_certificate() {
         install_cert(&ca, "next", &builder);
         let output = run_cli(&["check", file]);
         assert_eq!(output.code, 0, "{output:?}");
-        assert_eq!(output.stderr.contains("the certificate in `server.tls.cert` "), message.is_some(), "{output:?}");
+        assert_eq!(
+            output
+                .stderr
+                .contains("the certificate in `server.tls.cert` "),
+            message.is_some(),
+            "{output:?}"
+        );
         let doctor = run_cli(&["doctor", "--config", file]);
         assert_eq!(doctor.code, code, "{doctor:?}");
-        let line = doctor.stdout.lines().find(|line| line.contains("certificate server.tls")).unwrap();
+        let line = doctor
+            .stdout
+            .lines()
+            .find(|line| line.contains("certificate server.tls"))
+            .unwrap();
         assert!(line.contains(message.unwrap_or("valid until")), "{line}");
-        assert!(message.is_none_or(|message| output.stderr.contains(message)), "{output:?}");
+        assert!(
+            message.is_none_or(|message| output.stderr.contains(message)),
+            "{output:?}"
+        );
         assert_eq!(line.starts_with("warn"), message.is_some(), "{line}");
     }
     for (from, to, check_message, message) in [
-        (2020, 2021, "has expired (valid until 2021-01-01", "expired at 2021-01-01"),
-        (2990, 2991, "is not valid until 2990-01-01", "not valid before 2990-01-01"),
+        (
+            2020,
+            2021,
+            "has expired (valid until 2021-01-01",
+            "expired at 2021-01-01",
+        ),
+        (
+            2990,
+            2991,
+            "is not valid until 2990-01-01",
+            "not valid before 2990-01-01",
+        ),
     ] {
         ca.issue_with("next", HOST, |params| {
             params.not_before = date_time_ymd(from, 1, 1);
@@ -364,7 +544,13 @@ fn check_and_doctor_warn_about_expiring_certificate() {
         assert!(run_cli(&["check", file]).stderr.contains(check_message));
         let doctor = run_cli(&["doctor", "--config", file]);
         assert_eq!(doctor.code, 1, "{doctor:?}");
-        assert!(doctor.stdout.lines().any(|line| line.starts_with("fail") && line.contains(message)), "{doctor:?}");
+        assert!(
+            doctor
+                .stdout
+                .lines()
+                .any(|line| line.starts_with("fail") && line.contains(message)),
+            "{doctor:?}"
+        );
     }
 }
 
@@ -372,7 +558,8 @@ fn check_and_doctor_warn_about_expiring_certificate() {
 fn expiry_times(proxy: &Proxy) -> Vec<(String, u64)> {
     let text = proxy.admin_get("/metrics").text();
     let parse_line = |line: &str| {
-        let rest = line.strip_prefix("oncegate_tls_certificate_expiry_timestamp_seconds{certificate=\"")?;
+        let rest =
+            line.strip_prefix("oncegate_tls_certificate_expiry_timestamp_seconds{certificate=\"")?;
         let (table, end) = rest.split_once("\"} ")?;
         Some((table.to_owned(), end.parse().unwrap()))
     };
@@ -390,8 +577,11 @@ fn expiry_metric_tracks_renewals_and_reloads() {
     let builder = tls_proxy(&ca, &upstream, "");
     install_cert(&ca, "first", &builder);
     for extension in ["crt", "key"] {
-        std::fs::copy(ca.path(&format!("client.{extension}")), builder.dir().join(format!("client.{extension}")))
-            .unwrap();
+        std::fs::copy(
+            ca.path(&format!("client.{extension}")),
+            builder.dir().join(format!("client.{extension}")),
+        )
+        .unwrap();
     }
     let plain = builder.toml();
     let proxy = builder.start();
@@ -406,12 +596,27 @@ fn expiry_metric_tracks_renewals_and_reloads() {
     assert!(plain.contains(&url), "{plain}");
     let https = url.replace("http://", "https://");
     let tls = "tls = { ca = \"ca.crt\", cert = \"client.crt\", key = \"client.key\" }";
-    std::fs::write(proxy.config.file(), plain.replace(&url, &format!("{https}\n{tls}"))).unwrap();
+    std::fs::write(
+        proxy.config.file(),
+        plain.replace(&url, &format!("{https}\n{tls}")),
+    )
+    .unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
-    assert_eq!(expiry_times(&proxy), [("server.tls".to_owned(), renewed), ("upstream.tls".to_owned(), client)]);
-    std::fs::write(proxy.config.file(), plain.replace("cert = \"tls.crt\"", "").replace(", key = \"tls.key\"", ""))
-        .unwrap();
+    assert_eq!(
+        expiry_times(&proxy),
+        [
+            ("server.tls".to_owned(), renewed),
+            ("upstream.tls".to_owned(), client)
+        ]
+    );
+    std::fs::write(
+        proxy.config.file(),
+        plain
+            .replace("cert = \"tls.crt\"", "")
+            .replace(", key = \"tls.key\"", ""),
+    )
+    .unwrap();
     proxy.sighup();
     proxy.wait_until("no certificate is left", || expiry_times(&proxy).is_empty());
 }

@@ -24,7 +24,10 @@ fn h2_reset_during_upload_does_not_claim_key() {
     let mut h2 = H2Client::connect(proxy.address());
     for reason in [Reason::NO_ERROR, Reason::CANCEL, Reason::INTERNAL_ERROR] {
         let mut stream = h2.start(H2Client::pay("k1"), false);
-        stream.body.send_data(Bytes::from_static(b"half of it"), false).unwrap();
+        stream
+            .body
+            .send_data(Bytes::from_static(b"half of it"), false)
+            .unwrap();
         H2Client::reset(&mut stream, reason);
         h2.round_trip();
     }
@@ -47,12 +50,19 @@ fn unprotected_h2_reset_reaches_upstream_as_truncated_body() {
     let mut h2 = H2Client::connect(proxy.address());
     for (index, reason) in [Reason::NO_ERROR, Reason::CANCEL].into_iter().enumerate() {
         let mut stream = h2.start(H2Client::request("POST", "/upload"), false);
-        stream.body.send_data(Bytes::from_static(b"half of it"), false).unwrap();
+        stream
+            .body
+            .send_data(Bytes::from_static(b"half of it"), false)
+            .unwrap();
         upstream.wait_requests(index + 1);
         H2Client::reset(&mut stream, reason);
         upstream.wait_closed(index);
     }
-    assert_eq!(upstream.executions_total(), 0, "a truncated body was forwarded as complete");
+    assert_eq!(
+        upstream.executions_total(),
+        0,
+        "a truncated body was forwarded as complete"
+    );
 }
 
 #[test]
@@ -122,7 +132,8 @@ fn chunked_response_is_stored_after_disconnect() {
 fn pipelined_requests_execute_once_despite_disconnect() {
     let (upstream, latch) = Upstream::with_latch();
     let proxy = Proxy::builder(&upstream).start();
-    let mut client = proxy.send_raw([Req::pay("first").bytes(), Req::pay("second").bytes()].concat());
+    let mut client =
+        proxy.send_raw([Req::pay("first").bytes(), Req::pay("second").bytes()].concat());
     upstream.wait_requests(1);
     client.half_close();
     latch.open();
@@ -140,7 +151,9 @@ fn pipelined_requests_execute_once_despite_disconnect() {
     upstream.wait_requests(3);
     client.reset();
     latch.open();
-    proxy.send_until_not(&Req::pay("third"), "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&Req::pay("third"), "in-progress")
+        .expect(201, "", "replayed");
     let fourth = proxy.send_until_not(&Req::pay("fourth"), "in-progress");
     assert_eq!(fourth.status, 201);
     for key in ["first", "second", "third", "fourth"] {
@@ -155,11 +168,18 @@ fn half_closed_client_receives_rest_of_stream() {
     let mut client = Req::pay("k1").begin(proxy.address());
     client.read_until(b"first");
     client.half_close();
-    // A half-close resembles a disconnect, but a stream may not be replayable, so the proxy must keep it open.
+    // A half-close resembles a disconnect, but a stream may not be replayable, so the proxy must
+    // keep it open.
     assert!(client.is_silent_for(Duration::from_millis(2500)));
     latch.open();
     client.read_until(b"second\r\n0\r\n\r\n");
-    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "replayed").text(), "firstsecond");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(200, "", "replayed")
+            .text(),
+        "firstsecond"
+    );
 }
 
 #[test]
@@ -171,19 +191,33 @@ fn number_of_abandoned_streams_is_bounded() {
         exchange.begin_events(b"hello");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).set("upstream", "max_connections = 2").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 2")
+        .start();
     for number in 0..6 {
-        let mut client =
-            Req::post("/events").key(&format!("k{number}")).auth("alice").body("{}").begin(proxy.address());
+        let mut client = Req::post("/events")
+            .key(&format!("k{number}"))
+            .auth("alice")
+            .body("{}")
+            .begin(proxy.address());
         client.read_until(b"hello");
         client.reset();
         // Different threads handle the resets, so their order is not otherwise fixed.
-        proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == number + 1);
+        proxy.wait_until("the disconnect is logged", || {
+            proxy.log_count("\"bytes\":5,") == number + 1
+        });
         if number >= 2 {
             // Only the first `max_connections` abandoned streams keep being recorded.
             upstream.wait_closed(number);
-            let retry = Req::post("/events").key(&format!("k{number}")).auth("alice").body("{}");
-            proxy.send_until_not(&retry, "in-progress").expect(409, "response-not-stored", "executed");
+            let retry = Req::post("/events")
+                .key(&format!("k{number}"))
+                .auth("alice")
+                .body("{}");
+            proxy.send_until_not(&retry, "in-progress").expect(
+                409,
+                "response-not-stored",
+                "executed",
+            );
         }
     }
     assert!(!upstream.is_closed(0) && !upstream.is_closed(1));
@@ -200,15 +234,27 @@ fn truncated_response_resets_http_1_0_connection() {
         }
         exchange.close();
     }));
-    let proxy = Proxy::builder(&upstream).defaults("max_response_body = \"1KiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_response_body = \"1KiB\"")
+        .start();
     for (target, is_complete) in [("/whole", true), ("/broken", false)] {
-        for key in [String::new(), format!("Idempotency-Key: {target}\r\nAuthorization: alice\r\n")] {
-            let head = format!("POST {target} HTTP/1.0\r\nHost: api.test\r\n{key}Content-Length: 0\r\n\r\n");
+        for key in [
+            String::new(),
+            format!("Idempotency-Key: {target}\r\nAuthorization: alice\r\n"),
+        ] {
+            let head = format!(
+                "POST {target} HTTP/1.0\r\nHost: api.test\r\n{key}Content-Length: 0\r\n\r\n"
+            );
             let mut socket = TcpStream::connect(proxy.address().tcp()).unwrap();
             socket.write_all(head.as_bytes()).unwrap();
             let mut response = Vec::new();
-            let result = socket.read_to_end(&mut response).map_err(|error| error.kind());
-            assert!(response.starts_with(b"HTTP/1.") && response.len() > 2000, "{target} {key}");
+            let result = socket
+                .read_to_end(&mut response)
+                .map_err(|error| error.kind());
+            assert!(
+                response.starts_with(b"HTTP/1.") && response.len() > 2000,
+                "{target} {key}"
+            );
             assert_eq!(result.is_ok(), is_complete, "{target} {key}: {result:?}");
         }
     }
@@ -222,9 +268,13 @@ fn proxy_exit_resets_unfinished_http_1_0_response() {
         exchange.read_to_end();
     }));
     for terminate in [Proxy::kill_9, |proxy: &mut Proxy| proxy.sigterm()] {
-        let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_grace = \"100ms\"").start();
+        let mut proxy = Proxy::builder(&upstream)
+            .set("server", "shutdown_grace = \"100ms\"")
+            .start();
         let mut socket = TcpStream::connect(proxy.address().tcp()).unwrap();
-        socket.write_all(b"GET /download HTTP/1.0\r\nHost: api.test\r\n\r\n").unwrap();
+        socket
+            .write_all(b"GET /download HTTP/1.0\r\nHost: api.test\r\n\r\n")
+            .unwrap();
         let mut received = Vec::new();
         while !received.ends_with(b"xxx") {
             let mut chunk = [0; 4096];
@@ -232,7 +282,9 @@ fn proxy_exit_resets_unfinished_http_1_0_response() {
             received.extend_from_slice(&chunk[..n]);
         }
         terminate(&mut proxy);
-        let result = socket.read_to_end(&mut received).map_err(|error| error.kind());
+        let result = socket
+            .read_to_end(&mut received)
+            .map_err(|error| error.kind());
         assert_eq!(result, Err(ErrorKind::ConnectionReset));
     }
 }

@@ -1,5 +1,5 @@
-//! A claim that timed out can still reach the store later, and must not block its key. These tests run the proxy
-//! in-process on a store that delays writes.
+//! A claim that timed out can still reach the store later, and must not block its key. These tests
+//! run the proxy in-process on a store that delays writes.
 
 use std::{
     path::Path,
@@ -27,7 +27,8 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// A memory backend that reports its first claims as indeterminate and applies them only on [`Delays::deliver`].
+/// A memory backend that reports its first claims as indeterminate and applies them only on
+/// [`Delays::deliver`].
 struct Delays {
     backend: Arc<MemoryBackend>,
     claims_to_delay: Mutex<usize>,
@@ -40,31 +41,49 @@ impl Delays {
     /// Applies the delayed claims and returns their results.
     async fn deliver(&self) -> Vec<SwapResult> {
         let late = std::mem::take(&mut *self.delayed.lock().unwrap());
-        let store = intercepted(Arc::clone(&self.backend), |backend, id, when, change| backend.write(id, when, change));
+        let store = intercepted(Arc::clone(&self.backend), |backend, id, when, change| {
+            backend.write(id, when, change)
+        });
         let mut results = Vec::new();
         for (id, record) in late {
-            results.push(store.swap(&id, Expect::Absent, &Write::Claim(record)).await.unwrap());
+            results.push(
+                store
+                    .swap(&id, Expect::Absent, &Write::Claim(record))
+                    .await
+                    .unwrap(),
+            );
         }
         results
     }
 
     fn into_store(self: Arc<Self>) -> Arc<Store> {
-        intercepted(Arc::clone(&self.backend), move |backend, id, when, change| {
-            let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
-            if let Some(row) = change.row.as_ref().filter(|_| change.kind.starts_execution() && *claims_to_delay > 0) {
-                *claims_to_delay -= 1;
-                self.delayed.lock().unwrap().push((*id, row.record.clone()));
-                return Box::pin(async { Err(StoreError::Indeterminate("write delayed by the test".into())) });
-            }
-            let released = self.released.clone();
-            Box::pin(async move {
-                let written = backend.write(id, when, change).await;
-                if change.row.is_none() {
-                    released.open();
+        intercepted(
+            Arc::clone(&self.backend),
+            move |backend, id, when, change| {
+                let mut claims_to_delay = self.claims_to_delay.lock().unwrap();
+                if let Some(row) = change
+                    .row
+                    .as_ref()
+                    .filter(|_| change.kind.starts_execution() && *claims_to_delay > 0)
+                {
+                    *claims_to_delay -= 1;
+                    self.delayed.lock().unwrap().push((*id, row.record.clone()));
+                    return Box::pin(async {
+                        Err(StoreError::Indeterminate(
+                            "write delayed by the test".into(),
+                        ))
+                    });
                 }
-                written
-            })
-        })
+                let released = self.released.clone();
+                Box::pin(async move {
+                    let written = backend.write(id, when, change).await;
+                    if change.row.is_none() {
+                        released.open();
+                    }
+                    written
+                })
+            },
+        )
     }
 }
 
@@ -77,25 +96,52 @@ pub(super) struct InProcessProxy {
 }
 
 impl InProcessProxy {
-    /// `upstream` is the `[upstream]` section of the configuration, and `extra` continues its `[defaults]` section.
+    /// `upstream` is the `[upstream]` section of the configuration, and `extra` continues its
+    /// `[defaults]` section.
     pub(super) fn start(upstream: &str, store: Arc<Store>, extra: &str) -> Self {
-        let text =
-            format!("[upstream]\n{upstream}\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n{extra}\n");
-        let settings = config::parse(&text, "test", Path::new("/"), &|_| None).expect("a valid file").settings;
+        let text = format!(
+            "[upstream]\n{upstream}\n[store]\nurl = \"memory:\"\ntimeout = \"400ms\"\n[defaults]\n\
+             {extra}\n"
+        );
+        let settings = config::parse(&text, "test", Path::new("/"), &|_| None)
+            .expect("a valid file")
+            .settings;
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let shutdown = Shutdown::default();
-        let bound = runtime.block_on(Listener::bind(&ListenAddress::Tcp("127.0.0.1:0".to_owned()))).unwrap();
+        let bound = runtime
+            .block_on(Listener::bind(&ListenAddress::Tcp(
+                "127.0.0.1:0".to_owned(),
+            )))
+            .unwrap();
         let address = Address::Tcp(bound.local_address().parse().unwrap());
         let _entered = runtime.enter();
         let hash_key = settings.store.hash_key.clone();
         let pool = Arc::new(Pool::new(settings.upstream));
         let metrics = Metrics::new();
-        let snapshot =
-            ConfigSnapshot::new(settings.proxy, settings.routes, Arc::clone(&pool), None, Tracer::default(), &metrics);
-        let proxy = Proxy::new(snapshot, store, hash_key, shutdown.clone(), metrics, MemoryBudget::new(u64::MAX));
+        let snapshot = ConfigSnapshot::new(
+            settings.proxy,
+            settings.routes,
+            Arc::clone(&pool),
+            None,
+            Tracer::default(),
+            &metrics,
+        );
+        let proxy = Proxy::new(
+            snapshot,
+            store,
+            hash_key,
+            shutdown.clone(),
+            metrics,
+            MemoryBudget::new(u64::MAX),
+        );
         runtime.spawn(Server::new(proxy).serve(bound, Arc::new(Workers::start(1).unwrap())));
         drop(_entered);
-        Self { runtime, shutdown, pool, address }
+        Self {
+            runtime,
+            shutdown,
+            pool,
+            address,
+        }
     }
 }
 
@@ -113,7 +159,10 @@ fn start(upstream: &Upstream, claims_to_delay: usize) -> (InProcessProxy, Arc<De
         released: Latch::new(),
     });
     let section = format!("url = '{}'", upstream.url());
-    (InProcessProxy::start(&section, Arc::clone(&delays).into_store(), "lease = \"2s\""), delays)
+    (
+        InProcessProxy::start(&section, Arc::clone(&delays).into_store(), "lease = \"2s\""),
+        delays,
+    )
 }
 
 /// Starts an upstream that responds with 429 once and with 201 afterwards.
@@ -131,7 +180,11 @@ fn claim_applied_after_its_release_is_released_again() {
     let request = Req::pay("k1");
     // The first write is delayed and the second succeeds. The upstream's 429 then releases the key.
     request.send(&proxy.address).expect(429, "", "released");
-    assert_eq!(proxy.runtime.block_on(delays.deliver()), [SwapResult::Applied], "the delayed claim is applied");
+    assert_eq!(
+        proxy.runtime.block_on(delays.deliver()),
+        [SwapResult::Applied],
+        "the delayed claim is applied"
+    );
     let started = Instant::now();
     loop {
         let response = request.send(&proxy.address);
@@ -141,7 +194,10 @@ fn claim_applied_after_its_release_is_released_again() {
         }
         // The delayed claim blocks the key until the release is repeated, one lease later.
         assert_eq!(response.status, 409, "{response:?}");
-        assert!(started.elapsed() < DEADLINE, "an orphaned claim still blocks the key");
+        assert!(
+            started.elapsed() < DEADLINE,
+            "an orphaned claim still blocks the key"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     assert_eq!(upstream.executions("k1"), 2);
@@ -152,7 +208,9 @@ fn abandoned_claim_is_released_even_if_applied_late() {
     let upstream = busy_once();
     let (proxy, delays) = start(&upstream, usize::MAX);
     let request = Req::pay("k1");
-    request.send(&proxy.address).expect(503, "store-unavailable", "not-executed");
+    request
+        .send(&proxy.address)
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 0);
     *delays.claims_to_delay.lock().unwrap() = 0;
     // The release runs in the background, and must not fall between two of the delayed writes.
@@ -160,10 +218,17 @@ fn abandoned_claim_is_released_even_if_applied_late() {
     // The writes share a token. The first one applies, and the others conflict with it.
     let results = proxy.runtime.block_on(delays.deliver());
     assert_eq!(results[0], SwapResult::Applied);
-    assert!(results[1..].iter().all(|swapped| matches!(swapped, SwapResult::Conflict { current: Some(_) })));
+    assert!(
+        results[1..]
+            .iter()
+            .all(|swapped| matches!(swapped, SwapResult::Conflict { current: Some(_) }))
+    );
     let started = Instant::now();
     while request.send(&proxy.address).status == 409 {
-        assert!(started.elapsed() < DEADLINE, "an orphaned claim still blocks the key");
+        assert!(
+            started.elapsed() < DEADLINE,
+            "an orphaned claim still blocks the key"
+        );
         std::thread::sleep(Duration::from_millis(20));
     }
     assert_eq!(upstream.executions("k1"), 1);
@@ -173,7 +238,9 @@ fn abandoned_claim_is_released_even_if_applied_late() {
 fn retried_claim_writes_share_one_token() {
     let upstream = busy_once();
     let (proxy, delays) = start(&upstream, 3);
-    Req::pay("k1").send(&proxy.address).expect(429, "", "released");
+    Req::pay("k1")
+        .send(&proxy.address)
+        .expect(429, "", "released");
     let attempts = delays.delayed.lock().unwrap();
     let tokens: Vec<ClaimToken> = attempts.iter().map(|(_, record)| record.token).collect();
     assert_eq!(tokens.len(), 3);

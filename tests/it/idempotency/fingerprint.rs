@@ -3,22 +3,41 @@
 use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
 
 fn start_proxy(upstream: &Upstream, fingerprint: &str) -> Proxy {
-    Proxy::builder(upstream).defaults(&format!("fingerprint = {fingerprint}")).start()
+    Proxy::builder(upstream)
+        .defaults(&format!("fingerprint = {fingerprint}"))
+        .start()
 }
 
 fn post_body(content_type: &str, key: &str, body: &str) -> Req {
-    Req::new("POST", "/pay").auth("a").key(key).header("Content-Type", content_type).body(body)
+    Req::new("POST", "/pay")
+        .auth("a")
+        .key(key)
+        .header("Content-Type", content_type)
+        .body(body)
 }
 
-/// Sends `first`, then reuses its key. Bodies in `same` must be replayed, and those in `different` must get 422.
+/// Sends `first`, then reuses its key. Bodies in `same` must be replayed, and those in `different`
+/// must get 422.
 #[track_caller]
-fn assert_fingerprints(fingerprint: &str, content_type: &str, first: &str, same: &[&str], different: &[&str]) {
+fn assert_fingerprints(
+    fingerprint: &str,
+    content_type: &str,
+    first: &str,
+    same: &[&str],
+    different: &[&str],
+) {
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, fingerprint);
-    proxy.send(&post_body(content_type, "k", first)).expect(201, "", "executed");
+    proxy
+        .send(&post_body(content_type, "k", first))
+        .expect(201, "", "executed");
     for body in same {
         let response = proxy.send(&post_body(content_type, "k", body));
-        assert_eq!(response.idempotency_status(), "replayed", "{body:?} should match {first:?}");
+        assert_eq!(
+            response.idempotency_status(),
+            "replayed",
+            "{body:?} should match {first:?}"
+        );
     }
     for body in different {
         let response = proxy.send(&post_body(content_type, "k", body));
@@ -39,7 +58,8 @@ fn json_ignores_only_member_order_and_whitespace() {
         r#"{"amount":10.0,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
         &[
             r#"{ "to" : {"name":"A","iban":"DE1"}, "tags": [ "a", "b" ], "amount" : 10.0 }"#,
-            "{\"tags\":[\"a\",\"b\"],\r\n\t\"amount\":10.0,\"to\":{\"iban\":\"DE1\",\"name\":\"A\"}}\n",
+            "{\"tags\":[\"a\",\"b\"],\r\n\
+             \t\"amount\":10.0,\"to\":{\"iban\":\"DE1\",\"name\":\"A\"}}\n",
         ],
         &[
             r#"{"amount":10.00,"to":{"iban":"DE1","name":"A"},"tags":["a","b"]}"#,
@@ -60,7 +80,10 @@ fn json_compares_large_numbers_byte_for_byte() {
         "application/json",
         r#"{"id":12345678901234567890123}"#,
         &[r#"{ "id": 12345678901234567890123 }"#],
-        &[r#"{"id":12345678901234567890124}"#, r#"{"id":1.2345678901234567890123e22}"#],
+        &[
+            r#"{"id":12345678901234567890124}"#,
+            r#"{"id":1.2345678901234567890123e22}"#,
+        ],
     );
 }
 
@@ -83,7 +106,13 @@ fn json_skips_ignored_pointers() {
 
 #[test]
 fn invalid_json_or_duplicate_members_are_compared_raw() {
-    assert_fingerprints(r#"{ body = "json" }"#, "application/json", "{not json", &[], &["{not  json", "{}"]);
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        "{not json",
+        &[],
+        &["{not  json", "{}"],
+    );
     assert_fingerprints(
         r#"{ body = "json" }"#,
         "application/json",
@@ -91,7 +120,13 @@ fn invalid_json_or_duplicate_members_are_compared_raw() {
         &[],
         &[r#"{"a":2,"a":1}"#, r#"{"a":2}"#],
     );
-    assert_fingerprints(r#"{ body = "json" }"#, "application/json", "", &[], &["{}", "null"]);
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        "",
+        &[],
+        &["{}", "null"],
+    );
 }
 
 #[test]
@@ -100,80 +135,141 @@ fn form_ignores_name_order_and_encoding() {
         r#"{ body = "form", ignore = ["ts"] }"#,
         "application/x-www-form-urlencoded",
         "to=a+b&amount=1&tag=x&tag=y&ts=1",
-        &["amount=1&to=a%20b&tag=x&tag=y&ts=2", "tag=x&tag=y&%74o=a+b&amount=1"],
-        &["amount=1&to=a+b&tag=y&tag=x", "amount=2&to=a+b&tag=x&tag=y", "amount=1&to=a+b&tag=x"],
+        &[
+            "amount=1&to=a%20b&tag=x&tag=y&ts=2",
+            "tag=x&tag=y&%74o=a+b&amount=1",
+        ],
+        &[
+            "amount=1&to=a+b&tag=y&tag=x",
+            "amount=2&to=a+b&tag=x&tag=y",
+            "amount=1&to=a+b&tag=x",
+        ],
     );
 }
 
 #[test]
 fn default_compares_other_bodies_raw() {
-    assert_fingerprints("{}", "application/json", r#"{"a":1}"#, &[r#"{"a":1}"#], &[r#"{"a": 1}"#]);
+    assert_fingerprints(
+        "{}",
+        "application/json",
+        r#"{"a":1}"#,
+        &[r#"{"a":1}"#],
+        &[r#"{"a": 1}"#],
+    );
 }
 
 #[test]
 fn multipart_boundary_is_ignored_except_in_raw_mode() {
     let body = |boundary: &str, value: &str| {
         format!(
-            "--{boundary}\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n--{boundary}\r\n\
-             Content-Disposition: form-data; name=\"f\"; filename=\"x\"\r\nContent-Type: text/plain\r\n\r\nfile\r\n--{boundary}--\r\n"
+            "--{boundary}\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n{value}\r\n\
+             --{boundary}\r\nContent-Disposition: form-data; name=\"f\"; filename=\"x\"\r\n\
+             Content-Type: text/plain\r\n\r\nfile\r\n--{boundary}--\r\n"
         )
     };
     let request = |boundary: &str, value: &str| {
-        post_body(&format!("multipart/form-data; boundary={boundary}"), "k", &body(boundary, value))
+        post_body(
+            &format!("multipart/form-data; boundary={boundary}"),
+            "k",
+            &body(boundary, value),
+        )
     };
     let (replay, mismatch) = ((201, "", "replayed"), (422, "key-reused", "mismatch"));
-    for (fingerprint, (status, problem, label)) in
-        [("{}", replay), (r#"{ body = "multipart" }"#, replay), (r#"{ body = "raw" }"#, mismatch)]
-    {
+    for (fingerprint, (status, problem, label)) in [
+        ("{}", replay),
+        (r#"{ body = "multipart" }"#, replay),
+        (r#"{ body = "raw" }"#, mismatch),
+    ] {
         let upstream = Upstream::payments();
         let proxy = start_proxy(&upstream, fingerprint);
         proxy.send(&request("one", "1")).expect(201, "", "executed");
-        proxy.send(&request("another-boundary", "1")).expect(status, problem, label);
-        proxy.send(&request("one", "2")).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&request("another-boundary", "1"))
+            .expect(status, problem, label);
+        proxy
+            .send(&request("one", "2"))
+            .expect(422, "key-reused", "mismatch");
         assert_eq!(upstream.executions("k"), 1);
     }
 }
 
 #[test]
 fn body_none_ignores_only_the_body() {
-    assert_fingerprints(r#"{ body = "none" }"#, "text/plain", "one", &["two", ""], &[]);
+    assert_fingerprints(
+        r#"{ body = "none" }"#,
+        "text/plain",
+        "one",
+        &["two", ""],
+        &[],
+    );
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, r#"{ body = "none" }"#);
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
-    proxy.send(&Req::post("/pay?x").auth("a").key("k")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::post("/pay?x").auth("a").key("k"))
+        .expect(422, "key-reused", "mismatch");
 }
 
 #[test]
 fn all_values_of_listed_headers_are_compared() {
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, r#"{ headers = ["If-Match", "X-Tenant"] }"#);
-    let request = || Req::pay("k").header("If-Match", "\"1\"").header("X-Tenant", "t");
+    let request = || {
+        Req::pay("k")
+            .header("If-Match", "\"1\"")
+            .header("X-Tenant", "t")
+    };
     proxy.send(&request()).expect(201, "", "executed");
     proxy.send(&request()).expect(201, "", "replayed");
-    proxy.send(&request().header("X-Tenant", "u")).expect(422, "key-reused", "mismatch");
-    proxy.send(&Req::pay("k").header("If-Match", "\"1\"")).expect(422, "key-reused", "mismatch");
-    proxy.send(&Req::pay("k").header("If-Match", "\"2\"").header("X-Tenant", "t")).expect(
-        422,
-        "key-reused",
-        "mismatch",
-    );
+    proxy
+        .send(&request().header("X-Tenant", "u"))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("k").header("If-Match", "\"1\""))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(
+            &Req::pay("k")
+                .header("If-Match", "\"2\"")
+                .header("X-Tenant", "t"),
+        )
+        .expect(422, "key-reused", "mismatch");
 }
 
 #[test]
 fn moving_a_byte_from_body_to_path_is_a_mismatch() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::post("/pay").auth("a").key("k").body("xbody")).expect(201, "", "executed");
-    proxy.send(&Req::post("/payx").auth("a").key("k").body("body")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::post("/pay").auth("a").key("k").body("xbody"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/payx").auth("a").key("k").body("body"))
+        .expect(422, "key-reused", "mismatch");
 }
 
 #[test]
 fn large_json_and_forms_are_compared_byte_for_byte() {
     let padding = "x".repeat(1 << 20);
-    let (first, reordered) = (format!(r#"{{"a":1,"b":"{padding}"}}"#), format!(r#"{{"b":"{padding}","a":1}}"#));
-    assert_fingerprints(r#"{ body = "json" }"#, "application/json", &first, &[&first], &[&reordered]);
+    let (first, reordered) = (
+        format!(r#"{{"a":1,"b":"{padding}"}}"#),
+        format!(r#"{{"b":"{padding}","a":1}}"#),
+    );
+    assert_fingerprints(
+        r#"{ body = "json" }"#,
+        "application/json",
+        &first,
+        &[&first],
+        &[&reordered],
+    );
     let (first, reordered) = ("a&b&".repeat(5001), "b&a&".repeat(5001));
-    assert_fingerprints(r#"{ body = "form" }"#, "application/x-www-form-urlencoded", &first, &[&first], &[&reordered]);
+    assert_fingerprints(
+        r#"{ body = "form" }"#,
+        "application/x-www-form-urlencoded",
+        &first,
+        &[&first],
+        &[&reordered],
+    );
 }
 
 #[test]
@@ -181,9 +277,16 @@ fn boundary_of_a_large_upload_is_ignored() {
     let upstream = Upstream::payments();
     let proxy = start_proxy(&upstream, "{}");
     for (boundary, status) in [("one", "executed"), ("two", "replayed")] {
-        let body = format!("--{boundary}\r\n\r\n{}\r\n--{boundary}--", "x".repeat(2 << 20));
+        let body = format!(
+            "--{boundary}\r\n\r\n{}\r\n--{boundary}--",
+            "x".repeat(2 << 20)
+        );
         proxy
-            .send(&post_body(&format!("multipart/form-data; boundary={boundary}"), "k", &body))
+            .send(&post_body(
+                &format!("multipart/form-data; boundary={boundary}"),
+                "k",
+                &body,
+            ))
             .expect(201, "", status);
     }
     assert_eq!(upstream.executions("k"), 1);
@@ -196,18 +299,46 @@ fn request_hash_refuses_a_body_that_cannot_be_normalized() {
     let large = "x".repeat(1 << 20);
     let part = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
     for (format, content_type, valid, invalid) in [
-        ("json", "application/json", "{}", vec!["{".to_owned(), r#"{"a":1,"a":2}"#.into(), format!("\"{large}\"")]),
-        ("form", FORM, "a=1", vec![format!("a={large}"), "a=1&".repeat(10_000)]),
-        ("multipart", MULTIPART, &format!("{part}--b--"), vec![part.to_owned()]),
+        (
+            "json",
+            "application/json",
+            "{}",
+            vec![
+                "{".to_owned(),
+                r#"{"a":1,"a":2}"#.into(),
+                format!("\"{large}\""),
+            ],
+        ),
+        (
+            "form",
+            FORM,
+            "a=1",
+            vec![format!("a={large}"), "a=1&".repeat(10_000)],
+        ),
+        (
+            "multipart",
+            MULTIPART,
+            &format!("{part}--b--"),
+            vec![part.to_owned()],
+        ),
     ] {
         let upstream = Upstream::payments();
-        let sources = "key = { sources = ['header:Idempotency-Key', 'request-hash'], window = '1h' }";
-        let route = format!("name = 'pay'\npath = '/pay'\n{sources}\nfingerprint.body = '{format}'");
+        let sources =
+            "key = { sources = ['header:Idempotency-Key', 'request-hash'], window = '1h' }";
+        let route =
+            format!("name = 'pay'\npath = '/pay'\n{sources}\nfingerprint.body = '{format}'");
         let proxy = Proxy::builder(&upstream).route(&route).start();
-        let request = |body: &str| Req::new("POST", "/pay").auth("a").header("Content-Type", content_type).body(body);
+        let request = |body: &str| {
+            Req::new("POST", "/pay")
+                .auth("a")
+                .header("Content-Type", content_type)
+                .body(body)
+        };
         let compressed = request(valid).header("Content-Encoding", "gzip");
         for refused in invalid.iter().map(|body| request(body)).chain([compressed]) {
-            proxy.send(&refused).expect(400, "key-invalid", "not-executed");
+            proxy
+                .send(&refused)
+                .expect(400, "key-invalid", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 0, "{format}");
         // A key from the client does not depend on the body.

@@ -9,7 +9,10 @@ fn differences_outside_the_fingerprint_still_replay() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let same = [
         Req::pay("k1").header("User-Agent", "other"),
-        Req::pay("k1").header("traceparent", "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"),
+        Req::pay("k1").header(
+            "traceparent",
+            "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
+        ),
         Req::pay("k1").header("Accept", "text/html"),
         Req::pay("k1").header("Cookie", "a=b"),
         Req::pay("k1").header("X-Forwarded-For", "1.2.3.4"),
@@ -17,7 +20,10 @@ fn differences_outside_the_fingerprint_still_replay() {
         Req::pay("k1").host("API.test"),
         Req::pay("k1").host("api.test:80"),
         Req::post("http://api.test/pay").auth("a").key("k1"),
-        Req::post("http://API.test:80/pay").auth("a").key("k1").host("ignored.test"),
+        Req::post("http://API.test:80/pay")
+            .auth("a")
+            .key("k1")
+            .host("ignored.test"),
     ];
     for request in same {
         proxy.send(&request).expect(201, "", "replayed");
@@ -28,16 +34,22 @@ fn differences_outside_the_fingerprint_still_replay() {
 #[test]
 fn mismatch_status_is_configurable() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("mismatch_status = 409").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("mismatch_status = 409")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").body("{}")).expect(409, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("k1").body("{}"))
+        .expect(409, "key-reused", "mismatch");
 }
 
 #[test]
 fn mismatch_does_not_reveal_the_original_request_or_response() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1").body("canary-of-the-first")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").body("canary-of-the-first"))
+        .expect(201, "", "executed");
     let response = proxy.send(&Req::pay("k1").body("{}"));
     assert!(!response.text().contains("canary"), "{response:?}");
     assert!(!response.text().contains("paid"), "{response:?}");

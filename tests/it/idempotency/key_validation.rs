@@ -4,19 +4,35 @@ use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
 
 /// Builds a POST with one raw `Idempotency-Key` header per value.
 fn with_key_headers(values: &[&str]) -> Req {
-    values.iter().fold(Req::post("/pay").auth("a"), |request, value| request.header("Idempotency-Key", value))
+    values
+        .iter()
+        .fold(Req::post("/pay").auth("a"), |request, value| {
+            request.header("Idempotency-Key", value)
+        })
 }
 
 #[test]
 fn keys_ignore_quoting_and_are_case_sensitive() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&with_key_headers(&["\"k1\""])).expect(201, "", "executed");
-    proxy.send(&with_key_headers(&["k1"])).expect(201, "", "replayed");
-    proxy.send(&with_key_headers(&["  \"k1\"  "])).expect(201, "", "replayed");
-    proxy.send(&with_key_headers(&["K1"])).expect(201, "", "executed");
-    proxy.send(&with_key_headers(&[r#""a\"b\\c""#])).expect(201, "", "executed");
-    proxy.send(&with_key_headers(&[r#""a\"b\\c""#])).expect(201, "", "replayed");
+    proxy
+        .send(&with_key_headers(&["\"k1\""]))
+        .expect(201, "", "executed");
+    proxy
+        .send(&with_key_headers(&["k1"]))
+        .expect(201, "", "replayed");
+    proxy
+        .send(&with_key_headers(&["  \"k1\"  "]))
+        .expect(201, "", "replayed");
+    proxy
+        .send(&with_key_headers(&["K1"]))
+        .expect(201, "", "executed");
+    proxy
+        .send(&with_key_headers(&[r#""a\"b\\c""#]))
+        .expect(201, "", "executed");
+    proxy
+        .send(&with_key_headers(&[r#""a\"b\\c""#]))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -24,8 +40,13 @@ fn keys_ignore_quoting_and_are_case_sensitive() {
 fn key_is_forwarded_unchanged() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&with_key_headers(&[r#""a\"b c""#])).expect(201, "", "executed");
-    assert_eq!(upstream.last_request().headers("idempotency-key"), [r#""a\"b c""#]);
+    proxy
+        .send(&with_key_headers(&[r#""a\"b c""#]))
+        .expect(201, "", "executed");
+    assert_eq!(
+        upstream.last_request().headers("idempotency-key"),
+        [r#""a\"b c""#]
+    );
 }
 
 #[test]
@@ -46,8 +67,16 @@ fn unusual_valid_keys_are_accepted() {
     ];
     for key in keys {
         let response = proxy.send(&with_key_headers(&[key]));
-        assert_eq!((response.status, response.idempotency_status()), (201, "executed"), "{key:?}");
-        assert_eq!(proxy.send(&with_key_headers(&[key])).idempotency_status(), "replayed", "{key:?}");
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (201, "executed"),
+            "{key:?}"
+        );
+        assert_eq!(
+            proxy.send(&with_key_headers(&[key])).idempotency_status(),
+            "replayed",
+            "{key:?}"
+        );
     }
     assert_eq!(upstream.executions_total(), keys.len());
 }
@@ -85,12 +114,20 @@ fn invalid_key_is_rejected() {
     for (name, values) in cases {
         let mut client = proxy.connect();
         let response = client.expect_usable(&with_key_headers(values));
-        assert_eq!(response.summary(), (400, "key-invalid".to_owned(), "not-executed".to_owned()), "{name}");
+        assert_eq!(
+            response.summary(),
+            (400, "key-invalid".to_owned(), "not-executed".to_owned()),
+            "{name}"
+        );
         // The rejected body was consumed, so the connection is reusable.
         client.expect_usable(&Req::get("/after"));
     }
     assert_eq!(upstream.executions("/after"), cases.len());
-    assert_eq!(upstream.requests().len(), cases.len(), "only the follow-up requests should be forwarded");
+    assert_eq!(
+        upstream.requests().len(),
+        cases.len(),
+        "only the follow-up requests should be forwarded"
+    );
 }
 
 #[test]
@@ -103,7 +140,9 @@ fn missing_required_key_is_rejected() {
     response.expect(400, "key-missing", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     // Other paths and methods need no key.
-    proxy.send(&Req::post("/other").auth("a")).expect(201, "", "");
+    proxy
+        .send(&Req::post("/other").auth("a"))
+        .expect(201, "", "");
     proxy.send(&Req::get("/pay").auth("a")).expect(201, "", "");
     assert_eq!(upstream.executions_total(), 3);
 }
@@ -112,7 +151,9 @@ fn missing_required_key_is_rejected() {
 fn equivalent_paths_cannot_bypass_required_key() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
-        .route("name = \"pay\"\npath = \"/api/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
+        .route(
+            "name = \"pay\"\npath = \"/api/pay\"\nmethods = [\"POST\"]\nkey = { required = true }",
+        )
         .start();
     let equivalent_paths = [
         "/api/pay",
@@ -133,11 +174,17 @@ fn equivalent_paths_cannot_bypass_required_key() {
     ];
     for path in equivalent_paths {
         let response = proxy.send(&Req::post(path).auth("a"));
-        assert_eq!(response.summary(), (400, "key-missing".to_owned(), "not-executed".to_owned()), "{path}");
+        assert_eq!(
+            response.summary(),
+            (400, "key-missing".to_owned(), "not-executed".to_owned()),
+            "{path}"
+        );
     }
     assert_eq!(upstream.executions_total(), 0);
     // Normalization only affects routing. The target is forwarded unchanged.
-    proxy.send(&Req::post("//api/./p%61y;v=1").auth("a").key("k")).expect(201, "", "executed");
+    proxy
+        .send(&Req::post("//api/./p%61y;v=1").auth("a").key("k"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.last_request().target, "//api/./p%61y;v=1");
 }
 
@@ -147,8 +194,12 @@ fn paths_are_case_sensitive_unless_ignore_case() {
     let route = "name = \"pay\"\npath = \"/pay\"\nkey = { required = true }";
     let proxy = Proxy::builder(&upstream).route(route).start();
     proxy.send(&Req::post("/PAY").auth("a")).expect(201, "", "");
-    let proxy = Proxy::builder(&upstream).route(&format!("{route}\nignore_case = true")).start();
-    proxy.send(&Req::post("/PAY").auth("a")).expect(400, "key-missing", "not-executed");
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{route}\nignore_case = true"))
+        .start();
+    proxy
+        .send(&Req::post("/PAY").auth("a"))
+        .expect(400, "key-missing", "not-executed");
 }
 
 #[test]
@@ -157,7 +208,11 @@ fn method_override_cannot_bypass_required_key() {
     let proxy = Proxy::builder(&upstream)
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
-    for name in ["X-HTTP-Method-Override", "X-HTTP-Method", "X-Method-Override"] {
+    for name in [
+        "X-HTTP-Method-Override",
+        "X-HTTP-Method",
+        "X-Method-Override",
+    ] {
         for value in ["POST", "post", " POST "] {
             let response = proxy.send(&Req::get("/pay").auth("a").header(name, value));
             assert_eq!(
@@ -175,11 +230,18 @@ fn method_override_cannot_bypass_required_key() {
 #[test]
 fn method_override_across_routes_is_rejected() {
     let upstream = Upstream::payments();
-    let route =
-        "name = \"change\"\npath = \"/pay\"\nmethods = [\"PATCH\"]\nmode = \"enforce\"\nkey = { required = true }";
+    let route = "name = \"change\"\npath = \"/pay\"\nmethods = [\"PATCH\"]\nmode = \"enforce\"\n\
+         key = { required = true }";
     for mode in ["enforce", "shadow", "off"] {
-        let proxy = Proxy::builder(&upstream).defaults(&format!("mode = \"{mode}\"")).route(route).start();
-        for request in [Req::pay("k1"), Req::pay("a,b"), Req::pay("k1").without("Idempotency-Key")] {
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("mode = \"{mode}\""))
+            .route(route)
+            .start();
+        for request in [
+            Req::pay("k1"),
+            Req::pay("a,b"),
+            Req::pay("k1").without("Idempotency-Key"),
+        ] {
             let response = proxy.send(&request.header("X-HTTP-Method-Override", "PATCH"));
             assert_eq!(response.status, 400, "{mode}: {response:?}");
         }
@@ -188,15 +250,21 @@ fn method_override_across_routes_is_rejected() {
     // An override is allowed if the same route protects both methods.
     let both = "name = \"pay\"\npath = \"/pay\"\nkey = { required = true }";
     let proxy = Proxy::builder(&upstream).route(both).start();
-    proxy.send(&Req::pay("k1").header("X-HTTP-Method-Override", "PATCH")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("X-HTTP-Method-Override", "PATCH"))
+        .expect(201, "", "executed");
 }
 
 #[test]
 fn method_case_cannot_bypass_required_key() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route("name = \"pay\"\npath = \"/pay\"\nkey = { required = true }").start();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = \"pay\"\npath = \"/pay\"\nkey = { required = true }")
+        .start();
     for method in ["post", "Patch"] {
-        proxy.send(&Req::new(method, "/pay").auth("a")).expect(400, "key-missing", "not-executed");
+        proxy
+            .send(&Req::new(method, "/pay").auth("a"))
+            .expect(400, "key-missing", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -229,17 +297,27 @@ fn connection_header_listing_key_or_credentials_is_rejected() {
     ];
     for value in options {
         let response = proxy.send(&Req::pay("k1").header("Connection", value));
-        assert_eq!(response.summary(), (400, "request-invalid".to_owned(), "not-executed".to_owned()), "{value}");
+        assert_eq!(
+            response.summary(),
+            (400, "request-invalid".to_owned(), "not-executed".to_owned()),
+            "{value}"
+        );
     }
-    let two_lines = Req::pay("k1").header("Connection", "keep-alive").header("Connection", "Idempotency-Key");
-    proxy.send(&two_lines).expect(400, "request-invalid", "not-executed");
+    let two_lines = Req::pay("k1")
+        .header("Connection", "keep-alive")
+        .header("Connection", "Idempotency-Key");
+    proxy
+        .send(&two_lines)
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
 }
 
 #[test]
 fn key_header_is_configurable() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("key = { header = \"X-Request-Key\" }").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("key = { header = \"X-Request-Key\" }")
+        .start();
     let request = Req::post("/pay").auth("a").header("x-request-key", "k1");
     proxy.send(&request).expect(201, "", "executed");
     proxy.send(&request).expect(201, "", "replayed");
@@ -252,11 +330,21 @@ fn key_header_is_configurable() {
 #[test]
 fn key_length_and_pattern_are_enforced() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("key = { max_length = 8, pattern = \"[0-9a-f]+\" }").start();
-    proxy.send(&with_key_headers(&["\"00ff\""])).expect(201, "", "executed");
-    proxy.send(&with_key_headers(&["12345678"])).expect(201, "", "executed");
+    let proxy = Proxy::builder(&upstream)
+        .defaults("key = { max_length = 8, pattern = \"[0-9a-f]+\" }")
+        .start();
+    proxy
+        .send(&with_key_headers(&["\"00ff\""]))
+        .expect(201, "", "executed");
+    proxy
+        .send(&with_key_headers(&["12345678"]))
+        .expect(201, "", "executed");
     for key in ["123456789", "xyz", "00ffx", "x00ff", "00FF"] {
         let response = proxy.send(&with_key_headers(&[key]));
-        assert_eq!(response.summary(), (400, "key-invalid".to_owned(), "not-executed".to_owned()), "{key}");
+        assert_eq!(
+            response.summary(),
+            (400, "key-invalid".to_owned(), "not-executed".to_owned()),
+            "{key}"
+        );
     }
 }

@@ -1,5 +1,5 @@
-//! The `outcome` setting, which maps each upstream status to storing the response, releasing the key, or marking the
-//! outcome unknown.
+//! The `outcome` setting, which maps each upstream status to storing the response, releasing the
+//! key, or marking the outcome unknown.
 
 use std::io::Write;
 
@@ -22,27 +22,46 @@ use crate::{
 fn status_upstream() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let (status, option) = exchange.request.target.trim_start_matches('/').split_once('?').unwrap();
-        let headers: &[(&str, &str)] = if option == "retry-after" { &[("Retry-After", "1")] } else { &[] };
+        let (status, option) = exchange
+            .request
+            .target
+            .trim_start_matches('/')
+            .split_once('?')
+            .unwrap();
+        let headers: &[(&str, &str)] = if option == "retry-after" {
+            &[("Retry-After", "1")]
+        } else {
+            &[]
+        };
         exchange.respond(status.parse().unwrap(), headers, b"");
     }))
 }
 
-/// Asserts the `Idempotency-Status` of the first request and of its retry, for each upstream status.
+/// Asserts the `Idempotency-Status` of the first request and of its retry, for each upstream
+/// status.
 #[track_caller]
 fn assert_classes(builder: ProxyBuilder, expected: &[(u16, &str)]) {
     let proxy = builder.start();
     for (status, class) in expected {
-        let request = Req::post(&format!("/{status}?")).auth("a").key(&status.to_string());
+        let request = Req::post(&format!("/{status}?"))
+            .auth("a")
+            .key(&status.to_string());
         let response = proxy.send(&request);
-        assert_eq!((response.status, response.idempotency_status()), (*status, *class));
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (*status, *class)
+        );
         let retry = proxy.send(&request);
         let expected = match *class {
             "executed" => (*status, "replayed"),
             "released" => (*status, "released"),
             _ => (409, "unknown"),
         };
-        assert_eq!((retry.status, retry.idempotency_status()), expected, "the retry after {status}");
+        assert_eq!(
+            (retry.status, retry.idempotency_status()),
+            expected,
+            "the retry after {status}"
+        );
     }
 }
 
@@ -93,7 +112,8 @@ fn exact_status_overrides_range_which_overrides_class() {
     let upstream = status_upstream();
     assert_classes(
         Proxy::builder(&upstream).defaults(
-            "outcome = { store = [\"5xx\", 409], release = [\"4xx\", \"500-510\"], unknown = [\"410-419\", 500] }",
+            "outcome = { store = [\"5xx\", 409], release = [\"4xx\", \"500-510\"], unknown = \
+             [\"410-419\", 500] }",
         ),
         &[
             (201, "executed"),
@@ -116,9 +136,13 @@ fn explicit_503_rule_ignores_retry_after() {
     let request = |key: &str| Req::post("/503?retry-after").auth("a").key(key);
     proxy.send(&request("k1")).expect(503, "", "released");
     assert_eq!(proxy.send(&request("k1")).header("retry-after"), Some("1"));
-    let proxy = Proxy::builder(&upstream).defaults("outcome = { unknown = [503] }").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome = { unknown = [503] }")
+        .start();
     proxy.send(&request("k1")).expect(503, "", "unknown");
-    let proxy = Proxy::builder(&upstream).defaults("outcome = { store = [503] }").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome = { store = [503] }")
+        .start();
     proxy.send(&request("k1")).expect(503, "", "executed");
 }
 
@@ -144,7 +168,9 @@ fn route_overrides_individual_outcome_lists() {
 }
 
 fn database_outage() -> Upstream {
-    Upstream::start(Script::on_request(|exchange| exchange.respond(500, &[], b"database is down")))
+    Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"database is down")
+    }))
 }
 
 #[test]
@@ -156,27 +182,45 @@ fn replayed_500_is_counted_until_it_is_purged() {
     proxy.send(&Req::pay("k1")).expect(500, "", "replayed");
     expect_success(keys(
         &proxy,
-        &["purge", "--route", "_defaults", "--status", "5xx", "--newer-than", "1h", "--reason", "outage"],
+        &[
+            "purge",
+            "--route",
+            "_defaults",
+            "--status",
+            "5xx",
+            "--newer-than",
+            "1h",
+            "--reason",
+            "outage",
+        ],
     ));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    assert_eq!(Scrape::fetch(&proxy).get("oncegate_replayed_server_errors_total{route=\"_defaults\"}"), 1.0);
+    assert_eq!(
+        Scrape::fetch(&proxy).get("oncegate_replayed_server_errors_total{route=\"_defaults\"}"),
+        1.0
+    );
     assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]
 fn unknown_500_is_executed_after_a_probe() {
     let upstream = database_outage();
-    let proxy = with_probe(Proxy::builder(&upstream), "0s").defaults("outcome.unknown = [500]").start();
+    let proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .defaults("outcome.unknown = [500]")
+        .start();
     proxy.send(&Req::pay("k1")).expect(500, "", "unknown");
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
     upstream.set_script(by_method(pay, not_found));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
 const MISS: &str = r#"{"errors": [{"extensions": {"code": "PERSISTED_QUERY_NOT_FOUND"}}]}"#;
-const RELEASE_IF: &str = "outcome.release_if = ['json:/errors/0/extensions/code=PERSISTED_QUERY_NOT_FOUND', 'header:X-RateLimit-State=over']";
+const RELEASE_IF: &str = "outcome.release_if = \
+     ['json:/errors/0/extensions/code=PERSISTED_QUERY_NOT_FOUND', 'header:X-RateLimit-State=over']";
 
 #[test]
 fn persisted_query_is_resent_with_the_same_key() {
@@ -188,9 +232,19 @@ fn persisted_query_is_resent_with_the_same_key() {
         }
     }));
     let proxy = Proxy::builder(&upstream).defaults(RELEASE_IF).start();
-    assert_eq!(proxy.send(&Req::pay("k1").body("hash")).expect(200, "", "released").text(), MISS);
-    proxy.send(&Req::pay("k1").body("hash and query")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").body("hash and query")).expect(201, "", "replayed");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1").body("hash"))
+            .expect(200, "", "released")
+            .text(),
+        MISS
+    );
+    proxy
+        .send(&Req::pay("k1").body("hash and query"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").body("hash and query"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -201,16 +255,28 @@ fn release_rule_needs_a_stored_status_and_a_readable_value() {
         encoder.write_all(text.as_bytes()).unwrap();
         encoder.finish().unwrap()
     };
-    let (over, compressed, other) = (("X-RateLimit-State", "over"), ("Content-Encoding", "gzip"), ("X-Other", "over"));
+    let (over, compressed, other) = (
+        ("X-RateLimit-State", "over"),
+        ("Content-Encoding", "gzip"),
+        ("X-Other", "over"),
+    );
     let padded = format!("{MISS}{}", " ".repeat(70_000));
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults(RELEASE_IF).defaults("max_response_body = '1KiB'").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(RELEASE_IF)
+        .defaults("max_response_body = '1KiB'")
+        .start();
     let cases = [
         (200, over, b"<html>".to_vec(), "released"),
         (500, other, MISS.into(), "released"),
         (200, compressed, gzip(MISS), "released"),
         (502, over, MISS.into(), "unknown"),
-        (200, ("X-RateLimit-State", "overall"), MISS.replace("NOT_", "").into(), "executed"),
+        (
+            200,
+            ("X-RateLimit-State", "overall"),
+            MISS.replace("NOT_", "").into(),
+            "executed",
+        ),
         (200, other, MISS[..MISS.len() - 1].into(), "executed"),
         (200, compressed, MISS.into(), "executed"),
         (200, compressed, gzip(&padded), "executed"),
@@ -222,8 +288,16 @@ fn release_rule_needs_a_stored_status_and_a_readable_value() {
             exchange.respond(status, &[header], &body);
         }));
         let key = format!("k{index}");
-        assert_eq!(proxy.send(&Req::pay(&key)).idempotency_status(), expected, "case {index}");
+        assert_eq!(
+            proxy.send(&Req::pay(&key)).idempotency_status(),
+            expected,
+            "case {index}"
+        );
         proxy.send(&Req::pay(&key));
-        assert_eq!(upstream.executions(&key), if expected == "released" { 2 } else { 1 }, "case {index}");
+        assert_eq!(
+            upstream.executions(&key),
+            if expected == "released" { 2 } else { 1 },
+            "case {index}"
+        );
     }
 }

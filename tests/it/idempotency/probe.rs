@@ -1,4 +1,5 @@
-//! `unknown = "probe"`: when the proxy queries the upstream about an unknown outcome, and what the query contains.
+//! `unknown = "probe"`: when the proxy queries the upstream about an unknown outcome, and what the
+//! query contains.
 
 use std::time::Duration;
 
@@ -22,12 +23,14 @@ fn concurrent_retries_share_an_inconclusive_probe() {
         exchange.respond(500, &[], b"");
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let address = proxy.address().clone();
     let retries = in_background(move || parallel(8, |_| Req::pay("k1").send(&address)));
     latch.wait_for_waiters(1);
-    // Waiting retries are not observable, so allow time for them to arrive. Late ones start a new probe, which is also
-    // valid.
+    // Waiting retries are not observable, so allow time for them to arrive. Late ones start a new
+    // probe, which is also valid.
     std::thread::sleep(Duration::from_millis(200));
     latch.open();
     for response in retries.join().unwrap() {
@@ -40,34 +43,68 @@ fn concurrent_retries_share_an_inconclusive_probe() {
 #[test]
 fn quoted_key_is_looked_up_with_and_without_its_quotes() {
     // `Req` quotes its key. `stored` is the spelling under which the upstream finds it, if any.
-    for (stored, probes, status) in [("/k1", 1, "replayed"), ("/%22k1%22", 2, "replayed"), ("none", 2, "unknown")] {
+    for (stored, probes, status) in [
+        ("/k1", 1, "replayed"),
+        ("/%22k1%22", 2, "replayed"),
+        ("none", 2, "unknown"),
+    ] {
         let upstream = Upstream::start(by_method(lose_response, move |exchange| {
-            exchange.respond(if exchange.request.target.ends_with(stored) { 200 } else { 404 }, &[], b"");
+            exchange.respond(
+                if exchange.request.target.ends_with(stored) {
+                    200
+                } else {
+                    404
+                },
+                &[],
+                b"",
+            );
         }));
         let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
-        proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(502, "outcome-unknown", "unknown");
         assert_eq!(proxy.send(&Req::pay("k1")).idempotency_status(), status);
         assert_eq!(probe_count(&upstream), probes);
-        assert_eq!(upstream.executions_total(), if status == "replayed" { 1 } else { 2 });
+        assert_eq!(
+            upstream.executions_total(),
+            if status == "replayed" { 1 } else { 2 }
+        );
     }
 }
 
 #[test]
 fn probe_carries_the_csrf_token_of_the_retry() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
-        exchange.respond(if exchange.request.header("x-wp-nonce") == Some("new") { 200 } else { 404 }, &[], b"");
+        exchange.respond(
+            if exchange.request.header("x-wp-nonce") == Some("new") {
+                200
+            } else {
+                404
+            },
+            &[],
+            b"",
+        );
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
-    proxy.send(&Req::pay("k1").header("X-WP-Nonce", "old")).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay("k1").header("X-WP-Nonce", "new")).expect(200, "", "replayed");
+    proxy
+        .send(&Req::pay("k1").header("X-WP-Nonce", "old"))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1").header("X-WP-Nonce", "new"))
+        .expect(200, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
 fn probe_carries_only_credentials_and_forwarding_headers() {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], b"found")
+    }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
-        .route("name = \"session\"\npath = \"/session\"\nscope = [\"cookie:sid\", \"header:X-Tenant\"]")
+        .route(
+            "name = \"session\"\npath = \"/session\"\n\
+             scope = [\"cookie:sid\", \"header:X-Tenant\"]",
+        )
         .route("name = \"all\"\npath = \"/all\"\nscope = []")
         .start();
     let with_extra_headers = |request: Req| {
@@ -80,52 +117,103 @@ fn probe_carries_only_credentials_and_forwarding_headers() {
             .header("Via", "1.1 other")
     };
     let probe_for = |request: Req| {
-        proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(502, "outcome-unknown", "unknown");
         proxy.send(&request).expect(200, "", "replayed");
         upstream.last_request()
     };
-    let forwarding =
-        [("X-Forwarded-For", "127.0.0.1"), ("X-Forwarded-Host", "api.test"), ("X-Forwarded-Proto", "http")];
+    let forwarding = [
+        ("X-Forwarded-For", "127.0.0.1"),
+        ("X-Forwarded-Host", "api.test"),
+        ("X-Forwarded-Proto", "http"),
+    ];
     let lower = |name: &str| name.to_ascii_lowercase();
     let check = |request: crate::support::upstream::Request, credentials: &[(&str, &str)]| {
-        let mut headers: Vec<(String, String)> =
-            pairs(&request.head.headers).iter().map(|(name, value)| (lower(name), (*value).to_owned())).collect();
-        let via = headers.iter().position(|(name, _)| name == "via").expect("the probe should have a Via header");
-        assert!(headers.remove(via).1.starts_with("1.1 oncegate-"), "Via should list only oncegate");
-        headers.sort();
-        let mut expected: Vec<(String, String)> = [("Host", "api.test"), ("Cache-Control", "no-cache")]
+        let mut headers: Vec<(String, String)> = pairs(&request.head.headers)
             .iter()
-            .chain(credentials)
-            .chain(&forwarding)
             .map(|(name, value)| (lower(name), (*value).to_owned()))
             .collect();
+        let via = headers
+            .iter()
+            .position(|(name, _)| name == "via")
+            .expect("the probe should have a Via header");
+        assert!(
+            headers.remove(via).1.starts_with("1.1 oncegate-"),
+            "Via should list only oncegate"
+        );
+        headers.sort();
+        let mut expected: Vec<(String, String)> =
+            [("Host", "api.test"), ("Cache-Control", "no-cache")]
+                .iter()
+                .chain(credentials)
+                .chain(&forwarding)
+                .map(|(name, value)| (lower(name), (*value).to_owned()))
+                .collect();
         expected.sort();
         assert_eq!(headers, expected);
         assert!(request.body.bytes.is_empty());
     };
-    let request =
-        probe_for(with_extra_headers(Req::pay("k1").header("x-api-key", "k").header("Cookie", "sid=1; other=2")));
-    assert_eq!((request.method.as_str(), request.target.as_str()), ("GET", "/payments/k1"));
+    let request = probe_for(with_extra_headers(
+        Req::pay("k1")
+            .header("x-api-key", "k")
+            .header("Cookie", "sid=1; other=2"),
+    ));
+    assert_eq!(
+        (request.method.as_str(), request.target.as_str()),
+        ("GET", "/payments/k1")
+    );
     assert!(
-        request.header_names().contains(&"Authorization") && request.header_names().contains(&"x-api-key"),
+        request.header_names().contains(&"Authorization")
+            && request.header_names().contains(&"x-api-key"),
         "header case should be preserved"
     );
-    check(request, &[("Authorization", "Bearer a"), ("x-api-key", "k"), ("Cookie", "sid=1; other=2")]);
-    let cookies = Req::post("/session").key("k2").auth("not a source").header("Cookie", "other=2; sid=s3cret; x=y");
+    check(
+        request,
+        &[
+            ("Authorization", "Bearer a"),
+            ("x-api-key", "k"),
+            ("Cookie", "sid=1; other=2"),
+        ],
+    );
+    let cookies = Req::post("/session")
+        .key("k2")
+        .auth("not a source")
+        .header("Cookie", "other=2; sid=s3cret; x=y");
     check(
         probe_for(with_extra_headers(cookies.header("X-Tenant", "t"))),
-        &[("Authorization", "Bearer not a source"), ("Cookie", "other=2; sid=s3cret; x=y"), ("X-Tenant", "t")],
+        &[
+            ("Authorization", "Bearer not a source"),
+            ("Cookie", "other=2; sid=s3cret; x=y"),
+            ("X-Tenant", "t"),
+        ],
     );
-    check(probe_for(with_extra_headers(Req::post("/all").key("k3").auth("a"))), &[("Authorization", "Bearer a")]);
+    check(
+        probe_for(with_extra_headers(Req::post("/all").key("k3").auth("a"))),
+        &[("Authorization", "Bearer a")],
+    );
 }
 
 #[test]
 fn probe_carries_the_fingerprinted_headers_that_select_data() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
         let is_sandbox = exchange.request.header("X-Sandbox") == Some("1");
-        exchange.respond(200, &[], if is_sandbox { br#"[{"key": "k1"}]"# } else { b"[]" });
+        exchange.respond(
+            200,
+            &[],
+            if is_sandbox {
+                br#"[{"key": "k1"}]"#
+            } else {
+                b"[]"
+            },
+        );
     }));
-    let sent = [("X-Sandbox", "1"), ("Accept", "application/vnd.v2+json"), ("Iffy", "1"), ("X-Api-Key", "k")];
+    let sent = [
+        ("X-Sandbox", "1"),
+        ("Accept", "application/vnd.v2+json"),
+        ("Iffy", "1"),
+        ("X-Api-Key", "k"),
+    ];
     let omitted = [
         ("If-Match", "*"),
         ("If_None_Match", "*"),
@@ -136,26 +224,50 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
     ];
     let headers = || sent.iter().chain(&omitted);
     let proxy = Proxy::builder(&upstream)
-        .defaults(&format!("fingerprint.headers = {:?}", headers().map(|(name, _)| name).collect::<Vec<_>>()))
-        .defaults("unknown = 'probe'\nprobe.path = '/payments'\nprobe.results = 'json:'\nprobe.settle = '0s'")
+        .defaults(&format!(
+            "fingerprint.headers = {:?}",
+            headers().map(|(name, _)| name).collect::<Vec<_>>()
+        ))
+        .defaults(
+            "unknown = 'probe'\nprobe.path = '/payments'\nprobe.results = 'json:'\n\
+             probe.settle = '0s'",
+        )
         .defaults("probe.match = { '/key' = '{key}' }\nscope = ['header:Authorization']")
         .start();
-    let request = headers().fold(Req::pay("k1"), |request, (name, value)| request.header(name, value));
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    let request = headers().fold(Req::pay("k1"), |request, (name, value)| {
+        request.header(name, value)
+    });
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     proxy.send(&request).expect(200, "", "replayed");
-    assert_eq!((probe_count(&upstream), upstream.executions_total()), (2, 1));
+    assert_eq!(
+        (probe_count(&upstream), upstream.executions_total()),
+        (2, 1)
+    );
     for probe in &upstream.requests()[1..] {
-        assert!(sent.iter().all(|(name, value)| probe.headers(name) == [*value]), "{probe:?}");
-        assert!(omitted.iter().all(|(name, _)| probe.header(name).is_none()), "{probe:?}");
+        assert!(
+            sent.iter()
+                .all(|(name, value)| probe.headers(name) == [*value]),
+            "{probe:?}"
+        );
+        assert!(
+            omitted.iter().all(|(name, _)| probe.header(name).is_none()),
+            "{probe:?}"
+        );
     }
 }
 
 #[test]
 fn key_is_percent_encoded_in_probe_path() {
-    let upstream =
-        Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], br#"{"k": "a&key=/b"}"#)));
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], br#"{"k": "a&key=/b"}"#)
+    }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s")
-        .route("name = 'query'\npath = '/query'\nprobe = { path = '/payments?key={key}', match = { '/k' = '{key}' } }")
+        .route(
+            "name = 'query'\npath = '/query'\n\
+             probe = { path = '/payments?key={key}', match = { '/k' = '{key}' } }",
+        )
         .start();
     for (key, target) in [
         ("100%", "/payments/100%25"),
@@ -164,9 +276,14 @@ fn key_is_percent_encoded_in_probe_path() {
         ("a b?c#d", "/payments/a%20b%3Fc%23d"),
         ("x;y,z", "/payments/x%3By%2Cz"),
         ("{key}", "/payments/%7Bkey%7D"),
-        ("8e03978e-40d5-43dd-bc93-6894a57f9324", "/payments/8e03978e-40d5-43dd-bc93-6894a57f9324"),
+        (
+            "8e03978e-40d5-43dd-bc93-6894a57f9324",
+            "/payments/8e03978e-40d5-43dd-bc93-6894a57f9324",
+        ),
     ] {
-        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
         proxy.send(&Req::pay(key)).expect(200, "", "replayed");
         assert_eq!(upstream.last_request().target, target);
         assert_eq!(upstream.executions(key), 1);
@@ -174,29 +291,46 @@ fn key_is_percent_encoded_in_probe_path() {
     let query = Req::post("/query").auth("a").key("a&key=/b");
     proxy.send(&query).expect(502, "outcome-unknown", "unknown");
     proxy.send(&query).expect(200, "", "replayed");
-    assert_eq!(upstream.last_request().target, "/payments?key=a%26key%3D%2Fb");
+    assert_eq!(
+        upstream.last_request().target,
+        "/payments?key=a%26key%3D%2Fb"
+    );
     // Servers resolve dot segments and slashes even when encoded, so these keys are never probed.
     let before = upstream.requests().len();
     for key in [".", "..", "INV/2026/0042", "../../internal/config", r"a\\b"] {
-        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
-        proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(409, "outcome-unknown", "unknown");
     }
     assert_eq!(upstream.requests().len(), before + 5);
 }
 
 #[test]
 fn mismatch_or_changed_caller_does_not_probe() {
-    let upstream = Upstream::start(by_method(lose_response, |exchange| exchange.respond(200, &[], b"found")));
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], b"found")
+    }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     // Header `{"alg":"none"}`, payload `{"sub":"me"}`.
     let token = |signature: &str| format!("eyJhbGciOiJub25lIn0.eyJzdWIiOiJtZSJ9.{signature}");
     let request = Req::post("/pay").key("k1").auth(&token("AAAA"));
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&request.clone().auth(&token("BBBB"))).expect(409, "caller-changed", "not-executed");
-    proxy.send(&request.clone().body("{}")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request.clone().auth(&token("BBBB")))
+        .expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&request.clone().body("{}"))
+        .expect(422, "key-reused", "mismatch");
     assert_eq!(probe_count(&upstream), 0);
     proxy.send(&request).expect(200, "", "replayed");
-    proxy.send(&request.auth(&token("BBBB"))).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&request.auth(&token("BBBB")))
+        .expect(409, "caller-changed", "not-executed");
     assert_eq!((probe_count(&upstream), upstream.executions("k1")), (1, 1));
 }
 
@@ -208,8 +342,12 @@ fn probe_is_cancelled_after_shutdown_grace() {
         script_latch.wait();
         exchange.respond(200, &[], b"found");
     }));
-    let mut proxy = with_probe(Proxy::builder(&upstream), "0s").set("server", "shutdown_grace = \"300ms\"").start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    let mut proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .set("server", "shutdown_grace = \"300ms\"")
+        .start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let mut client = Req::pay("k1").begin(proxy.address());
     latch.wait_for_waiters(1);
     proxy.sigterm();

@@ -15,25 +15,37 @@ use crate::{
 const SETTLE: &str = "probe.settle = '0s'";
 
 fn builder(api: &Transfers, lines: &str) -> ProxyBuilder {
-    Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults(lines)
+    Proxy::builder(&api.upstream)
+        .defaults(BY_STAMP)
+        .defaults(lines)
 }
 
 pub(super) fn wait_for_checks(proxy: &Proxy, verdict: &str, count: u32) {
-    let series = format!("oncegate_probe_checks_total{{route=\"_defaults\",verdict=\"{verdict}\"}}");
-    proxy.wait_until(&series, || Scrape::fetch(proxy).get(&series) == f64::from(count));
+    let series =
+        format!("oncegate_probe_checks_total{{route=\"_defaults\",verdict=\"{verdict}\"}}");
+    proxy.wait_until(&series, || {
+        Scrape::fetch(proxy).get(&series) == f64::from(count)
+    });
 }
 
 /// Leaves the key `lost` unknown and not executed.
 fn lose_one(api: &Transfers, proxy: &Proxy) {
     api.lose_requests();
-    proxy.send(&transfer("lost")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&transfer("lost"))
+        .expect(502, "outcome-unknown", "unknown");
     api.recover();
 }
 
 #[track_caller]
 fn expect_held(proxy: &Proxy, reason: &str) {
     let before = proxy.log_count(reason);
-    assert!(!proxy.send(&transfer("lost")).expect(409, "outcome-unknown", "unknown").has_header("Retry-After"));
+    assert!(
+        !proxy
+            .send(&transfer("lost"))
+            .expect(409, "outcome-unknown", "unknown")
+            .has_header("Retry-After")
+    );
     proxy.wait_until(reason, || proxy.log_count(reason) > before);
 }
 
@@ -54,7 +66,11 @@ fn probe_only_confirms_until_settle_is_set() {
 #[test]
 fn recovery_waits_for_a_check_after_a_restart_or_a_change_of_the_probe() {
     let api = Transfers::start();
-    let stored = |lines: &str| builder(&api, SETTLE).store("file:oncegate.db").defaults(lines);
+    let stored = |lines: &str| {
+        builder(&api, SETTLE)
+            .store("file:oncegate.db")
+            .defaults(lines)
+    };
     let mut proxy = stored("").start();
     proxy.send(&transfer("first")).expect(201, "", "executed");
     wait_for_checks(&proxy, "executed", 1);
@@ -79,12 +95,16 @@ fn missed_check_is_reported_and_outlasts_reloads() {
     api.hide_rows(true);
     proxy.send(&transfer("first")).expect(201, "", "executed");
     wait_for_checks(&proxy, "not_executed", 1);
-    let warning = proxy.wait_log("the miss", |event| event.to_string().contains("probe missed an operation"));
+    let warning = proxy.wait_log("the miss", |event| {
+        event.to_string().contains("probe missed an operation")
+    });
     assert_eq!(warning["level"], "WARN");
     proxy.send(&transfer("first")).expect(201, "", "replayed");
     lose_one(&api, &proxy);
     for lines in ["probe.status = 201", ""] {
-        proxy.reload(&builder(&api, SETTLE).defaults(lines)).unwrap();
+        proxy
+            .reload(&builder(&api, SETTLE).defaults(lines))
+            .unwrap();
     }
     expect_held(&proxy, "has missed an executed operation in the last hour");
     assert_eq!(api.upstream.executions_total(), 1);
@@ -94,26 +114,47 @@ fn missed_check_is_reported_and_outlasts_reloads() {
 fn only_a_first_success_is_checked() {
     let api = Transfers::start();
     let proxy = builder(&api, "outcome.release_if = ['json:/amount=0']").start();
-    proxy.send(&transfer("released").body(r#"{"amount": 0}"#)).expect(201, "", "released");
+    proxy
+        .send(&transfer("released").body(r#"{"amount": 0}"#))
+        .expect(201, "", "released");
     for status in [202, 303, 400, 500, 200] {
         api.state.lock().unwrap().status = Some(status);
-        proxy.send(&transfer(&status.to_string())).expect(status, "", "executed");
+        proxy
+            .send(&transfer(&status.to_string()))
+            .expect(status, "", "executed");
     }
     wait_for_checks(&proxy, "executed", 1);
-    let last = api.state.lock().unwrap().rows[5]["reference"].as_str().unwrap().to_owned();
+    let last = api.state.lock().unwrap().rows[5]["reference"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     // One check, and its control.
-    let probes = api.upstream.requests().into_iter().filter(|request| request.method == "GET");
-    assert_eq!(probes.map(|probe| probe.target.ends_with(&last)).collect::<Vec<_>>(), [true, false]);
+    let probes = api
+        .upstream
+        .requests()
+        .into_iter()
+        .filter(|request| request.method == "GET");
+    assert_eq!(
+        probes
+            .map(|probe| probe.target.ends_with(&last))
+            .collect::<Vec<_>>(),
+        [true, false]
+    );
 }
 
 #[test]
 fn without_verify_there_are_no_checks_and_no_waiting() {
     let api = Transfers::start();
-    let proxy = builder(&api, SETTLE).defaults("probe.verify = false").start();
+    let proxy = builder(&api, SETTLE)
+        .defaults("probe.verify = false")
+        .start();
     proxy.send(&transfer("first")).expect(201, "", "executed");
     lose_one(&api, &proxy);
     proxy.send(&transfer("lost")).expect(201, "", "executed");
-    assert_eq!((probe_count(&api.upstream), api.upstream.executions_total()), (1, 2));
+    assert_eq!(
+        (probe_count(&api.upstream), api.upstream.executions_total()),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -125,7 +166,9 @@ fn running_check_takes_nothing_from_other_requests() {
         exchange.respond(500, &[], b"");
     }));
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");
-    let proxy = builder.defaults("max_executions = 1\nunknown = 'probe'\nprobe.path = '/payments/{key}'").start();
+    let proxy = builder
+        .defaults("max_executions = 1\nunknown = 'probe'\nprobe.path = '/payments/{key}'")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     latch.wait_for_waiters(1);
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
@@ -142,7 +185,11 @@ fn success_whose_body_is_not_stored_is_checked() {
             exchange.respond(201, &[], &[b'x'; 4096]);
         },
         |exchange| {
-            let status = if exchange.request.target == "/payments/k1" { 200 } else { 404 };
+            let status = if exchange.request.target == "/payments/k1" {
+                200
+            } else {
+                404
+            };
             exchange.respond(status, &[], b"{}");
         },
     ));
@@ -150,6 +197,8 @@ fn success_whose_body_is_not_stored_is_checked() {
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     wait_for_checks(&proxy, "executed", 1);
-    proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions_total(), 1);
 }

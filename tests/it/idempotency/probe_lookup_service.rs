@@ -14,7 +14,10 @@ use crate::{
 /// Knows the keys `paid-1` and `paid-12`.
 fn lookup() -> Script {
     Script::on_request(|exchange| {
-        if matches!(&*exchange.request.target, "/payments/paid-1" | "/payments/paid-12") {
+        if matches!(
+            &*exchange.request.target,
+            "/payments/paid-1" | "/payments/paid-12"
+        ) {
             exchange.respond(200, &[("Content-Type", "text/xml")], b"<Envelope/>");
         } else {
             not_found(exchange);
@@ -31,23 +34,39 @@ fn builder(api: &Upstream, url: &str) -> ProxyBuilder {
 #[test]
 fn probes_checks_and_controls_go_to_the_service_and_clients_do_not() {
     let directory = tempfile::tempdir().unwrap();
-    for service in [Upstream::start(lookup()), Upstream::start_unix(directory.path().join("lookup.sock"), lookup())] {
+    for service in [
+        Upstream::start(lookup()),
+        Upstream::start_unix(directory.path().join("lookup.sock"), lookup()),
+    ] {
         let api = Upstream::start(by_method(lose_response, not_found));
         let proxy = builder(&api, &service.url()).start();
-        proxy.send(&Req::pay("paid-1")).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("paid-1"))
+            .expect(502, "outcome-unknown", "unknown");
         let replay = proxy.send(&Req::pay("paid-1"));
         replay.expect(200, "", "replayed");
-        assert_eq!((&*replay.text(), replay.header("Content-Type")), ("<Envelope/>", Some("text/xml")));
+        assert_eq!(
+            (&*replay.text(), replay.header("Content-Type")),
+            ("<Envelope/>", Some("text/xml"))
+        );
         let probe = &service.requests()[0];
-        assert_eq!((probe.header("Authorization"), probe.header("Host")), (Some("Bearer a"), Some("api.test")));
+        assert_eq!(
+            (probe.header("Authorization"), probe.header("Host")),
+            (Some("Bearer a"), Some("api.test"))
+        );
 
         api.set_script(by_method(lose_request, not_found));
-        proxy.send(&Req::pay("lost")).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("lost"))
+            .expect(502, "outcome-unknown", "unknown");
         api.set_script(by_method(pay, not_found));
         proxy.send(&Req::pay("paid-12")).expect(201, "", "executed");
         wait_for_checks(&proxy, "executed", 1);
         proxy.send(&Req::pay("lost")).expect(201, "", "executed");
-        assert_eq!(["paid-1", "paid-12", "lost"].map(|key| api.executions(key)), [1; 3]);
+        assert_eq!(
+            ["paid-1", "paid-12", "lost"].map(|key| api.executions(key)),
+            [1; 3]
+        );
         assert_eq!((probe_count(&api), service.requests().len()), (0, 6));
 
         assert_eq!(proxy.send(&Req::get("/payments/paid-1")).status, 404);
@@ -57,41 +76,84 @@ fn probes_checks_and_controls_go_to_the_service_and_clients_do_not() {
 
 #[test]
 fn fetch_goes_to_the_service_of_its_route() {
-    let service = Upstream::start(Script::on_request(|exchange| match &*exchange.request.target {
-        "/payments/k1" => exchange.respond(200, &[], br#"{"key": "k1", "id": 7}"#),
-        "/replies/7" => exchange.respond(200, &[], b"from the service"),
-        _ => not_found(exchange),
+    let service = Upstream::start(Script::on_request(|exchange| {
+        match &*exchange.request.target {
+            "/payments/k1" => exchange.respond(200, &[], br#"{"key": "k1", "id": 7}"#),
+            "/replies/7" => exchange.respond(200, &[], b"from the service"),
+            _ => not_found(exchange),
+        }
     }));
     let api = Upstream::start(by_method(lose_response, not_found));
     let proxy = builder(&api, &service.url())
-        .route("name = 'pay'\npath = '/pay'\nprobe = { match = { '/key' = '{key}' }, fetch = '/replies/{result:/id}' }")
+        .route(
+            "name = 'pay'\npath = '/pay'\n\
+             probe = { match = { '/key' = '{key}' }, fetch = '/replies/{result:/id}' }",
+        )
         .route("name = 'direct'\npath = '/direct'\nprobe.upstream = ''")
         .start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
-    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "replayed").text(), "from the service");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(200, "", "replayed")
+            .text(),
+        "from the service"
+    );
     assert_eq!((probe_count(&api), service.requests().len()), (0, 3));
     let direct = Req::post("/direct").auth("a").key("k2");
-    proxy.send(&direct).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&direct).expect(409, "outcome-unknown", "unknown");
-    assert_eq!((probe_count(&api), service.requests().len(), api.executions_total()), (2, 3, 2));
+    proxy
+        .send(&direct)
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&direct)
+        .expect(409, "outcome-unknown", "unknown");
+    assert_eq!(
+        (
+            probe_count(&api),
+            service.requests().len(),
+            api.executions_total()
+        ),
+        (2, 3, 2)
+    );
 }
 
 #[test]
 fn failure_of_the_service_only_holds_the_record() {
-    let (api, service) = (Upstream::start(by_method(lose_response, not_found)), Upstream::start(lookup()));
+    let (api, service) = (
+        Upstream::start(by_method(lose_response, not_found)),
+        Upstream::start(lookup()),
+    );
     let builder = || builder(&api, &service.url());
     let (proxy, checked) = (builder().start(), builder());
     checked.write();
-    assert_eq!(check_status(&doctor(&checked.file()).1, "lookup service"), "ok");
-    proxy.send(&Req::pay("paid-1")).expect(502, "outcome-unknown", "unknown");
+    assert_eq!(
+        check_status(&doctor(&checked.file()).1, "lookup service"),
+        "ok"
+    );
+    proxy
+        .send(&Req::pay("paid-1"))
+        .expect(502, "outcome-unknown", "unknown");
     service.stop();
     for _ in 0..4 {
-        proxy.send(&Req::pay("paid-1")).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("paid-1"))
+            .expect(409, "outcome-unknown", "unknown");
     }
     proxy.wait_log_text("(probe.upstream)");
     let (code, rows) = doctor(&checked.file());
-    assert!(code == 69 && row(&rows, "lookup service").contains(&service.url()), "{rows:?}");
-    assert_eq!((check_status(&rows, "upstream"), Req::get("/readyz").send(proxy.admin()).status), ("ok", 200));
+    assert!(
+        code == 69 && row(&rows, "lookup service").contains(&service.url()),
+        "{rows:?}"
+    );
+    assert_eq!(
+        (
+            check_status(&rows, "upstream"),
+            Req::get("/readyz").send(proxy.admin()).status
+        ),
+        ("ok", 200)
+    );
     service.restart();
     proxy.send(&Req::pay("paid-1")).expect(200, "", "replayed");
     assert_eq!((probe_count(&api), api.executions_total()), (0, 1));
@@ -99,15 +161,30 @@ fn failure_of_the_service_only_holds_the_record() {
 
 #[test]
 fn reload_with_another_service_waits_for_a_new_check() {
-    let (api, old, new) = (Upstream::payments(), Upstream::start(lookup()), Upstream::start(lookup()));
+    let (api, old, new) = (
+        Upstream::payments(),
+        Upstream::start(lookup()),
+        Upstream::start(lookup()),
+    );
     let proxy = builder(&api, &old.url()).start();
     proxy.send(&Req::pay("paid-1")).expect(201, "", "executed");
     wait_for_checks(&proxy, "executed", 1);
     api.set_script(by_method(lose_response, not_found));
-    proxy.send(&Req::pay("k")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k"))
+        .expect(502, "outcome-unknown", "unknown");
     proxy.reload(&builder(&api, &new.url())).unwrap();
-    proxy.send(&Req::pay("k")).expect(409, "outcome-unknown", "unknown");
-    assert_eq!((old.requests().len(), new.requests().len(), api.executions("k")), (2, 2, 1));
+    proxy
+        .send(&Req::pay("k"))
+        .expect(409, "outcome-unknown", "unknown");
+    assert_eq!(
+        (
+            old.requests().len(),
+            new.requests().len(),
+            api.executions("k")
+        ),
+        (2, 2, 1)
+    );
 }
 
 #[test]
@@ -115,10 +192,32 @@ fn explain_asks_the_service() {
     let (api, service) = (Upstream::payments(), Upstream::start(lookup()));
     let builder = builder(&api, &service.url());
     builder.write();
-    let (file, request) = (builder.file(), ["POST", "/pay", "-H", "X-API-Key: a", "-H", "Idempotency-Key: paid-1"]);
-    let output = run_cli(&[&["explain", "--probe", "-c", file.to_str().unwrap()][..], &request].concat());
-    for text in [&format!("GET {}/payments/paid-1", service.url()), "a retry would get 200 <Envelope/>"] {
-        assert!(output.code == 0 && output.stdout.contains(text), "{output:?}");
+    let (file, request) = (
+        builder.file(),
+        [
+            "POST",
+            "/pay",
+            "-H",
+            "X-API-Key: a",
+            "-H",
+            "Idempotency-Key: paid-1",
+        ],
+    );
+    let output = run_cli(
+        &[
+            &["explain", "--probe", "-c", file.to_str().unwrap()][..],
+            &request,
+        ]
+        .concat(),
+    );
+    for text in [
+        &format!("GET {}/payments/paid-1", service.url()),
+        "a retry would get 200 <Envelope/>",
+    ] {
+        assert!(
+            output.code == 0 && output.stdout.contains(text),
+            "{output:?}"
+        );
     }
     assert!(api.requests().is_empty());
 }
@@ -129,16 +228,24 @@ fn check_refuses_other_addresses() {
     for (value, message) in [
         ("'https://127.0.0.1:9500'", "does not support TLS"),
         ("'http://127.0.0.1:9500/lookup'", "must not have a path"),
-        ("'http://user:s3cret@127.0.0.1:9500'", "must not contain a user"),
+        (
+            "'http://user:s3cret@127.0.0.1:9500'",
+            "must not contain a user",
+        ),
         ("['http://127.0.0.1:9500']", "expected one URL"),
         ("'http://127.0.0.1:8080'", "equals `server.listen`"),
     ] {
         let builder = Proxy::builder(&api)
             .set("server", "listen = \"127.0.0.1:8080\"")
-            .defaults(&format!("unknown = 'probe'\nprobe.path = '/{{key}}'\nprobe.upstream = {value}"));
+            .defaults(&format!(
+                "unknown = 'probe'\nprobe.path = '/{{key}}'\nprobe.upstream = {value}"
+            ));
         builder.write();
         let output = run_cli(&["check", builder.file().to_str().unwrap()]);
         let text = output.stdout + &output.stderr;
-        assert!(output.code == 78 && text.contains(message) && !text.contains("s3cret"), "{text}");
+        assert!(
+            output.code == 78 && text.contains(message) && !text.contains("s3cret"),
+            "{text}"
+        );
     }
 }

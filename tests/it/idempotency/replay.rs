@@ -14,7 +14,10 @@ use crate::{
 /// The proxy regenerates `Content-Length`, which must not make the header order differ in a replay.
 #[test]
 fn content_length_has_same_position_in_replay() {
-    for headers in ["X-A: 1\r\nContent-Length: 2\r\nX-B: 2", "X-A: 1\r\nX-B: 2\r\nContent-Length: 2"] {
+    for headers in [
+        "X-A: 1\r\nContent-Length: 2\r\nX-B: 2",
+        "X-A: 1\r\nX-B: 2\r\nContent-Length: 2",
+    ] {
         let upstream = Upstream::start(Script::on_request(move |exchange| {
             exchange.send(format!("HTTP/1.1 200 OK\r\n{headers}\r\n\r\nok").as_bytes());
         }));
@@ -22,10 +25,22 @@ fn content_length_has_same_position_in_replay() {
         let responses = [proxy.send(&Req::pay("k1")), proxy.send(&Req::pay("k1"))];
         let orders = responses.map(|response| {
             let generated = ["date", "idempotency-status", "idempotent-replayed"];
-            let names = response.head.headers.iter().map(|(name, _)| name.to_ascii_lowercase());
-            names.filter(|name| !generated.contains(&name.as_str())).collect::<Vec<_>>()
+            let names = response
+                .head
+                .headers
+                .iter()
+                .map(|(name, _)| name.to_ascii_lowercase());
+            names
+                .filter(|name| !generated.contains(&name.as_str()))
+                .collect::<Vec<_>>()
         });
-        assert_eq!(orders, [["x-a", "x-b", "content-length"], ["x-a", "x-b", "content-length"]]);
+        assert_eq!(
+            orders,
+            [
+                ["x-a", "x-b", "content-length"],
+                ["x-a", "x-b", "content-length"]
+            ]
+        );
     }
 }
 
@@ -34,15 +49,22 @@ fn keep_headers_and_drop_headers_override_defaults() {
     let upstream = Upstream::start(many_headers());
     let proxy = Proxy::builder(&upstream)
         .defaults(
-            "replay = { keep_headers = [\"set-cookie\", \"X-Request-Id\"], drop_headers = [\"Server\", \"etag\"] }",
+            "replay = { keep_headers = [\"set-cookie\", \"X-Request-Id\"], drop_headers = \
+             [\"Server\", \"etag\"] }",
         )
         .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let replay = proxy.send(&Req::pay("k1"));
-    assert_eq!(replay.headers("set-cookie"), ["session=1; HttpOnly", "theme=dark"]);
+    assert_eq!(
+        replay.headers("set-cookie"),
+        ["session=1; HttpOnly", "theme=dark"]
+    );
     assert_eq!(replay.headers("x-request-id"), ["r-1"]);
     assert!(!replay.has_header("server") && !replay.has_header("etag"));
-    assert!(!replay.has_header("cf-ray"), "unlisted headers should follow the default rules");
+    assert!(
+        !replay.has_header("cf-ray"),
+        "unlisted headers should follow the default rules"
+    );
 }
 
 #[test]
@@ -50,7 +72,9 @@ fn replay_ignores_conditional_and_range_headers() {
     let upstream = Upstream::start(many_headers());
     let proxy = Proxy::builder(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    let retry = Req::pay("k1").header("If-None-Match", "\"v1\"").header("Range", "bytes=0-1");
+    let retry = Req::pay("k1")
+        .header("If-None-Match", "\"v1\"")
+        .header("Range", "bytes=0-1");
     let replay = proxy.send(&retry);
     replay.expect(201, "", "replayed");
     assert_eq!(replay.body, all_bytes());
@@ -73,7 +97,11 @@ fn key_executes_again_after_retention() {
         response.idempotency_status() != "replayed"
     });
     response.expect(201, "", "executed");
-    assert!(started.elapsed() >= Duration::from_millis(2990), "executed again after {:?}", started.elapsed());
+    assert!(
+        started.elapsed() >= Duration::from_millis(2990),
+        "executed again after {:?}",
+        started.elapsed()
+    );
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -85,12 +113,23 @@ fn close_delimited_response_is_replayed_with_content_length() {
         exchange.close();
     }));
     let proxy = Proxy::builder(&upstream).start();
-    assert_eq!(proxy.send(&Req::pay("k1")).expect(200, "", "executed").text(), "until the end");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(200, "", "executed")
+            .text(),
+        "until the end"
+    );
     let mut client = proxy.connect();
     let replay = client.expect_usable(&Req::pay("k1"));
     replay.expect(200, "", "replayed");
-    assert_eq!((replay.text().as_str(), replay.header("content-length")), ("until the end", Some("13")));
-    client.expect_usable(&Req::pay("k1")).expect(200, "", "replayed");
+    assert_eq!(
+        (replay.text().as_str(), replay.header("content-length")),
+        ("until the end", Some("13"))
+    );
+    client
+        .expect_usable(&Req::pay("k1"))
+        .expect(200, "", "replayed");
 }
 
 #[test]
@@ -110,10 +149,19 @@ fn replay_of_a_head_request_keeps_its_content_length() {
         exchange.execute();
         exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\n");
     }));
-    let proxy = Proxy::builder(&upstream).route("name = 'head'\npath = '/report'\nmethods = ['HEAD']").start();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'head'\npath = '/report'\nmethods = ['HEAD']")
+        .start();
     for status in ["executed", "replayed"] {
-        let response = Req::new("HEAD", "/report").auth("a").key("k").begin(proxy.address()).response_to("HEAD");
-        assert_eq!(response.expect(200, "", status).header("content-length"), Some("7"));
+        let response = Req::new("HEAD", "/report")
+            .auth("a")
+            .key("k")
+            .begin(proxy.address())
+            .response_to("HEAD");
+        assert_eq!(
+            response.expect(200, "", status).header("content-length"),
+            Some("7")
+        );
     }
     assert_eq!(upstream.executions("k"), 1);
 }

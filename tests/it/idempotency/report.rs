@@ -17,12 +17,21 @@ use crate::{
 fn route(proxy: &Proxy, name: &str) -> Value {
     let output = proxy.report(&["--check", "--route", name, "--format", "json"]);
     let route = serde_json::from_str::<Value>(&output.stdout).unwrap()["routes"][0].take();
-    assert_eq!(output.code, i32::from(route["problems"] != json!([])), "{output:?}");
+    assert_eq!(
+        output.code,
+        i32::from(route["problems"] != json!([])),
+        "{output:?}"
+    );
     route
 }
 
 fn kinds(findings: &Value) -> Vec<&str> {
-    findings.as_array().unwrap().iter().map(|finding| finding["kind"].as_str().unwrap()).collect()
+    findings
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|finding| finding["kind"].as_str().unwrap())
+        .collect()
 }
 
 #[test]
@@ -35,7 +44,14 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
         .route("name = 'off'\npath = '/off'\nmode = 'off'")
         .start();
     let post = |path| Req::post(path).auth("a");
-    for request in [Req::pay("k"), Req::pay("k"), Req::pay(""), post("/pay"), Req::get("/pay"), post("/other")] {
+    for request in [
+        Req::pay("k"),
+        Req::pay("k"),
+        Req::pay(""),
+        post("/pay"),
+        Req::get("/pay"),
+        post("/other"),
+    ] {
         proxy.send(&request);
     }
     proxy.send(&post("/mail"));
@@ -50,11 +66,20 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
         ("_defaults", counts(0, 1), "operator"),
     ] {
         let route = route(&proxy, name);
-        assert_eq!((&route["requests"], &route["lost_response"]["kind"]), (&requests, &json!(lost_response)), "{name}");
+        assert_eq!(
+            (&route["requests"], &route["lost_response"]["kind"]),
+            (&requests, &json!(lost_response)),
+            "{name}"
+        );
     }
     let text = proxy.report(&[]).stdout;
-    assert!(text.contains("pay (enforce): 3 requests with a key, 1 without\n  after a lost response: an operator"));
-    assert!(text.contains("cannot see") && !text.contains("no duplicate"), "{text}");
+    assert!(text.contains(
+        "pay (enforce): 3 requests with a key, 1 without\n  after a lost response: an operator"
+    ));
+    assert!(
+        text.contains("cannot see") && !text.contains("no duplicate"),
+        "{text}"
+    );
     proxy.expect_no_problem();
     assert_eq!(proxy.report(&["--check", "--route", "mistyped"]).code, 1);
 }
@@ -66,8 +91,13 @@ fn shadow_duplicates_are_a_problem_until_the_route_enforces() {
     send_and_count(&proxy, &Req::pay("k"));
     proxy.expect_no_problem();
     send_and_count(&proxy, &Req::pay("k"));
-    assert_eq!(kinds(&route(&proxy, "pay")["problems"]), ["shadow-duplicates"]);
-    proxy.reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce"))).unwrap();
+    assert_eq!(
+        kinds(&route(&proxy, "pay")["problems"]),
+        ["shadow-duplicates"]
+    );
+    proxy
+        .reload(&Proxy::builder(&upstream).route(&PAY.replace("shadow", "enforce")))
+        .unwrap();
     // The record ID is another one now, but the credential is not.
     proxy.send(&Req::pay("k")).expect(201, "", "executed");
     proxy.expect_no_problem();
@@ -81,11 +111,15 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
         Proxy::builder(&upstream)
             .defaults("reference = ['json:/typo']\nstamp = 'form:stamp'")
             .route("name = 'inherits'\npath = '/inherits'")
-            .route(&format!("name = 'own'\npath = '/own'\nreference = ['path', '{reference}']\nstamp = 'form:stamp'"))
+            .route(&format!(
+                "name = 'own'\npath = '/own'\nreference = ['path', '{reference}']\n\
+                 stamp = 'form:stamp'"
+            ))
     };
     let proxy = builder("json:/typo").start();
-    let send =
-        |path: &str, count: usize| (0..count).for_each(|_| drop(proxy.send(&Req::post(path).auth("a").key(path))));
+    let send = |path: &str, count: usize| {
+        (0..count).for_each(|_| drop(proxy.send(&Req::post(path).auth("a").key(path))))
+    };
     send("/inherits", 10);
     send("/other", 10);
     send("/own", 9);
@@ -93,12 +127,20 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
     send("/own", 1);
     let problems = route(&proxy, "own")["problems"].take();
     assert_eq!(kinds(&problems), ["reference-missing", "stamp-missing"]);
-    assert!(problems[0]["message"].as_str().unwrap().contains("json:/typo"), "{problems}");
+    assert!(
+        problems[0]["message"]
+            .as_str()
+            .unwrap()
+            .contains("json:/typo"),
+        "{problems}"
+    );
 
     proxy.reload(&builder("json:/amount")).unwrap();
     assert_eq!(kinds(&route(&proxy, "own")["problems"]), ["stamp-missing"]);
     send("/own", 1);
-    let form = Req::post("/own").without("Content-Type").header("Content-Type", "application/x-www-form-urlencoded");
+    let form = Req::post("/own")
+        .without("Content-Type")
+        .header("Content-Type", "application/x-www-form-urlencoded");
     for _ in 0..10 {
         proxy.send(&form.clone().auth("a").key("form").body("a=1"));
     }
@@ -110,31 +152,67 @@ fn own_field_that_ten_requests_could_not_supply_is_a_problem() {
 fn unparsable_requests_are_counted_logged_and_noted() {
     const WARNING: &str = "cannot be parsed;";
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("mode = 'shadow'").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("mode = 'shadow'")
+        .start();
     let count = || Scrape::fetch(&proxy).get("oncegate_unparsable_requests_total");
     // Neither a client that leaves nor a request that oncegate rejects itself is counted.
     drop(proxy.send_raw("POST /pay HTTP/1.1\r\nHo"));
-    assert_eq!(proxy.send_raw("GET / HTTP/1.1\r\n\r\n").response().status, 400);
+    assert_eq!(
+        proxy.send_raw("GET / HTTP/1.1\r\n\r\n").response().status,
+        400
+    );
     let many_headers = format!("GET / HTTP/1.1\r\n{}", "A: secret\r\n".repeat(101));
     let cases = [
-        ("POST /pay?ids=[\"secret\"] HTTP/1.1\r\n", 400, "invalid URI"),
+        (
+            "POST /pay?ids=[\"secret\"] HTTP/1.1\r\n",
+            400,
+            "invalid URI",
+        ),
         ("POST /<secret> HTTP/1.1\r\n", 400, "invalid URI"),
-        ("POST /pay HTTP/1.1\r\nA: 1\r\n secret\r\n", 400, "invalid HTTP header parsed"),
-        ("POST /pay HTTP/1.1\r\nContent-Length: secret\r\n", 400, "invalid content-length parsed"),
+        (
+            "POST /pay HTTP/1.1\r\nA: 1\r\n secret\r\n",
+            400,
+            "invalid HTTP header parsed",
+        ),
+        (
+            "POST /pay HTTP/1.1\r\nContent-Length: secret\r\n",
+            400,
+            "invalid content-length parsed",
+        ),
         ("POST /pay HTTP/1.2\r\n", 400, "invalid HTTP version parsed"),
         (&many_headers, 431, "message head is too large"),
     ];
     for _ in 0..5 {
         for (head, status, cause) in cases {
-            assert_eq!(proxy.send_raw(format!("{head}Host: a\r\n\r\n")).response().status, status, "{head}");
-            let event = proxy.wait_log(cause, |event| log_field(event, "cause").is_some_and(|logged| logged == cause));
+            assert_eq!(
+                proxy
+                    .send_raw(format!("{head}Host: a\r\n\r\n"))
+                    .response()
+                    .status,
+                status,
+                "{head}"
+            );
+            let event = proxy.wait_log(cause, |event| {
+                log_field(event, "cause").is_some_and(|logged| logged == cause)
+            });
             assert_eq!(log_field(&event, "client").unwrap(), "127.0.0.1");
         }
     }
     proxy.wait_until("all are counted", || count() == 30.0);
-    assert!(proxy.log_count(WARNING) < 30 && proxy.log_count("secret") == 0, "{}", proxy.log_text());
+    assert!(
+        proxy.log_count(WARNING) < 30 && proxy.log_count("secret") == 0,
+        "{}",
+        proxy.log_text()
+    );
     let output = proxy.report(&["--check"]);
-    assert!(output.code == 0 && output.stdout.contains("note: 30 requests could not be parsed"), "{output:?}");
+    assert!(
+        output.code == 0
+            && output
+                .stdout
+                .contains("note: 30 requests could not be parsed"),
+        "{output:?}"
+    );
     assert_eq!(upstream.requests().len(), 0);
 }
 
@@ -154,11 +232,20 @@ fn probe_is_unchecked_then_confirms_then_recovers() {
     let api = Transfers::start();
     let builder = Proxy::builder(&api.upstream).defaults(BY_STAMP);
     let proxy = builder.start();
-    assert_eq!(route(&proxy, "_defaults")["lost_response"]["kind"], "unchecked");
+    assert_eq!(
+        route(&proxy, "_defaults")["lost_response"]["kind"],
+        "unchecked"
+    );
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
-    assert!(confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"), "{confirms}");
+    assert!(
+        confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"),
+        "{confirms}"
+    );
     proxy.reload(&builder.defaults(SETTLE)).unwrap();
-    assert_eq!(route(&proxy, "_defaults")["lost_response"]["kind"], "automatic");
+    assert_eq!(
+        route(&proxy, "_defaults")["lost_response"]["kind"],
+        "automatic"
+    );
     proxy.expect_no_problem();
     assert_eq!(api.upstream.executions_total(), 1);
 }
@@ -168,25 +255,40 @@ fn list_without_a_total_only_confirms() {
     let api = Transfers::start();
     // The API ignores this filter, so the control gets a list that is not empty.
     let probe = BY_STAMP.replace("?reference=", "?ignored=");
-    let proxy = Proxy::builder(&api.upstream).defaults(&probe).defaults(SETTLE).start();
+    let proxy = Proxy::builder(&api.upstream)
+        .defaults(&probe)
+        .defaults(SETTLE)
+        .start();
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
-    assert!(confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.total"), "{confirms}");
+    assert!(
+        confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.total"),
+        "{confirms}"
+    );
     proxy.expect_no_problem();
 }
 
 #[test]
 fn replay_that_differs_is_only_a_note() {
     let api = Transfers::start();
-    let proxy = Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults("probe.status = 200").start();
+    let proxy = Proxy::builder(&api.upstream)
+        .defaults(BY_STAMP)
+        .defaults("probe.status = 200")
+        .start();
     let notes = after_a_check(&proxy, "first")["notes"].take();
-    assert!(kinds(&notes) == ["replay-differs"] && notes.to_string().contains("status 200"), "{notes}");
+    assert!(
+        kinds(&notes) == ["replay-differs"] && notes.to_string().contains("status 200"),
+        "{notes}"
+    );
     proxy.expect_no_problem();
 }
 
 #[test]
 fn missed_check_is_a_problem() {
     let api = Transfers::start();
-    let proxy = Proxy::builder(&api.upstream).defaults(BY_STAMP).defaults(SETTLE).start();
+    let proxy = Proxy::builder(&api.upstream)
+        .defaults(BY_STAMP)
+        .defaults(SETTLE)
+        .start();
     api.hide_rows(true);
     let route = after_a_check(&proxy, "first");
     assert_eq!(
@@ -198,9 +300,14 @@ fn missed_check_is_a_problem() {
 /// Starts a proxy whose probe gets `status` and `body`, whatever it asks for.
 fn with_constant_lookup(status: u16, body: &'static str) -> (Upstream, Proxy) {
     let upstream = Upstream::start(Script::on_request(move |exchange| {
-        if exchange.request.method == "GET" { exchange.respond(status, &[], body.as_bytes()) } else { exchange.pay() }
+        if exchange.request.method == "GET" {
+            exchange.respond(status, &[], body.as_bytes())
+        } else {
+            exchange.pay()
+        }
     }));
-    let builder = Proxy::builder(&upstream).defaults("unknown = 'probe'\nprobe.path = '/transfers/{key}'");
+    let builder =
+        Proxy::builder(&upstream).defaults("unknown = 'probe'\nprobe.path = '/transfers/{key}'");
     let proxy = builder.defaults(SETTLE).start();
     (upstream, proxy)
 }

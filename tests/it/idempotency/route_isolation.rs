@@ -7,7 +7,8 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// Starts an API that holds every request whose target contains `slow`, and loses the response to `/lost`.
+/// Starts an API that holds every request whose target contains `slow`, and loses the response to
+/// `/lost`.
 fn api() -> (Upstream, Latch) {
     let latch = Latch::new();
     let held = latch.clone();
@@ -15,7 +16,10 @@ fn api() -> (Upstream, Latch) {
         if exchange.request.target.contains("slow") {
             held.wait();
         }
-        match (exchange.request.method.as_str(), exchange.request.target.as_str()) {
+        match (
+            exchange.request.method.as_str(),
+            exchange.request.target.as_str(),
+        ) {
             ("GET", _) => exchange.respond(200, &[("X-User", "alice")], b""),
             (_, "/lost") => {
                 exchange.execute();
@@ -28,21 +32,32 @@ fn api() -> (Upstream, Latch) {
 }
 
 fn with_route(upstream: &Upstream, path: &str, lines: &str) -> ProxyBuilder {
-    let builder = Proxy::builder(upstream).defaults("in_flight = 'wait'").defaults("wait_timeout = '60s'");
-    builder.route(&format!("name = 'busy'\npath = '{path}'\nmax_executions = 2\n{lines}"))
+    let builder = Proxy::builder(upstream)
+        .defaults("in_flight = 'wait'")
+        .defaults("wait_timeout = '60s'");
+    builder.route(&format!(
+        "name = 'busy'\npath = '{path}'\nmax_executions = 2\n{lines}"
+    ))
 }
 
 #[test]
 fn waiting_duplicates_give_up_their_memory_first() {
     let (upstream, latch) = api();
-    let proxy = with_route(&upstream, "/slow", "").set("limits", "body_memory = '4MiB'").start();
-    let slow = Req::post("/slow").auth("a").key("k").body(vec![b'x'; 512 << 10]);
+    let proxy = with_route(&upstream, "/slow", "")
+        .set("limits", "body_memory = '4MiB'")
+        .start();
+    let slow = Req::post("/slow")
+        .auth("a")
+        .key("k")
+        .body(vec![b'x'; 512 << 10]);
     let mut first = slow.begin(proxy.address());
     latch.wait_for_waiters(1);
     let mut waiting = slow.begin(proxy.address());
     proxy.wait_for_waiters(1);
 
-    proxy.send(&Req::pay("large").body(vec![b'x'; 1 << 20])).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("large").body(vec![b'x'; 1 << 20]))
+        .expect(201, "", "executed");
     waiting.response().expect(409, "in-progress", "in-progress");
     latch.open();
     first.response().expect(201, "", "executed");
@@ -53,7 +68,9 @@ fn waiting_duplicates_give_up_their_memory_first() {
 #[test]
 fn one_route_cannot_take_every_waiter() {
     let (upstream, latch) = api();
-    let proxy = with_route(&upstream, "/slow", "").set("limits", "waiters = 6").start();
+    let proxy = with_route(&upstream, "/slow", "")
+        .set("limits", "waiters = 6")
+        .start();
     let [busy, other] = ["/slow", "/slow-too"].map(|path| Req::post(path).auth("a").key(path));
     let mut clients = vec![busy.begin(proxy.address()), other.begin(proxy.address())];
     latch.wait_for_waiters(2);
@@ -63,33 +80,62 @@ fn one_route_cannot_take_every_waiter() {
     clients.extend((0..3).map(|_| other.begin(proxy.address())));
     proxy.wait_for_waiters(6);
     latch.open();
-    assert!(clients.iter_mut().all(|client| client.response().status == 201));
+    assert!(
+        clients
+            .iter_mut()
+            .all(|client| client.response().status == 201)
+    );
     assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
 fn lookups_and_probes_count_towards_max_executions() {
-    let forward_auth = "scope = ['forward-auth']\nforward_auth = { request = 'GET /slow', identity = 'header:X-User' }";
+    let forward_auth = "scope = ['forward-auth']\nforward_auth = { request = 'GET /slow', identity \
+         = 'header:X-User' }";
     for (path, lines, first_status, status) in [
         ("/new", forward_auth, None, 201),
         ("/done", "replay.authorize = 'GET /slow'", Some(201), 201),
-        ("/lost", "unknown = 'probe'\nprobe = { path = '/slow/{key}', verify = false }", Some(502), 200),
+        (
+            "/lost",
+            "unknown = 'probe'\nprobe = { path = '/slow/{key}', verify = false }",
+            Some(502),
+            200,
+        ),
     ] {
         let (upstream, latch) = api();
-        let proxy = with_route(&upstream, path, lines).set("upstream", "max_connections = 3").start();
+        let proxy = with_route(&upstream, path, lines)
+            .set("upstream", "max_connections = 3")
+            .start();
         let requests = ["k1", "k2", "k3"].map(|key| Req::post(path).auth("a").key(key));
         if let Some(status) = first_status {
-            assert_eq!(requests.each_ref().map(|request| proxy.send(request).status), [status; 3]);
+            assert_eq!(
+                requests
+                    .each_ref()
+                    .map(|request| proxy.send(request).status),
+                [status; 3]
+            );
         }
         let held = [0, 1].map(|index| requests[index].begin(proxy.address()));
         latch.wait_for_waiters(2);
-        let text = proxy.send(&requests[2]).expect(503, "overloaded", "not-executed").text();
+        let text = proxy
+            .send(&requests[2])
+            .expect(503, "overloaded", "not-executed")
+            .text();
         assert!(text.contains("requests to this endpoint"), "{text}");
-        proxy.send(&Req::pay("bystander")).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay("bystander"))
+            .expect(201, "", "executed");
         latch.open();
-        assert_eq!(held.map(|mut client| client.response().status), [status; 2], "{path}");
+        assert_eq!(
+            held.map(|mut client| client.response().status),
+            [status; 2],
+            "{path}"
+        );
         assert_eq!(proxy.send(&requests[2]).status, status);
-        assert_eq!(["k1", "k2", "k3", "bystander"].map(|key| upstream.executions(key)), [1; 4]);
+        assert_eq!(
+            ["k1", "k2", "k3", "bystander"].map(|key| upstream.executions(key)),
+            [1; 4]
+        );
     }
 }
 
@@ -97,8 +143,12 @@ fn lookups_and_probes_count_towards_max_executions() {
 fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
     let (upstream, latch) = api();
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 16");
-    let proxy = builder.route("name = 'slow'\npath = '/slow'").route("name = 'pay'\npath = '/pay'").start();
-    let request = |path: &str, number: usize| Req::post(path).auth("a").key(&format!("{path}-{number}"));
+    let proxy = builder
+        .route("name = 'slow'\npath = '/slow'")
+        .route("name = 'pay'\npath = '/pay'")
+        .start();
+    let request =
+        |path: &str, number: usize| Req::post(path).auth("a").key(&format!("{path}-{number}"));
     let mut running = Vec::new();
     for (path, share) in [("/slow", 12), ("/slow/unrouted", 1)] {
         running.extend((0..share).map(|number| request(path, number).begin(proxy.address())));
@@ -117,10 +167,16 @@ fn two_routes_that_hang_leave_upstream_connections_for_a_third() {
 #[test]
 fn without_routes_all_upstream_connections_are_usable() {
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).set("upstream", "max_connections = 16").start();
-    let _running: Vec<_> = (0..16).map(|number| Req::pay(&format!("k{number}")).begin(proxy.address())).collect();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "max_connections = 16")
+        .start();
+    let _running: Vec<_> = (0..16)
+        .map(|number| Req::pay(&format!("k{number}")).begin(proxy.address()))
+        .collect();
     latch.wait_for_waiters(16);
-    proxy.send(&Req::pay("excess")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("excess"))
+        .expect(503, "overloaded", "not-executed");
     latch.open();
     upstream.wait_executions(16);
 }
@@ -129,18 +185,37 @@ fn without_routes_all_upstream_connections_are_usable() {
 fn abandoned_streams_are_counted_per_route() {
     let (upstream, latch) = Upstream::events(b"hello", b"");
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 1");
-    let proxy = builder.route("name = 'events'\npath = '/events'").route("name = 'pay'\npath = '/pay'").start();
-    let requests = [Req::post("/events").auth("a").key("k1"), Req::pay("k2"), Req::post("/events").auth("a").key("k3")];
+    let proxy = builder
+        .route("name = 'events'\npath = '/events'")
+        .route("name = 'pay'\npath = '/pay'")
+        .start();
+    let requests = [
+        Req::post("/events").auth("a").key("k1"),
+        Req::pay("k2"),
+        Req::post("/events").auth("a").key("k3"),
+    ];
     for (index, request) in requests.iter().enumerate() {
         let mut client = request.begin(proxy.address());
         client.read_until(b"hello");
         client.reset();
-        proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == index + 1);
+        proxy.wait_until("the disconnect is logged", || {
+            proxy.log_count("\"bytes\":5,") == index + 1
+        });
     }
-    proxy.send_until_not(&requests[2], "in-progress").expect(409, "response-not-stored", "executed");
+    proxy.send_until_not(&requests[2], "in-progress").expect(
+        409,
+        "response-not-stored",
+        "executed",
+    );
     latch.open();
     for request in &requests[..2] {
-        assert_eq!(proxy.send_until_not(request, "in-progress").expect(200, "", "replayed").text(), "hello");
+        assert_eq!(
+            proxy
+                .send_until_not(request, "in-progress")
+                .expect(200, "", "replayed")
+                .text(),
+            "hello"
+        );
     }
     assert_eq!(upstream.executions_total(), 3);
 }

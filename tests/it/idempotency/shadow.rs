@@ -1,4 +1,5 @@
-//! Shadow mode forwards every request unchanged and counts the decisions that enforcement would have made.
+//! Shadow mode forwards every request unchanged and counts the decisions that enforcement would
+//! have made.
 
 use serde_json::Value;
 
@@ -20,18 +21,31 @@ fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {
 fn would_be_rejections_are_forwarded_and_counted() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
-        .route(&format!("{PAY}\nkey = {{ required = true }}\nmax_request_body = \"10B\""))
+        .route(&format!(
+            "{PAY}\nkey = {{ required = true }}\nmax_request_body = \"10B\""
+        ))
         .start();
     let cases = [
         (Req::post("/pay").auth("a"), "key-missing"),
-        (Req::post("/pay").auth("a").header("Idempotency-Key", "a,b"), "key-invalid"),
+        (
+            Req::post("/pay").auth("a").header("Idempotency-Key", "a,b"),
+            "key-invalid",
+        ),
         (Req::post("/pay").key("k"), "caller-unknown"),
-        (Req::pay("k").header("Authorization", "Bearer b"), "request-invalid"),
-        (Req::pay("k").header("Connection", "Authorization"), "request-invalid"),
+        (
+            Req::pay("k").header("Authorization", "Bearer b"),
+            "request-invalid",
+        ),
+        (
+            Req::pay("k").header("Connection", "Authorization"),
+            "request-invalid",
+        ),
         (Req::pay("k").body("01234567890"), "request-too-large"),
     ];
     for (index, (request, reason)) in cases.iter().enumerate() {
-        let before = shadow_stats(&proxy)["would_reject"][reason].as_u64().unwrap_or_default();
+        let before = shadow_stats(&proxy)["would_reject"][reason]
+            .as_u64()
+            .unwrap_or_default();
         let (status, stats) = send_and_count(&proxy, request);
         assert_eq!(status, 201, "{reason}");
         assert_eq!(stats["would_reject"][reason], before + 1, "{reason}");
@@ -45,7 +59,10 @@ fn request_without_key_is_counted_separately() {
     let proxy = proxy_builder(&upstream).start();
     let (status, stats) = send_and_count(&proxy, &Req::post("/pay").auth("a"));
     assert_eq!((status, &stats["without_key"]), (201, &1.into()));
-    assert_eq!(report(&proxy, &[]).matches("1 request had no key").count(), 1);
+    assert_eq!(
+        report(&proxy, &[]).matches("1 request had no key").count(),
+        1
+    );
 }
 
 #[test]
@@ -63,9 +80,18 @@ fn concurrent_duplicate_counts_as_would_block() {
     upstream.wait_executions(1);
     // Shadow mode forwards a request without waiting for its claim.
     let claims = "oncegate_store_operation_seconds_count{op=\"claim\",backend=\"memory\"}";
-    proxy.wait_until("the first request has claimed the key", || Scrape::fetch(&proxy).get(claims) == 1.0);
+    proxy.wait_until("the first request has claimed the key", || {
+        Scrape::fetch(&proxy).get(claims) == 1.0
+    });
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
-    assert_eq!((status, &stats["would_block"], &stats["duplicates"]["running -> 201"]), (201, &1.into(), &1.into()));
+    assert_eq!(
+        (
+            status,
+            &stats["would_block"],
+            &stats["duplicates"]["running -> 201"]
+        ),
+        (201, &1.into(), &1.into())
+    );
     drop(first);
 }
 
@@ -82,21 +108,38 @@ fn retry_after_lost_response_counts_as_outcome_unknown() {
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
     assert_eq!((status, &stats["would_execute"]), (502, &1.into()));
     let (status, stats) = send_and_count(&proxy, &Req::pay("k1"));
-    assert_eq!((status, &stats["would_reject"]["outcome-unknown"]), (201, &1.into()));
+    assert_eq!(
+        (status, &stats["would_reject"]["outcome-unknown"]),
+        (201, &1.into())
+    );
     assert_eq!(stats["duplicates"]["unknown -> 201"], 1);
     // A 429 releases the key, so the retry is not a duplicate.
-    upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"")));
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(429, &[], b"")
+    }));
     send_and_count(&proxy, &Req::pay("k2"));
     let (_, stats) = send_and_count(&proxy, &Req::pay("k2"));
-    assert_eq!((&stats["would_execute"], stats["duplicates"].as_object().unwrap().len()), (&3.into(), 1));
+    assert_eq!(
+        (
+            &stats["would_execute"],
+            stats["duplicates"].as_object().unwrap().len()
+        ),
+        (&3.into(), 1)
+    );
 }
 
 #[test]
 fn bodies_are_fingerprinted_while_streaming() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route(&format!("{PAY}\nfingerprint = {{ body = \"json\" }}")).start();
-    let json =
-        |body: &str| Req::pay("k1").without("Content-Type").header("Content-Type", "application/json").body(body);
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{PAY}\nfingerprint = {{ body = \"json\" }}"))
+        .start();
+    let json = |body: &str| {
+        Req::pay("k1")
+            .without("Content-Type")
+            .header("Content-Type", "application/json")
+            .body(body)
+    };
     send_and_count(&proxy, &json(r#"{"a": 1, "b": 2}"#));
     let (_, stats) = send_and_count(&proxy, &json(r#"{"b":2,"a":1}"#).chunked());
     assert_eq!(stats["would_replay"], 1, "{stats}");
@@ -113,27 +156,39 @@ fn bodies_are_fingerprinted_while_streaming() {
     let proxy = proxy_builder(&upstream).start();
     let mut client = proxy.connect();
     client.send(
-        b"POST /pay HTTP/1.1\r\nHost: a\r\nAuthorization: a\r\nIdempotency-Key: k\r\nContent-Length: 11\r\n\r\nfirst",
+        b"POST /pay HTTP/1.1\r\nHost: a\r\nAuthorization: a\r\nIdempotency-Key: k\r\n\
+          Content-Length: 11\r\n\r\nfirst",
     );
     upstream.wait_executions(1);
     client.send(b"second");
     assert_eq!(client.response().status, 200);
-    proxy.wait_until("the request is counted", || would_execute_count(&proxy) == 1);
+    proxy.wait_until("the request is counted", || {
+        would_execute_count(&proxy) == 1
+    });
 }
 
 fn would_execute_count(proxy: &Proxy) -> u64 {
-    shadow_stats(proxy)["would_execute"].as_u64().unwrap_or_default()
+    shadow_stats(proxy)["would_execute"]
+        .as_u64()
+        .unwrap_or_default()
 }
 
 #[test]
 fn shadow_only_config_is_ready_without_a_store() {
     let upstream = Upstream::payments();
     let url = format!("redis://127.0.0.1:{}/0", refused_port());
-    let proxy = Proxy::builder(&upstream).defaults("mode = \"shadow\"").store(&url).start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("mode = \"shadow\"")
+        .store(&url)
+        .start();
     assert_eq!(proxy.admin_get("/readyz").status, 200);
     proxy.send(&Req::pay("k1")).expect(201, "", "");
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
-    std::fs::write(proxy.config.file(), config.replace("mode = \"shadow\"", "mode = \"enforce\"")).unwrap();
+    std::fs::write(
+        proxy.config.file(),
+        config.replace("mode = \"shadow\"", "mode = \"enforce\""),
+    )
+    .unwrap();
     proxy.sighup();
     proxy.wait_log_text("not reloaded: cannot compare");
     assert_eq!(proxy.admin_get("/readyz").status, 200);
@@ -145,7 +200,11 @@ fn enforce_mode_ignores_shadow_records() {
     let proxy = proxy_builder(&upstream).start();
     send_and_count(&proxy, &Req::pay("k1"));
     let config = std::fs::read_to_string(proxy.config.file()).unwrap();
-    std::fs::write(proxy.config.file(), config.replace("mode = \"shadow\"", "mode = \"enforce\"")).unwrap();
+    std::fs::write(
+        proxy.config.file(),
+        config.replace("mode = \"shadow\"", "mode = \"enforce\""),
+    )
+    .unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -169,17 +228,31 @@ fn report_can_be_built_from_logs() {
     let output = run_cli(&["report", "--log", path, "--log", path, "--format", "json"]);
     let json: Value = serde_json::from_str(&output.stdout).unwrap();
     let pay = &json["routes"][0]["shadow"];
-    assert_eq!((&pay["would_execute"], &pay["would_replay"]), (&2.into(), &2.into()), "{output:?}");
+    assert_eq!(
+        (&pay["would_execute"], &pay["would_replay"]),
+        (&2.into(), &2.into()),
+        "{output:?}"
+    );
     assert_eq!(pay["duplicates"]["201 -> 201"], 2);
     assert_eq!(run_cli(&["report", "--log", "/does/not/exist"]).code, 1);
-    assert_eq!(run_cli(&["report", "--log", path, "--admin", "127.0.0.1:1"]).code, 2);
+    assert_eq!(
+        run_cli(&["report", "--log", path, "--admin", "127.0.0.1:1"]).code,
+        2
+    );
 }
 
 #[test]
 fn report_rejects_non_json_log() {
     let file = tempfile::NamedTempFile::new().unwrap();
-    std::fs::write(file.path(), "2026-12-01T10:00:02.000Z  INFO shadow route=pay verdict=\"would_execute\"\n").unwrap();
+    std::fs::write(
+        file.path(),
+        "2026-12-01T10:00:02.000Z  INFO shadow route=pay verdict=\"would_execute\"\n",
+    )
+    .unwrap();
     let output = run_cli(&["report", "--log", file.path().to_str().unwrap()]);
     assert_eq!((output.code, output.stdout.as_str()), (1, ""), "{output:?}");
-    assert!(output.stderr.contains("log.format = \"json\""), "{output:?}");
+    assert!(
+        output.stderr.contains("log.format = \"json\""),
+        "{output:?}"
+    );
 }

@@ -1,4 +1,5 @@
-//! Store failures and races at one chosen write, which a real server cannot be made to produce on demand.
+//! Store failures and races at one chosen write, which a real server cannot be made to produce on
+//! demand.
 
 use std::{
     collections::VecDeque,
@@ -40,14 +41,25 @@ struct Fault {
 
 impl Fault {
     fn reply(kind: WriteKind, reply: Result<Written, StoreError>) -> Self {
-        Self { kind, delay: async {}.boxed(), is_applied: false, reply: Some(reply) }
+        Self {
+            kind,
+            delay: async {}.boxed(),
+            is_applied: false,
+            reply: Some(reply),
+        }
     }
 
     fn delay(kind: WriteKind, delay: impl Future<Output = ()> + Send + 'static) -> Self {
-        Self { kind, delay: delay.boxed(), is_applied: true, reply: None }
+        Self {
+            kind,
+            delay: delay.boxed(),
+            is_applied: true,
+            reply: None,
+        }
     }
 
-    /// Blocks a write forever. The channel gets a message when the write starts, and closes when it is cancelled.
+    /// Blocks a write forever. The channel gets a message when the write starts, and closes when it
+    /// is cancelled.
     fn endless(kind: WriteKind) -> (Self, mpsc::Receiver<()>) {
         let (sender, receiver) = mpsc::channel();
         let delay = async move {
@@ -58,7 +70,10 @@ impl Fault {
     }
 
     fn applied(self) -> Self {
-        Self { is_applied: true, ..self }
+        Self {
+            is_applied: true,
+            ..self
+        }
     }
 }
 
@@ -75,21 +90,39 @@ impl Setup {
         Self::with_upstream_section(&format!("url = '{}'", upstream.url()), config, faults)
     }
 
-    fn with_upstream_section(upstream: &str, config: &str, faults: impl IntoIterator<Item = Fault>) -> Self {
+    fn with_upstream_section(
+        upstream: &str,
+        config: &str,
+        faults: impl IntoIterator<Item = Fault>,
+    ) -> Self {
         let faults = Arc::new(Mutex::new(VecDeque::from_iter(faults)));
         let writes = Arc::new(Watched::new(Vec::new()));
         let (pending, ended) = (Arc::clone(&faults), Arc::clone(&writes));
         let store = intercepted(Arc::default(), move |backend, id, when, change| {
-            let fault = pending.lock().unwrap().pop_front_if(|fault| fault.kind == change.kind);
-            let (fault, ended) = (fault.unwrap_or_else(|| Fault::delay(change.kind, async {})), Arc::clone(&ended));
+            let fault = pending
+                .lock()
+                .unwrap()
+                .pop_front_if(|fault| fault.kind == change.kind);
+            let (fault, ended) = (
+                fault.unwrap_or_else(|| Fault::delay(change.kind, async {})),
+                Arc::clone(&ended),
+            );
             Box::pin(async move {
                 fault.delay.await;
-                let written = if fault.is_applied { Some(backend.write(id, when, change).await) } else { None };
+                let written = if fault.is_applied {
+                    Some(backend.write(id, when, change).await)
+                } else {
+                    None
+                };
                 ended.update(|writes| writes.push(change.kind));
                 fault.reply.or(written).unwrap()
             })
         });
-        Self { proxy: InProcessProxy::start(upstream, store, config), faults, writes }
+        Self {
+            proxy: InProcessProxy::start(upstream, store, config),
+            faults,
+            writes,
+        }
     }
 
     fn pay(&self) -> Response {
@@ -97,16 +130,26 @@ impl Setup {
     }
 
     fn pay_until_settled(&self) -> Response {
-        wait_for("the execution to end", || Some(self.pay()).filter(|reply| reply.problem_type() != "in-progress"))
+        wait_for("the execution to end", || {
+            Some(self.pay()).filter(|reply| reply.problem_type() != "in-progress")
+        })
     }
 
     fn count(&self, kind: WriteKind) -> usize {
-        self.writes.lock().iter().filter(|write| **write == kind).count()
+        self.writes
+            .lock()
+            .iter()
+            .filter(|write| **write == kind)
+            .count()
     }
 
     fn wait_for_writes(&self, kind: WriteKind, count: usize) {
-        let has_ended = |writes: &mut Vec<WriteKind>| writes.iter().filter(|write| **write == kind).count() >= count;
-        self.writes.wait_for(DEADLINE, |writes| has_ended(writes).then_some(())).expect("the writes should end");
+        let has_ended = |writes: &mut Vec<WriteKind>| {
+            writes.iter().filter(|write| **write == kind).count() >= count
+        };
+        self.writes
+            .wait_for(DEADLINE, |writes| has_ended(writes).then_some(()))
+            .expect("the writes should end");
     }
 }
 
@@ -134,41 +177,66 @@ fn endless_conflicts_reject_the_request() {
     let conflicts = (0..100).map(|_| Fault::reply(WriteKind::Claim, Ok(Written::Conflict(None))));
     let setup = Setup::start(&upstream, "", conflicts);
     setup.pay().expect(503, "store-unavailable", "not-executed");
-    assert_eq!((setup.count(WriteKind::Claim), upstream.executions_total()), (32, 0));
+    assert_eq!(
+        (setup.count(WriteKind::Claim), upstream.executions_total()),
+        (32, 0)
+    );
 }
 
 #[test]
 fn key_is_executed_once_if_the_store_grants_two_claims() {
     let (upstream, latch) = Upstream::with_latch();
-    let claims = simultaneous_claims().map(|fault| Fault { reply: Some(Ok(Written::Created)), ..fault });
+    let claims = simultaneous_claims().map(|fault| Fault {
+        reply: Some(Ok(Written::Created)),
+        ..fault
+    });
     let setup = Setup::start(&upstream, "", claims);
     let mut clients = [(); 2].map(|()| Req::pay("k1").begin(&setup.proxy.address));
     let is_answered = |client: &mut Client| !client.is_silent_for(Duration::from_millis(1));
-    let loser = wait_for("one request to be rejected", || clients.iter_mut().position(is_answered));
-    clients[loser].response().expect(409, "in-progress", "in-progress");
+    let loser = wait_for("one request to be rejected", || {
+        clients.iter_mut().position(is_answered)
+    });
+    clients[loser]
+        .response()
+        .expect(409, "in-progress", "in-progress");
     latch.open();
     clients[1 - loser].response().expect(201, "", "executed");
-    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 1));
+    assert_eq!(
+        (setup.count(WriteKind::Release), upstream.executions_total()),
+        (1, 1)
+    );
 }
 
 #[test]
 fn claim_is_released_if_the_quota_of_new_keys_ran_out_meanwhile() {
     let upstream = Upstream::payments();
-    let setup = Setup::start(&upstream, "[limits]\nnew_keys_per_caller = 1", simultaneous_claims());
+    let setup = Setup::start(
+        &upstream,
+        "[limits]\nnew_keys_per_caller = 1",
+        simultaneous_claims(),
+    );
     let clients = ["k1", "k2"].map(|key| Req::pay(key).begin(&setup.proxy.address));
     let mut statuses = clients.map(|mut client| client.response().idempotency_status().to_owned());
     statuses.sort();
     assert_eq!(statuses, ["executed", "not-executed"]);
-    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 1));
+    assert_eq!(
+        (setup.count(WriteKind::Release), upstream.executions_total()),
+        (1, 1)
+    );
 }
 
 #[test]
 fn key_is_claimed_again_if_its_claim_took_half_the_lease() {
     let upstream = Upstream::payments();
-    let slow = Fault::delay(WriteKind::Claim, async { tokio::time::sleep(Duration::from_millis(2100)).await });
+    let slow = Fault::delay(WriteKind::Claim, async {
+        tokio::time::sleep(Duration::from_millis(2100)).await
+    });
     let setup = Setup::start(&upstream, "lease = \"4s\"", [slow]);
     setup.pay().expect(201, "", "executed");
-    assert_eq!(setup.writes.lock()[..3], [WriteKind::Claim, WriteKind::Release, WriteKind::Claim]);
+    assert_eq!(
+        setup.writes.lock()[..3],
+        [WriteKind::Claim, WriteKind::Release, WriteKind::Claim]
+    );
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -177,16 +245,32 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
     for has_free_permit in [true, false] {
         let upstream = Upstream::payments();
         let setup = Setup::start(&upstream, "", []);
-        let InProcessProxy { runtime, pool, shutdown, address } = &setup.proxy;
-        let taken = if has_free_permit { 0 } else { pool.settings().max_connections };
-        let _permits: Vec<_> = (0..taken).map(|_| runtime.block_on(pool.acquire_permit(None)).unwrap()).collect();
+        let InProcessProxy {
+            runtime,
+            pool,
+            shutdown,
+            address,
+        } = &setup.proxy;
+        let taken = if has_free_permit {
+            0
+        } else {
+            pool.settings().max_connections
+        };
+        let _permits: Vec<_> = (0..taken)
+            .map(|_| runtime.block_on(pool.acquire_permit(None)).unwrap())
+            .collect();
         let shutdown = shutdown.clone();
         let end_grace = Fault::delay(WriteKind::Claim, async move {
             shutdown.advance(Phase::GraceExpired);
         });
         setup.faults.lock().unwrap().push_back(end_grace);
-        Req::pay("k1").send(address).expect(503, "draining", "not-executed");
-        assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 0));
+        Req::pay("k1")
+            .send(address)
+            .expect(503, "draining", "not-executed");
+        assert_eq!(
+            (setup.count(WriteKind::Release), upstream.executions_total()),
+            (1, 0)
+        );
     }
 }
 
@@ -194,33 +278,66 @@ fn claim_is_released_if_the_grace_period_ends_before_it_has_a_connection() {
 fn request_is_not_sent_on_a_pooled_connection_after_the_grace_period() {
     // An HTTP/2 connection is reused without first being watched for `idle_reuse`.
     let upstream = FrameUpstream::start(|peer, stream| peer.pay(stream));
-    let section = format!("url = '{}'\nhttp = '2'\nidle_reuse = '60s'\nconnect_timeout = '20s'", upstream.url());
+    let section = format!(
+        "url = '{}'\nhttp = '2'\nidle_reuse = '60s'\nconnect_timeout = '20s'",
+        upstream.url()
+    );
     let setup = Setup::with_upstream_section(&section, "", []);
-    Req::pay("first").send(&setup.proxy.address).expect(201, "", "executed");
+    Req::pay("first")
+        .send(&setup.proxy.address)
+        .expect(201, "", "executed");
     let shutdown = setup.proxy.shutdown.clone();
     let end_grace = Fault::delay(WriteKind::Claim, async move {
         shutdown.advance(Phase::GraceExpired);
     });
     setup.faults.lock().unwrap().push_back(end_grace);
     setup.pay().expect(503, "draining", "not-executed");
-    assert_eq!((setup.count(WriteKind::Release), upstream.connections(), upstream.executions()), (1, 1, 1));
+    assert_eq!(
+        (
+            setup.count(WriteKind::Release),
+            upstream.connections(),
+            upstream.executions()
+        ),
+        (1, 1, 1)
+    );
 }
 
 #[test]
 fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
     let (upstream, latch) = Upstream::events(b"first", b"");
-    let section = format!("url = '{}'\nmax_connections = 1\nconnect_timeout = '20s'", upstream.url());
+    let section = format!(
+        "url = '{}'\nmax_connections = 1\nconnect_timeout = '20s'",
+        upstream.url()
+    );
     let setup = Setup::with_upstream_section(&section, "", []);
-    let InProcessProxy { runtime, pool, shutdown, address } = &setup.proxy;
+    let InProcessProxy {
+        runtime,
+        pool,
+        shutdown,
+        address,
+    } = &setup.proxy;
     // A response of unknown length is never streamed to an HTTP/1.0 client.
     let mut client = Client::connect(address);
-    client.send(String::from_utf8(Req::pay("k1").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0").as_bytes());
+    client.send(
+        String::from_utf8(Req::pay("k1").bytes())
+            .unwrap()
+            .replace("HTTP/1.1", "HTTP/1.0")
+            .as_bytes(),
+    );
     latch.wait_for_waiters(1);
     // The execution returns the only permit once it has the head and finds the body slow.
     drop(runtime.block_on(pool.acquire_permit(None)).unwrap());
     shutdown.advance(Phase::GraceExpired);
-    client.response().expect(502, "response-not-stored", "executed");
-    assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (1, 1));
+    client
+        .response()
+        .expect(502, "response-not-stored", "executed");
+    assert_eq!(
+        (
+            setup.count(WriteKind::Completion),
+            upstream.executions_total()
+        ),
+        (1, 1)
+    );
     latch.open();
 }
 
@@ -228,12 +345,25 @@ fn shutdown_stores_the_status_of_a_response_that_is_being_buffered() {
 fn shutdown_cancels_the_retry_of_an_outcome_write() {
     let upstream = Upstream::payments();
     let (endless, retry) = Fault::endless(WriteKind::Completion);
-    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Completion, unreachable()), endless]);
+    let setup = Setup::start(
+        &upstream,
+        "",
+        [Fault::reply(WriteKind::Completion, unreachable()), endless],
+    );
     setup.pay().expect(201, "", "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
-    assert_eq!(retry.recv_timeout(DEADLINE), Err(mpsc::RecvTimeoutError::Disconnected));
-    assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (1, 1));
+    assert_eq!(
+        retry.recv_timeout(DEADLINE),
+        Err(mpsc::RecvTimeoutError::Disconnected)
+    );
+    assert_eq!(
+        (
+            setup.count(WriteKind::Completion),
+            upstream.executions_total()
+        ),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -244,8 +374,16 @@ fn claim_is_released_if_the_request_has_no_room_for_forwarding_headers() {
     let mut request = H2Client::pay("k1");
     let headers = request.headers_mut().unwrap();
     let mut names = (0..).map(|index| http::HeaderName::try_from(format!("x-{index}")).unwrap());
-    while headers.try_insert(names.next().unwrap(), http::HeaderValue::from(1)).is_ok() {}
-    assert_eq!(H2Client::connect(&setup.proxy.address).send(request, b"").status, 400);
+    while headers
+        .try_insert(names.next().unwrap(), http::HeaderValue::from(1))
+        .is_ok()
+    {}
+    assert_eq!(
+        H2Client::connect(&setup.proxy.address)
+            .send(request, b"")
+            .status,
+        400
+    );
     assert_eq!(*setup.writes.lock(), [WriteKind::Claim, WriteKind::Release]);
     assert_eq!(upstream.executions_total(), 0);
 }
@@ -258,10 +396,16 @@ fn failed_renewal_is_repeated_and_a_pending_one_precedes_the_outcome() {
         // Leaves time for the response to arrive, which has no event.
         tokio::time::sleep(Duration::from_millis(500)).await;
     });
-    let setup =
-        Setup::start(&upstream, "lease = \"6s\"", [Fault::reply(WriteKind::Renewal, indeterminate()), overtaken]);
+    let setup = Setup::start(
+        &upstream,
+        "lease = \"6s\"",
+        [Fault::reply(WriteKind::Renewal, indeterminate()), overtaken],
+    );
     setup.pay().expect(201, "", "executed");
-    assert_eq!(setup.writes.lock()[..3], [WriteKind::Claim, WriteKind::Renewal, WriteKind::Renewal]);
+    assert_eq!(
+        setup.writes.lock()[..3],
+        [WriteKind::Claim, WriteKind::Renewal, WriteKind::Renewal]
+    );
     setup.pay().expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -269,7 +413,11 @@ fn failed_renewal_is_repeated_and_a_pending_one_precedes_the_outcome() {
 #[test]
 fn release_whose_reply_was_lost_is_reported_as_released() {
     let upstream = busy_once();
-    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Release, indeterminate()).applied()]);
+    let setup = Setup::start(
+        &upstream,
+        "",
+        [Fault::reply(WriteKind::Release, indeterminate()).applied()],
+    );
     setup.pay().expect(429, "", "released");
     setup.pay().expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 2);
@@ -278,35 +426,59 @@ fn release_whose_reply_was_lost_is_reported_as_released() {
 #[test]
 fn failed_release_is_repeated() {
     let upstream = busy_once();
-    let faults = [unreachable(), unreachable()].map(|reply| Fault::reply(WriteKind::Release, reply));
+    let faults =
+        [unreachable(), unreachable()].map(|reply| Fault::reply(WriteKind::Release, reply));
     let setup = Setup::start(&upstream, "", faults);
     setup.pay().expect(429, "", "unrecorded");
     setup.pay_until_settled().expect(201, "", "executed");
-    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (3, 2));
+    assert_eq!(
+        (setup.count(WriteKind::Release), upstream.executions_total()),
+        (3, 2)
+    );
 }
 
 #[test]
 fn shutdown_cancels_the_retry_of_a_release() {
     let upstream = busy_once();
     let (endless, retry) = Fault::endless(WriteKind::Release);
-    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Release, unreachable()), endless]);
+    let setup = Setup::start(
+        &upstream,
+        "",
+        [Fault::reply(WriteKind::Release, unreachable()), endless],
+    );
     setup.pay().expect(429, "", "unrecorded");
     retry.recv_timeout(DEADLINE).unwrap();
     setup.proxy.shutdown.advance(Phase::GraceExpired);
-    assert_eq!(retry.recv_timeout(DEADLINE), Err(mpsc::RecvTimeoutError::Disconnected));
-    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (1, 1));
+    assert_eq!(
+        retry.recv_timeout(DEADLINE),
+        Err(mpsc::RecvTimeoutError::Disconnected)
+    );
+    assert_eq!(
+        (setup.count(WriteKind::Release), upstream.executions_total()),
+        (1, 1)
+    );
 }
 
 #[test]
 fn release_is_not_retried_on_a_frozen_store() {
     let upstream = busy_once();
-    let faults = (0..100).map(|_| Fault::reply(WriteKind::Release, Err(StoreError::Frozen("a test".to_owned()))));
+    let faults = (0..100).map(|_| {
+        Fault::reply(
+            WriteKind::Release,
+            Err(StoreError::Frozen("a test".to_owned())),
+        )
+    });
     let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
     setup.pay().expect(429, "", "unrecorded");
-    setup.pay_until_settled().expect(409, "outcome-unknown", "unknown");
+    setup
+        .pay_until_settled()
+        .expect(409, "outcome-unknown", "unknown");
     // One attempt before the response, one after it, and one a lease later.
     setup.wait_for_writes(WriteKind::Release, 3);
-    assert_eq!((setup.count(WriteKind::Release), upstream.executions_total()), (3, 1));
+    assert_eq!(
+        (setup.count(WriteKind::Release), upstream.executions_total()),
+        (3, 1)
+    );
 }
 
 #[test]
@@ -319,30 +491,60 @@ fn outcome_write_is_repeated_after_every_transient_error() {
         Err(LoadError::MemoryLimit.into()),
         indeterminate(),
     ];
-    let setup = Setup::start(&upstream, "", replies.map(|reply| Fault::reply(WriteKind::Completion, reply)));
+    let setup = Setup::start(
+        &upstream,
+        "",
+        replies.map(|reply| Fault::reply(WriteKind::Completion, reply)),
+    );
     setup.pay().expect(201, "", "unrecorded");
     setup.pay_until_settled().expect(201, "", "replayed");
-    assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (6, 1));
-    assert_ne!(setup.count(WriteKind::Renewal), 0, "a busy store should get a renewal instead");
+    assert_eq!(
+        (
+            setup.count(WriteKind::Completion),
+            upstream.executions_total()
+        ),
+        (6, 1)
+    );
+    assert_ne!(
+        setup.count(WriteKind::Renewal),
+        0,
+        "a busy store should get a renewal instead"
+    );
 }
 
 #[test]
 fn outcome_write_ends_at_a_definite_reply() {
     // None of these replies stores the outcome, so a further attempt would show as a replay.
-    for reply in [Ok(Written::Created), Ok(Written::Conflict(None)), Err(StoreError::Frozen("a test".to_owned()))] {
+    for reply in [
+        Ok(Written::Created),
+        Ok(Written::Conflict(None)),
+        Err(StoreError::Frozen("a test".to_owned())),
+    ] {
         let upstream = Upstream::payments();
         let faults = [unreachable(), reply].map(|reply| Fault::reply(WriteKind::Completion, reply));
         let setup = Setup::start(&upstream, "lease = \"2s\"", faults);
         setup.pay().expect(201, "", "unrecorded");
-        setup.pay_until_settled().expect(409, "outcome-unknown", "unknown");
-        assert_eq!((setup.count(WriteKind::Completion), upstream.executions_total()), (2, 1));
+        setup
+            .pay_until_settled()
+            .expect(409, "outcome-unknown", "unknown");
+        assert_eq!(
+            (
+                setup.count(WriteKind::Completion),
+                upstream.executions_total()
+            ),
+            (2, 1)
+        );
     }
 }
 
 #[test]
 fn repeated_outcome_write_accepts_its_earlier_copy() {
     let upstream = Upstream::payments();
-    let setup = Setup::start(&upstream, "", [Fault::reply(WriteKind::Completion, unreachable()).applied()]);
+    let setup = Setup::start(
+        &upstream,
+        "",
+        [Fault::reply(WriteKind::Completion, unreachable()).applied()],
+    );
     setup.pay().expect(201, "", "unrecorded");
     setup.wait_for_writes(WriteKind::Completion, 2);
     setup.pay().expect(201, "", "replayed");
@@ -359,12 +561,24 @@ fn result_of_a_probe_is_replayed_only_once_it_is_stored() {
             exchange.close();
         }
     }));
-    let config = "unknown = \"probe\"\nprobe = { path = \"/payments/{key}\", settle = \"100ms\", verify = false }";
-    let faults = [unreachable(), Ok(Written::Conflict(None))].map(|reply| Fault::reply(WriteKind::Resolution, reply));
+    let config = "unknown = \"probe\"\nprobe = { path = \"/payments/{key}\", settle = \"100ms\", \
+         verify = false }";
+    let faults = [unreachable(), Ok(Written::Conflict(None))]
+        .map(|reply| Fault::reply(WriteKind::Resolution, reply));
     let setup = Setup::start(&upstream, config, faults);
     setup.pay().expect(502, "outcome-unknown", "unknown");
-    let retry = || wait_for("a probe", || Some(setup.pay()).filter(|reply| reply.problem_type() != "outcome-unknown"));
+    let retry = || {
+        wait_for("a probe", || {
+            Some(setup.pay()).filter(|reply| reply.problem_type() != "outcome-unknown")
+        })
+    };
     assert_eq!(retry().problem_type(), "store-unavailable");
     assert_eq!(retry().expect(200, "", "replayed").text(), "paid");
-    assert_eq!((setup.count(WriteKind::Resolution), upstream.executions_total()), (3, 1));
+    assert_eq!(
+        (
+            setup.count(WriteKind::Resolution),
+            upstream.executions_total()
+        ),
+        (3, 1)
+    );
 }

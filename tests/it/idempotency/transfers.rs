@@ -26,11 +26,17 @@ probe.timestamp = '/created_at'
 probe.total = 'header:X-Total-Count'";
 
 pub(super) fn transfer(key: &str) -> Req {
-    Req::post("/transfers").auth("a").key(key).body(r#"{"amount": 10.5}"#)
+    Req::post("/transfers")
+        .auth("a")
+        .key(key)
+        .body(r#"{"amount": 10.5}"#)
 }
 
 pub(super) fn unix_time() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs()
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap()
+        .as_secs()
 }
 
 #[derive(Default)]
@@ -56,9 +62,16 @@ impl Transfers {
         let shared = Arc::clone(&state);
         let script = Script::on_request(move |exchange| {
             let state = &mut shared.lock().unwrap();
-            if exchange.request.method == "GET" { list(state, exchange) } else { create(state, exchange) }
+            if exchange.request.method == "GET" {
+                list(state, exchange)
+            } else {
+                create(state, exchange)
+            }
         });
-        Self { upstream: Upstream::start(script), state }
+        Self {
+            upstream: Upstream::start(script),
+            state,
+        }
     }
 
     pub(super) fn lose_requests(&self) {
@@ -86,8 +99,13 @@ impl Transfers {
 
 /// Filters by `reference`, and ignores other parameters.
 fn list(state: &State, exchange: &mut Exchange) {
-    let reference = exchange.request.target.split_once("reference=").map(|(_, value)| value);
-    let is_listed = |row: &&Value| !state.hides_rows && reference.is_none_or(|value| row["reference"] == value);
+    let reference = exchange
+        .request
+        .target
+        .split_once("reference=")
+        .map(|(_, value)| value);
+    let is_listed =
+        |row: &&Value| !state.hides_rows && reference.is_none_or(|value| row["reference"] == value);
     let rows: Vec<_> = state.rows.iter().filter(is_listed).collect();
     let date = httpdate::fmt_http_date(SystemTime::now() + Duration::from_secs(state.skew));
     let headers = [("Date", &*date), ("X-Total-Count", &rows.len().to_string())];
@@ -99,7 +117,12 @@ fn create(state: &mut State, exchange: &mut Exchange) {
         return exchange.close();
     }
     let mut row: Value = serde_json::from_slice(&exchange.request.body.bytes).unwrap();
-    if row["reference"].is_string() && state.rows.iter().any(|other| other["reference"] == row["reference"]) {
+    if row["reference"].is_string()
+        && state
+            .rows
+            .iter()
+            .any(|other| other["reference"] == row["reference"])
+    {
         return exchange.respond(400, &[], b"reference must be unique");
     }
     exchange.execute();

@@ -12,15 +12,24 @@ fn unknown_outcome_is_reexecuted_only_with_retry_policy() {
         exchange.execute();
         exchange.close();
     }));
-    let proxy = Proxy::builder(&upstream).route("name = \"retry\"\npath = \"/retry\"\nunknown = \"retry\"").start();
-    proxy.send(&Req::pay("hold")).expect(502, "outcome-unknown", "unknown");
+    let proxy = Proxy::builder(&upstream)
+        .route("name = \"retry\"\npath = \"/retry\"\nunknown = \"retry\"")
+        .start();
+    proxy
+        .send(&Req::pay("hold"))
+        .expect(502, "outcome-unknown", "unknown");
     let retry = Req::post("/retry").auth("a").key("retry");
     proxy.send(&retry).expect(502, "outcome-unknown", "unknown");
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay("hold")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("hold"))
+        .expect(409, "outcome-unknown", "unknown");
     proxy.send(&retry).expect(201, "", "executed");
     proxy.send(&retry).expect(201, "", "replayed");
-    assert_eq!((upstream.executions("hold"), upstream.executions("retry")), (1, 2));
+    assert_eq!(
+        (upstream.executions("hold"), upstream.executions("retry")),
+        (1, 2)
+    );
 }
 
 #[test]
@@ -33,7 +42,16 @@ fn unknown_outcome_response_has_a_timestamp() {
     proxy.send(&Req::pay("k1"));
     let held = proxy.send(&Req::pay("k1"));
     held.expect(409, "outcome-unknown", "unknown");
-    let since = held.json()["since"].as_str().expect("the problem has a `since` member").to_owned();
-    assert!(since.len() >= 20 && since.contains('T') && since.ends_with('Z'), "{since} is RFC 3339 in UTC");
-    assert!(!held.has_header("retry-after"), "retrying later does not resolve an unknown outcome");
+    let since = held.json()["since"]
+        .as_str()
+        .expect("the problem has a `since` member")
+        .to_owned();
+    assert!(
+        since.len() >= 20 && since.contains('T') && since.ends_with('Z'),
+        "{since} is RFC 3339 in UTC"
+    );
+    assert!(
+        !held.has_header("retry-after"),
+        "retrying later does not resolve an unknown outcome"
+    );
 }

@@ -10,11 +10,17 @@ use crate::support::{
 fn unlisted_methods_are_forwarded_with_their_key() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    for method in ["GET", "HEAD", "OPTIONS", "PUT", "DELETE", "QUERY", "PROPFIND"] {
+    for method in [
+        "GET", "HEAD", "OPTIONS", "PUT", "DELETE", "QUERY", "PROPFIND",
+    ] {
         let request = Req::new(method, "/x").auth("a").key(method);
         for _ in 0..2 {
             let response = proxy.send(&request);
-            assert_eq!((response.status, response.idempotency_status()), (201, ""), "{method}");
+            assert_eq!(
+                (response.status, response.idempotency_status()),
+                (201, ""),
+                "{method}"
+            );
             assert!(!response.has_header("idempotent-replayed"));
         }
         assert_eq!(upstream.executions(method), 2, "{method}");
@@ -34,7 +40,9 @@ fn post_without_key_always_executes() {
 #[test]
 fn listed_methods_are_protected() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("methods = [\"PUT\", \"DELETE\"]").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("methods = [\"PUT\", \"DELETE\"]")
+        .start();
     for method in ["PUT", "DELETE"] {
         let request = Req::new(method, "/x").auth("a").key(method).body("x");
         proxy.send(&request).expect(201, "", "executed");
@@ -47,7 +55,10 @@ fn listed_methods_are_protected() {
 fn mode_off_leaves_headers_unchanged() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let headers = [("Idempotency-Status", "mine"), ("Idempotent-Replayed", "true")];
+        let headers = [
+            ("Idempotency-Status", "mine"),
+            ("Idempotent-Replayed", "true"),
+        ];
         exchange.respond(201, &headers, b"x");
     }));
     let proxy = Proxy::builder(&upstream).defaults("mode = \"off\"").start();
@@ -63,17 +74,30 @@ fn mode_off_leaves_headers_unchanged() {
 #[test]
 fn grpc_is_forwarded_unless_a_key_is_required() {
     let upstream = Upstream::payments();
-    let proxy =
-        Proxy::builder(&upstream).route("name = \"pay\"\npath = \"/required\"\nkey = { required = true }").start();
-    for content_type in
-        ["application/grpc", "application/grpc+proto", "Application/gRPC-Web", "application/grpc-web+proto"]
-    {
-        let request =
-            |path: &str| Req::new("POST", path).auth("a").key("k1").header("Content-Type", content_type).body("x");
+    let proxy = Proxy::builder(&upstream)
+        .route("name = \"pay\"\npath = \"/required\"\nkey = { required = true }")
+        .start();
+    for content_type in [
+        "application/grpc",
+        "application/grpc+proto",
+        "Application/gRPC-Web",
+        "application/grpc-web+proto",
+    ] {
+        let request = |path: &str| {
+            Req::new("POST", path)
+                .auth("a")
+                .key("k1")
+                .header("Content-Type", content_type)
+                .body("x")
+        };
         proxy.send(&request("/svc/Method")).expect(201, "", "");
         proxy.send(&request("/svc/Method")).expect(201, "", "");
         let rejected = proxy.send(&request("/required"));
-        assert_eq!((rejected.status, rejected.problem_type().as_str()), (400, "request-invalid"), "{content_type}");
+        assert_eq!(
+            (rejected.status, rejected.problem_type().as_str()),
+            (400, "request-invalid"),
+            "{content_type}"
+        );
     }
     assert_eq!(upstream.executions("k1"), 8);
 }

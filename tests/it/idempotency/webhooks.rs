@@ -1,4 +1,5 @@
-//! The recipes in `docs/guides/webhooks.md`, in front of a handler that verifies each sender's signature.
+//! The recipes in `docs/guides/webhooks.md`, in front of a handler that verifies each sender's
+//! signature.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hmac::{Hmac, KeyInit as _, Mac as _};
@@ -35,8 +36,13 @@ impl Sender {
     fn start(self) -> (Upstream, Proxy) {
         let upstream = Upstream::start(self.handler());
         let recipes = code_blocks("docs/guides/webhooks.md", "toml");
-        let recipe = recipes.iter().find(|recipe| recipe.contains(&self.path())).unwrap();
-        let proxy = Proxy::builder(&upstream).route(recipe.split_once("[[route]]\n").unwrap().1).start();
+        let recipe = recipes
+            .iter()
+            .find(|recipe| recipe.contains(&self.path()))
+            .unwrap();
+        let proxy = Proxy::builder(&upstream)
+            .route(recipe.split_once("[[route]]\n").unwrap().1)
+            .start();
         (upstream, proxy)
     }
 
@@ -48,26 +54,40 @@ impl Sender {
             mac.finalize().into_bytes().to_vec()
         };
         match self {
-            Self::Stripe => {
-                ("stripe-signature", format!("t={time},v1={}", hex::encode(sign(&format!("{time}.{body}")))))
-            }
-            Self::GitHub => ("x-hub-signature-256", format!("sha256={}", hex::encode(sign(body)))),
-            Self::Standard => {
-                ("webhook-signature", format!("v1,{}", STANDARD.encode(sign(&format!("{id}.{time}.{body}")))))
-            }
+            Self::Stripe => (
+                "stripe-signature",
+                format!(
+                    "t={time},v1={}",
+                    hex::encode(sign(&format!("{time}.{body}")))
+                ),
+            ),
+            Self::GitHub => (
+                "x-hub-signature-256",
+                format!("sha256={}", hex::encode(sign(body))),
+            ),
+            Self::Standard => (
+                "webhook-signature",
+                format!(
+                    "v1,{}",
+                    STANDARD.encode(sign(&format!("{id}.{time}.{body}")))
+                ),
+            ),
         }
     }
 
     /// Builds a delivery. Each attempt has another timestamp, body and signature.
     fn signed(self, secret: &str, id: &str, attempt: u32) -> Req {
         let time = (1_700_000_000 + attempt).to_string();
-        let body = format!(r#"{{"data": {{"id": "pi_1"}}, "id": "{id}", "pending_webhooks": {attempt}}}"#);
+        let body =
+            format!(r#"{{"data": {{"id": "pi_1"}}, "id": "{id}", "pending_webhooks": {attempt}}}"#);
         let (name, signature) = self.signature(secret, id, &time, &body);
         let request = Req::post(&self.path()).header(name, &signature).body(body);
         match self {
             Self::Stripe => request,
             Self::GitHub => request.header("X-GitHub-Delivery", id),
-            Self::Standard => request.header("webhook-id", id).header("webhook-timestamp", &time),
+            Self::Standard => request
+                .header("webhook-id", id)
+                .header("webhook-timestamp", &time),
         }
     }
 
@@ -77,19 +97,39 @@ impl Sender {
 
     /// Builds a forged delivery whose fingerprint and tenant header differ from the real one's.
     fn forgery(self) -> Req {
-        self.signed("guess", "evt_1", 0).without("content-type").header("X-Tenant-Id", "other")
+        self.signed("guess", "evt_1", 0)
+            .without("content-type")
+            .header("X-Tenant-Id", "other")
     }
 
     fn is_authentic(self, request: &Request) -> bool {
-        let stripe_time = || request.header("stripe-signature")?.strip_prefix("t=")?.split(',').next();
-        let time = request.header("webhook-timestamp").or_else(stripe_time).unwrap_or_default();
+        let stripe_time = || {
+            request
+                .header("stripe-signature")?
+                .strip_prefix("t=")?
+                .split(',')
+                .next()
+        };
+        let time = request
+            .header("webhook-timestamp")
+            .or_else(stripe_time)
+            .unwrap_or_default();
         let id = request.header("webhook-id").unwrap_or_default();
-        let (name, expected) = self.signature(SECRET, id, time, &String::from_utf8_lossy(&request.body.bytes));
+        let (name, expected) = self.signature(
+            SECRET,
+            id,
+            time,
+            &String::from_utf8_lossy(&request.body.bytes),
+        );
         request.header(name) == Some(expected.as_str())
     }
 
     fn handle(self, exchange: &mut Exchange) {
-        if self.is_authentic(&exchange.request) { exchange.pay() } else { exchange.respond(400, &[], b"bad signature") }
+        if self.is_authentic(&exchange.request) {
+            exchange.pay()
+        } else {
+            exchange.respond(400, &[], b"bad signature")
+        }
     }
 
     fn handler(self) -> Script {
@@ -103,15 +143,21 @@ fn event_is_handled_once_after_failures_and_forgeries() {
         let (upstream, proxy) = sender.start();
         proxy.send(&sender.forgery()).expect(400, "", "released");
         for status in [302, 404, 422, 500, 502, 503, 504] {
-            upstream.set_script(Script::on_request(move |exchange| exchange.respond(status, &[], b"failed")));
-            proxy.send(&sender.delivery(1)).expect(status, "", "released");
+            upstream.set_script(Script::on_request(move |exchange| {
+                exchange.respond(status, &[], b"failed")
+            }));
+            proxy
+                .send(&sender.delivery(1))
+                .expect(status, "", "released");
         }
         upstream.set_script(sender.handler());
         proxy.send(&sender.delivery(2)).expect(201, "", "executed");
         proxy.send(&sender.delivery(3)).expect(201, "", "replayed");
         assert!(!proxy.send(&sender.forgery()).is_replay());
         assert_eq!(upstream.executions_total(), 1);
-        proxy.send(&sender.signed(SECRET, "evt_2", 1)).expect(201, "", "executed");
+        proxy
+            .send(&sender.signed(SECRET, "evt_2", 1))
+            .expect(201, "", "executed");
         assert_eq!(upstream.executions_total(), 2);
     }
 }
@@ -142,7 +188,9 @@ fn lost_response_follows_the_unknown_policy() {
     for sender in SENDERS {
         let (upstream, proxy) = sender.start();
         upstream.set_script(execute_and_disconnect());
-        proxy.send(&sender.delivery(1)).expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&sender.delivery(1))
+            .expect(502, "outcome-unknown", "unknown");
         upstream.set_script(sender.handler());
         // A forgery must not release the unknown outcome.
         proxy.send(&sender.forgery());
@@ -162,7 +210,9 @@ fn forgery_that_crashes_the_handler_does_not_block_a_retrying_route() {
     let sender = Sender::GitHub;
     let (upstream, proxy) = sender.start();
     upstream.set_script(Script::on_request(|exchange| exchange.close()));
-    proxy.send(&sender.forgery()).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&sender.forgery())
+        .expect(502, "outcome-unknown", "unknown");
     upstream.set_script(sender.handler());
     proxy.send(&sender.delivery(1)).expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 1);
@@ -177,7 +227,9 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
         .start();
     let held = Req::post("/orders").key("evt_1");
     proxy.send(&held).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::post("/builds").key("evt_1")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::post("/builds").key("evt_1"))
+        .expect(422, "key-reused", "mismatch");
     proxy.send(&held).expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -185,8 +237,15 @@ fn retrying_route_does_not_replace_an_unknown_outcome_of_another_route() {
 /// Starts a proxy with the Stripe recipe on `/a` and on `/b/{id}`.
 fn with_two_endpoints(upstream: &Upstream) -> Proxy {
     let recipe = recipe("stripe");
-    let route = |name, path| recipe.replace("stripe-webhooks", name).replace("/webhooks/stripe", path);
-    Proxy::builder(upstream).route(&route("a", "/a")).route(&route("b", "/b/{id}")).start()
+    let route = |name, path| {
+        recipe
+            .replace("stripe-webhooks", name)
+            .replace("/webhooks/stripe", path)
+    };
+    Proxy::builder(upstream)
+        .route(&route("a", "/a"))
+        .route(&route("b", "/b/{id}"))
+        .start()
 }
 
 fn event(path: &str) -> Req {
@@ -198,19 +257,41 @@ fn each_path_gets_the_same_event_once() {
     let upstream = Upstream::payments();
     let proxy = with_two_endpoints(&upstream);
     let (file, admin) = (proxy.config.file(), proxy.admin_address());
-    for (path, selector) in
-        [("/a", &["a"][..]), ("/b/1", &["b", "--path", "/b/1"]), ("/b/2", &["b", "--path", "/b/2/"])]
-    {
+    for (path, selector) in [
+        ("/a", &["a"][..]),
+        ("/b/1", &["b", "--path", "/b/1"]),
+        ("/b/2", &["b", "--path", "/b/2/"]),
+    ] {
         proxy.send(&event(path)).expect(201, "", "executed");
         proxy.send(&event(path)).expect(201, "", "replayed");
-        let show = ["keys", "show", "--config", file.to_str().unwrap(), "--admin", &admin, "--key", "evt_1", "--route"];
+        let show = [
+            "keys",
+            "show",
+            "--config",
+            file.to_str().unwrap(),
+            "--admin",
+            &admin,
+            "--key",
+            "evt_1",
+            "--route",
+        ];
         let shown = expect_success(run_cli(&[&show, selector].concat()));
-        assert!(shown.contains(upstream.last_request().header("idempotency-record-id").unwrap()), "{shown}");
+        assert!(
+            shown.contains(
+                upstream
+                    .last_request()
+                    .header("idempotency-record-id")
+                    .unwrap()
+            ),
+            "{shown}"
+        );
     }
     // A captured delivery cannot be repeated under another spelling of its path.
     proxy.send(&event("/a/")).expect(201, "", "replayed");
     for path in ["/a//", "//a", "/%61", "/a?x"] {
-        proxy.send(&event(path)).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&event(path))
+            .expect(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.executions_total(), 3);
 }
@@ -219,8 +300,17 @@ fn each_path_gets_the_same_event_once() {
 fn stranger_cannot_use_up_an_event_id_through_another_handler() {
     let upstream = Upstream::payments();
     let proxy = with_two_endpoints(&upstream);
-    for path in ["/news/..%2Fa", "/news/../a", "/news/%2e%2E/a", "/news/..;x/a", "/./a", "/b%2f1"] {
-        proxy.send(&event(path)).expect(400, "request-invalid", "not-executed");
+    for path in [
+        "/news/..%2Fa",
+        "/news/../a",
+        "/news/%2e%2E/a",
+        "/news/..;x/a",
+        "/./a",
+        "/b%2f1",
+    ] {
+        proxy
+            .send(&event(path))
+            .expect(400, "request-invalid", "not-executed");
     }
     assert!(upstream.requests().is_empty());
     for path in ["/a", "/b/1", "/b/..1?next=..%2F"] {
@@ -232,28 +322,46 @@ fn stranger_cannot_use_up_an_event_id_through_another_handler() {
 /// Returns the route of `sender` from the guide.
 fn recipe(sender: &str) -> String {
     let recipes = code_blocks("docs/guides/webhooks.md", "toml");
-    let recipe = recipes.iter().find(|recipe| recipe.contains(&format!("/webhooks/{sender}"))).unwrap();
+    let recipe = recipes
+        .iter()
+        .find(|recipe| recipe.contains(&format!("/webhooks/{sender}")))
+        .unwrap();
     recipe.split_once("[[route]]\n").unwrap().1.to_owned()
 }
 
 fn form(sender: &str, body: &str) -> Req {
     let request = Req::new("POST", &format!("/webhooks/{sender}"));
-    request.header("Content-Type", "application/x-www-form-urlencoded").body(body)
+    request
+        .header("Content-Type", "application/x-www-form-urlencoded")
+        .body(body)
 }
 
 fn other_bodies(proxy: &Proxy, sender: &str) -> f64 {
-    Scrape::fetch(proxy).get(&format!("oncegate_replayed_other_bodies_total{{route=\"{sender}-webhooks\"}}"))
+    Scrape::fetch(proxy).get(&format!(
+        "oncegate_replayed_other_bodies_total{{route=\"{sender}-webhooks\"}}"
+    ))
 }
 
 #[test]
 fn every_event_about_one_object_is_handled_once() {
-    let paypal = |status: &str| form("paypal", &format!("txn_id=61E&first_name=Ren%E9&payment_status={status}"));
+    let paypal = |status: &str| {
+        form(
+            "paypal",
+            &format!("txn_id=61E&first_name=Ren%E9&payment_status={status}"),
+        )
+    };
     let twilio = |status: &str| form("twilio", &format!("MessageSid=SM1&MessageStatus={status}"));
     let shopify = |id: &str| {
-        let request = Req::post("/webhooks/shopify").header("X-Shopify-Shop-Domain", "a.myshopify.com");
-        request.header("X-Shopify-Webhook-Id", id).header("X-Shopify-Hmac-Sha256", id).body(r#"{"id":1}"#)
+        let request =
+            Req::post("/webhooks/shopify").header("X-Shopify-Shop-Domain", "a.myshopify.com");
+        request
+            .header("X-Shopify-Webhook-Id", id)
+            .header("X-Shopify-Hmac-Sha256", id)
+            .body(r#"{"id":1}"#)
     };
-    let slack = |id: &str| Req::post("/webhooks/slack").body(format!(r#"{{"event":{{"ts":"1"}},"event_id":"{id}"}}"#));
+    let slack = |id: &str| {
+        Req::post("/webhooks/slack").body(format!(r#"{{"event":{{"ts":"1"}},"event_id":"{id}"}}"#))
+    };
     for (sender, events) in [
         ("paypal", ["Pending", "Completed"].map(paypal)),
         ("twilio", ["sent", "delivered"].map(twilio)),
@@ -264,35 +372,81 @@ fn every_event_about_one_object_is_handled_once() {
         let proxy = Proxy::builder(&upstream).route(&recipe(sender)).start();
         for status in ["executed", "replayed"] {
             for event in &events {
-                proxy.send(&event.clone().header("X-Slack-Signature", status)).expect(201, "", status);
+                proxy
+                    .send(&event.clone().header("X-Slack-Signature", status))
+                    .expect(201, "", status);
             }
         }
-        assert_eq!((upstream.executions_total(), other_bodies(&proxy, sender)), (2, 0.0), "{sender}");
+        assert_eq!(
+            (upstream.executions_total(), other_bodies(&proxy, sender)),
+            (2, 0.0),
+            "{sender}"
+        );
     }
 }
 
 #[test]
 fn combined_key_needs_every_field_and_keeps_them_apart() {
     let upstream = Upstream::payments();
-    let proxy =
-        Proxy::builder(&upstream).route(&recipe("paypal")).route(&recipe("twilio")).route(&recipe("slack")).start();
+    let proxy = Proxy::builder(&upstream)
+        .route(&recipe("paypal"))
+        .route(&recipe("twilio"))
+        .route(&recipe("slack"))
+        .start();
     for body in ["txn_id=a&payment_status=bc", "txn_id=ab&payment_status=c"] {
-        proxy.send(&form("paypal", body)).expect(201, "", "executed");
+        proxy
+            .send(&form("paypal", body))
+            .expect(201, "", "executed");
     }
     let (file, admin) = (proxy.config.file(), proxy.admin_address());
-    let show = ["keys", "show", "--config", file.to_str().unwrap(), "--admin", &admin, "--route", "paypal-webhooks"];
-    let shown = expect_success(run_cli(&[&show[..], &["--key", "ab", "--key", "c"]].concat()));
-    assert!(shown.contains(upstream.last_request().header("idempotency-record-id").unwrap()), "{shown}");
+    let show = [
+        "keys",
+        "show",
+        "--config",
+        file.to_str().unwrap(),
+        "--admin",
+        &admin,
+        "--route",
+        "paypal-webhooks",
+    ];
+    let shown = expect_success(run_cli(
+        &[&show[..], &["--key", "ab", "--key", "c"]].concat(),
+    ));
+    assert!(
+        shown.contains(
+            upstream
+                .last_request()
+                .header("idempotency-record-id")
+                .unwrap()
+        ),
+        "{shown}"
+    );
 
-    proxy.send(&form("paypal", "txn_id=a%09b&payment_status=c")).expect(400, "key-invalid", "not-executed");
-    let text = proxy.send(&form("twilio", "MessageSid=SM1")).expect(400, "key-missing", "not-executed").text();
-    assert!(text.contains("form field MessageSid and form field MessageStatus"), "{text}");
-    for keyless in [form("paypal", "txn_id=a"), Req::post("/webhooks/slack").body(r#"{"type":"url_verification"}"#)] {
+    proxy
+        .send(&form("paypal", "txn_id=a%09b&payment_status=c"))
+        .expect(400, "key-invalid", "not-executed");
+    let text = proxy
+        .send(&form("twilio", "MessageSid=SM1"))
+        .expect(400, "key-missing", "not-executed")
+        .text();
+    assert!(
+        text.contains("form field MessageSid and form field MessageStatus"),
+        "{text}"
+    );
+    for keyless in [
+        form("paypal", "txn_id=a"),
+        Req::post("/webhooks/slack").body(r#"{"type":"url_verification"}"#),
+    ] {
         proxy.send(&keyless).expect(201, "", "");
     }
-    proxy.send(&form("paypal", "txn_id=&payment_status=Completed")).expect(201, "", "");
+    proxy
+        .send(&form("paypal", "txn_id=&payment_status=Completed"))
+        .expect(201, "", "");
     for reason in ["paymentreview", "authorization"] {
-        let pending = form("paypal", &format!("txn_id=d&payment_status=Pending&pending_reason={reason}"));
+        let pending = form(
+            "paypal",
+            &format!("txn_id=d&payment_status=Pending&pending_reason={reason}"),
+        );
         proxy.send(&pending).expect(201, "", "executed");
     }
     assert_eq!(upstream.executions_total(), 7);
@@ -301,13 +455,25 @@ fn combined_key_needs_every_field_and_keeps_them_apart() {
 #[test]
 fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
     let upstream = Upstream::payments();
-    let route = recipe("paypal").replace(r#"["form:txn_id", "form:payment_status"]"#, "'form:txn_id'");
+    let route =
+        recipe("paypal").replace(r#"["form:txn_id", "form:payment_status"]"#, "'form:txn_id'");
     let proxy = Proxy::builder(&upstream).route(&route).start();
-    for (payment, status, count) in
-        [("Pending", "executed", 0.0), ("Pending", "replayed", 0.0), ("Completed", "replayed", 1.0)]
-    {
-        let response = proxy.send(&form("paypal", &format!("txn_id=61E&payment_status={payment}")));
-        assert_eq!((response.headers("idempotency-status"), other_bodies(&proxy, "paypal")), (vec![status], count));
+    for (payment, status, count) in [
+        ("Pending", "executed", 0.0),
+        ("Pending", "replayed", 0.0),
+        ("Completed", "replayed", 1.0),
+    ] {
+        let response = proxy.send(&form(
+            "paypal",
+            &format!("txn_id=61E&payment_status={payment}"),
+        ));
+        assert_eq!(
+            (
+                response.headers("idempotency-status"),
+                other_bodies(&proxy, "paypal")
+            ),
+            (vec![status], count)
+        );
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -316,13 +482,26 @@ fn event_that_is_dropped_by_an_ambiguous_key_is_counted() {
 fn batch_recipe_loses_no_event() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(&recipe("batch")).start();
-    let batches = [r#"{"events":[{"id":"A"}]}"#, r#"{"events":[{"id":"A"},{"id":"B"}]}"#];
+    let batches = [
+        r#"{"events":[{"id":"A"}]}"#,
+        r#"{"events":[{"id":"A"},{"id":"B"}]}"#,
+    ];
     for status in ["executed", "replayed"] {
         for batch in batches {
-            proxy.send(&Req::post("/webhooks/batch").header("X-Signature", status).body(batch)).expect(201, "", status);
+            proxy
+                .send(
+                    &Req::post("/webhooks/batch")
+                        .header("X-Signature", status)
+                        .body(batch),
+                )
+                .expect(201, "", status);
         }
     }
-    let handled: Vec<_> = upstream.requests().into_iter().map(|request| request.body.bytes).collect();
+    let handled: Vec<_> = upstream
+        .requests()
+        .into_iter()
+        .map(|request| request.body.bytes)
+        .collect();
     assert_eq!(handled, batches.map(str::as_bytes));
 }
 
@@ -332,5 +511,10 @@ fn check_warns_about_a_key_inside_a_batch() {
     let builder = Proxy::builder(&Upstream::payments()).route(&route);
     builder.write();
     let output = run_cli(&["check", "--config", builder.file().to_str().unwrap()]);
-    assert!(output.stderr.contains("`json:/events/0/id` is inside an array"), "{output:?}");
+    assert!(
+        output
+            .stderr
+            .contains("`json:/events/0/id` is inside an array"),
+        "{output:?}"
+    );
 }

@@ -18,11 +18,16 @@ use crate::{
 const PAY: &str = r#"{"op": "pay"}"#;
 const OTHER: &str = r#"{"op": "other"}"#;
 
-/// Returns a configuration with one route on `/api` for each name, condition list and further lines.
+/// Returns a configuration with one route on `/api` for each name, condition list and further
+/// lines.
 fn with_routes(upstream: &Upstream, routes: &[(&str, &str, &str)]) -> ProxyBuilder {
-    routes.iter().fold(Proxy::builder(upstream), |builder, (name, when, lines)| {
-        builder.route(&format!("name = '{name}'\npath = '/api'\nwhen = [{when}]\n{lines}"))
-    })
+    routes
+        .iter()
+        .fold(Proxy::builder(upstream), |builder, (name, when, lines)| {
+            builder.route(&format!(
+                "name = '{name}'\npath = '/api'\nwhen = [{when}]\n{lines}"
+            ))
+        })
 }
 
 fn pay_route(upstream: &Upstream, lines: &str) -> ProxyBuilder {
@@ -34,19 +39,28 @@ fn call(body: impl Into<Vec<u8>>) -> Req {
 }
 
 fn form(body: &str) -> Req {
-    call(body).without("Content-Type").header("Content-Type", "application/x-www-form-urlencoded")
+    call(body)
+        .without("Content-Type")
+        .header("Content-Type", "application/x-www-form-urlencoded")
 }
 
 /// Runs a command with the configuration, and returns its exit code and all of its output.
 fn cli(config: &ProxyBuilder, args: &[&str]) -> (i32, String) {
     config.write();
-    let output = run_cli_in(config.dir(), &[args, &["--config", config.file().to_str().unwrap()]].concat());
+    let output = run_cli_in(
+        config.dir(),
+        &[args, &["--config", config.file().to_str().unwrap()]].concat(),
+    );
     (output.code, output.stdout + &output.stderr)
 }
 
 fn wait_for_requests(proxy: &Proxy, route: &str, outcome: &str, count: u32) {
-    let series = format!("oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"{outcome}\"}}");
-    proxy.wait_until(&series, || Scrape::fetch(proxy).get(&series) == f64::from(count));
+    let series = format!(
+        "oncegate_requests_total{{route=\"{route}\",mode=\"enforce\",outcome=\"{outcome}\"}}"
+    );
+    proxy.wait_until(&series, || {
+        Scrape::fetch(proxy).get(&series) == f64::from(count)
+    });
 }
 
 #[test]
@@ -55,13 +69,23 @@ fn only_the_selected_operation_is_stamped() {
     let proxy = pay_route(&upstream, "stamp = 'json:/ref'\nkey.required = true").start();
     for status in ["executed", "replayed"] {
         proxy.send(&call(PAY).key("pay")).expect(201, "", status);
-        proxy.send(&call(OTHER).key("other").chunked()).expect(201, "", status);
+        proxy
+            .send(&call(OTHER).key("other").chunked())
+            .expect(201, "", status);
     }
-    proxy.send(&call(PAY)).expect(400, "key-missing", "not-executed");
+    proxy
+        .send(&call(PAY))
+        .expect(400, "key-missing", "not-executed");
     proxy.send(&call(OTHER)).expect(201, "", "");
     // The routes share their keys, so another operation cannot reuse one.
-    proxy.send(&call(OTHER).key("pay")).expect(422, "key-reused", "mismatch");
-    let bodies: Vec<_> = upstream.requests().into_iter().map(|request| request.body.bytes).collect();
+    proxy
+        .send(&call(OTHER).key("pay"))
+        .expect(422, "key-reused", "mismatch");
+    let bodies: Vec<_> = upstream
+        .requests()
+        .into_iter()
+        .map(|request| request.body.bytes)
+        .collect();
     assert!(serde_json::from_slice::<Value>(&bodies[0]).unwrap()["ref"].is_string());
     assert_eq!(bodies[1..], [OTHER.as_bytes(); 2]);
 }
@@ -105,7 +129,12 @@ fn routes_with_conditions_are_tried_first_among_equal_paths() {
         proxy.send(&keyed).expect(201, "", "executed");
         proxy.send(&keyed).expect(201, "", "replayed");
         proxy.send(request).expect(201, "", "");
-        let count = cases[..=index].iter().filter(|(_, other)| other == route).count().try_into().unwrap();
+        let count = cases[..=index]
+            .iter()
+            .filter(|(_, other)| other == route)
+            .count()
+            .try_into()
+            .unwrap();
         wait_for_requests(&proxy, route, "executed", count);
         wait_for_requests(&proxy, route, "passthrough", count);
     }
@@ -139,18 +168,27 @@ fn unreadable_request_without_a_key_is_forwarded_unchanged() {
 #[test]
 fn unreadable_request_without_a_key_is_counted_apart_from_readable_ones() {
     let upstream = Upstream::payments();
-    let routes = [("list", "'json:/op=list'", "mode = 'off'"), ("pay", "'json:/op=pay'", "")];
+    let routes = [
+        ("list", "'json:/op=list'", "mode = 'off'"),
+        ("pay", "'json:/op=pay'", ""),
+    ];
     let proxy = with_routes(&upstream, &routes).start();
     for body in [PAY, OTHER, "{", r#"{"op": "list", "op": "pay"}"#] {
         proxy.send(&call(body)).expect(201, "", "");
     }
     let scrape = Scrape::fetch(&proxy);
-    assert_eq!(scrape.get("oncegate_undecided_requests_total{route=\"pay\"}"), 2.0);
+    assert_eq!(
+        scrape.get("oncegate_undecided_requests_total{route=\"pay\"}"),
+        2.0
+    );
     assert_eq!(scrape.sum("oncegate_undecided_requests_total"), 2.0);
     let output = proxy.report(&["--route", "pay", "--format", "json"]);
     let report = serde_json::from_str::<Value>(&output.stdout).unwrap();
     assert_eq!(report["routes"][0]["requests"]["without_key"], 3);
-    assert_eq!(report["routes"][0]["notes"][0]["kind"], "undecided-requests");
+    assert_eq!(
+        report["routes"][0]["notes"][0]["kind"],
+        "undecided-requests"
+    );
 }
 
 #[test]
@@ -163,15 +201,19 @@ fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
         ("key.sources = ['json:/id']", "", false),
         ("key.sources = ['request-hash']", "", false),
     ] {
-        let proxy = pay_route(&upstream, &format!("max_request_body = '1KiB'\n{lines}")).defaults(defaults).start();
+        let proxy = pay_route(&upstream, &format!("max_request_body = '1KiB'\n{lines}"))
+            .defaults(defaults)
+            .start();
         for request in unreadable_requests() {
             // The proxy may close the connection while the largest body is being sent.
-            let request = if request.body.len() > 2000 { call(&request.body[..2000]).chunked() } else { request };
-            proxy.send(&if has_key { request.key("k") } else { request }).expect(
-                400,
-                "request-invalid",
-                "not-executed",
-            );
+            let request = if request.body.len() > 2000 {
+                call(&request.body[..2000]).chunked()
+            } else {
+                request
+            };
+            proxy
+                .send(&if has_key { request.key("k") } else { request })
+                .expect(400, "request-invalid", "not-executed");
         }
     }
     assert_eq!(upstream.requests().len(), 0);
@@ -180,23 +222,41 @@ fn unreadable_request_is_rejected_if_any_possible_route_would_protect_it() {
 #[test]
 fn route_with_a_false_condition_does_not_count() {
     let upstream = Upstream::payments();
-    let routes = [("pay", "'json:/op=pay', 'query:v=2'", "key.required = true"), ("list", "'json:/op=list'", "")];
+    let routes = [
+        ("pay", "'json:/op=pay', 'query:v=2'", "key.required = true"),
+        ("list", "'json:/op=list'", ""),
+    ];
     let proxy = with_routes(&upstream, &routes).start();
-    proxy.send(&Req::post("/api?v=1").body("{")).expect(201, "", "");
-    proxy.send(&Req::post("/api?v=1&v=2").body(OTHER)).expect(201, "", "");
-    proxy.send(&Req::post("/api?v=2").body("{")).expect(400, "request-invalid", "not-executed");
-    proxy.send(&Req::post("/api?v=1&v=2").body(PAY)).expect(400, "request-invalid", "not-executed");
+    proxy
+        .send(&Req::post("/api?v=1").body("{"))
+        .expect(201, "", "");
+    proxy
+        .send(&Req::post("/api?v=1&v=2").body(OTHER))
+        .expect(201, "", "");
+    proxy
+        .send(&Req::post("/api?v=2").body("{"))
+        .expect(400, "request-invalid", "not-executed");
+    proxy
+        .send(&Req::post("/api?v=1&v=2").body(PAY))
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]
 fn selected_route_applies_its_own_body_limit() {
     let upstream = Upstream::payments();
-    let routes = [("pay", "'json:/op=pay'", "max_request_body = '1KiB'"), ("other", "'json:/op=other'", "")];
+    let routes = [
+        ("pay", "'json:/op=pay'", "max_request_body = '1KiB'"),
+        ("other", "'json:/op=other'", ""),
+    ];
     let proxy = with_routes(&upstream, &routes).start();
     let padded = |body: &str| call(format!("{body}{}", " ".repeat(100_000)));
-    proxy.send(&padded(PAY).key("k")).expect(413, "request-too-large", "not-executed");
-    proxy.send(&padded(OTHER).key("k")).expect(201, "", "executed");
+    proxy
+        .send(&padded(PAY).key("k"))
+        .expect(413, "request-too-large", "not-executed");
+    proxy
+        .send(&padded(OTHER).key("k"))
+        .expect(201, "", "executed");
     proxy.send(&padded(PAY)).expect(201, "", "");
     assert_eq!(upstream.executions_total(), 2);
 }
@@ -213,11 +273,15 @@ fn upload_is_streamed_on_other_paths_and_beyond_the_limit() {
             exchange.respond(201, &[], &body);
         }));
         let proxy = pay_route(&upstream, "max_request_body = '1KiB'").start();
-        let head = format!("POST {target} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n");
+        let head =
+            format!("POST {target} HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n");
         let mut client = proxy.send_raw(format!("{head}{length:x}\r\n{sent}\r\n"));
         arrived.wait();
         client.send(b"3\r\nend\r\n0\r\n\r\n");
-        assert_eq!(client.response().expect(201, "", "").text(), format!("{sent}end"));
+        assert_eq!(
+            client.response().expect(201, "", "").text(),
+            format!("{sent}end")
+        );
     }
 }
 
@@ -225,7 +289,9 @@ fn upload_is_streamed_on_other_paths_and_beyond_the_limit() {
 fn truncated_upload_is_not_forwarded() {
     let upstream = Upstream::payments();
     let proxy = pay_route(&upstream, "").start();
-    let mut client = proxy.send_raw("POST /api HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\nzz");
+    let mut client = proxy.send_raw(
+        "POST /api HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\nzz",
+    );
     assert_eq!(client.response().problem_type(), "request-invalid");
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -235,26 +301,37 @@ fn header_in_when_must_not_change_or_be_hidden() {
     let upstream = Upstream::payments();
     let proxy = with_routes(&upstream, &[("action", "'header:X-Op'", "")]).start();
     let request = call("{}").key("k");
-    proxy.send(&request.clone().header("X-Op", "pay")).expect(201, "", "executed");
-    proxy.send(&request.clone().header("X-Op", "refund")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&request.clone().header("X-Op", "pay"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&request.clone().header("X-Op", "refund"))
+        .expect(422, "key-reused", "mismatch");
     proxy.send(&request).expect(422, "key-reused", "mismatch");
-    proxy.send(&request.header("X-Op", "pay").header("Connection", "X-Op")).expect(
-        400,
-        "request-invalid",
-        "not-executed",
-    );
+    proxy
+        .send(&request.header("X-Op", "pay").header("Connection", "X-Op"))
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
 fn encoded_slash_and_method_override_do_not_bypass_a_required_key() {
     let upstream = Upstream::payments();
-    let route = "name = 'pay'\npath = '/a/{id}'\nmethods = ['PATCH']\nwhen = ['json:/op=pay']\nkey.required = true";
+    let route = "name = 'pay'\npath = '/a/{id}'\nmethods = ['PATCH']\nwhen = ['json:/op=pay']\n\
+         key.required = true";
     let proxy = Proxy::builder(&upstream).route(route).start();
-    proxy.send(&Req::new("PATCH", "/a/1%2F2").body(PAY)).expect(400, "key-missing", "not-executed");
-    let overridden = Req::post("/a/1").header("X-HTTP-Method-Override", "PATCH").body(PAY);
-    proxy.send(&overridden).expect(400, "request-invalid", "not-executed");
-    proxy.send(&Req::new("PATCH", "/a/1%2F2").body(OTHER)).expect(201, "", "");
+    proxy
+        .send(&Req::new("PATCH", "/a/1%2F2").body(PAY))
+        .expect(400, "key-missing", "not-executed");
+    let overridden = Req::post("/a/1")
+        .header("X-HTTP-Method-Override", "PATCH")
+        .body(PAY);
+    proxy
+        .send(&overridden)
+        .expect(400, "request-invalid", "not-executed");
+    proxy
+        .send(&Req::new("PATCH", "/a/1%2F2").body(OTHER))
+        .expect(201, "", "");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -262,15 +339,29 @@ fn encoded_slash_and_method_override_do_not_bypass_a_required_key() {
 fn shadow_route_forwards_everything_and_predicts_for_its_operation() {
     for (defaults, unreadable_status) in [("mode = 'off'", 201), ("mode = 'enforce'", 400)] {
         let upstream = Upstream::payments();
-        let proxy = pay_route(&upstream, "mode = 'shadow'\nstamp = 'json:/ref'").defaults(defaults).start();
+        let proxy = pay_route(&upstream, "mode = 'shadow'\nstamp = 'json:/ref'")
+            .defaults(defaults)
+            .start();
         proxy.send(&call(PAY).key("k")).expect(201, "", "");
-        proxy.wait_until("a first request", || shadow_stats(&proxy)["would_execute"] == 1);
-        proxy.send(&call(PAY).key("k").chunked()).expect(201, "", "");
+        proxy.wait_until("a first request", || {
+            shadow_stats(&proxy)["would_execute"] == 1
+        });
+        proxy
+            .send(&call(PAY).key("k").chunked())
+            .expect(201, "", "");
         proxy.wait_until("a duplicate", || shadow_stats(&proxy)["would_replay"] == 1);
-        assert_eq!((upstream.executions("k"), &upstream.last_request().body.bytes[..]), (2, PAY.as_bytes()));
+        assert_eq!(
+            (
+                upstream.executions("k"),
+                &upstream.last_request().body.bytes[..]
+            ),
+            (2, PAY.as_bytes())
+        );
         assert_eq!(proxy.send(&call("{").key("bad")).status, unreadable_status);
         if unreadable_status == 201 {
-            proxy.wait_until("a rejection", || shadow_stats(&proxy)["would_reject"]["request-invalid"] == 1);
+            proxy.wait_until("a rejection", || {
+                shadow_stats(&proxy)["would_reject"]["request-invalid"] == 1
+            });
         }
     }
 }
@@ -280,24 +371,53 @@ fn conditions_are_part_of_the_id_settings() {
     let upstream = Upstream::payments();
     let pay = ("pay", "'json:/op=pay'", "key.sources = ['json:/id']");
     let proxy = with_routes(&upstream, &[pay]).start();
-    proxy.send(&call(r#"{"op": "pay", "id": 1}"#)).expect(201, "", "executed");
-    let error = proxy.reload(&with_routes(&upstream, &[("pay", "'json:/op=Pay'", pay.2)])).unwrap_err();
+    proxy
+        .send(&call(r#"{"op": "pay", "id": 1}"#))
+        .expect(201, "", "executed");
+    let error = proxy
+        .reload(&with_routes(&upstream, &[("pay", "'json:/op=Pay'", pay.2)]))
+        .unwrap_err();
     assert!(error.contains("`when` changes"), "{error}");
-    let error = proxy.reload(&with_routes(&upstream, &[("v2", "'query:v=2'", ""), pay])).unwrap_err();
+    let error = proxy
+        .reload(&with_routes(&upstream, &[("v2", "'query:v=2'", ""), pay]))
+        .unwrap_err();
     assert!(error.contains("when query:v=2"), "{error}");
     // Neither of these routes can take a request from `pay`.
-    proxy.reload(&with_routes(&upstream, &[("rest", "", ""), ("list", "'json:/op=list'", ""), pay])).unwrap();
-    proxy.send(&call(r#"{"op": "pay", "id": 1}"#)).expect(201, "", "replayed");
+    proxy
+        .reload(&with_routes(
+            &upstream,
+            &[("rest", "", ""), ("list", "'json:/op=list'", ""), pay],
+        ))
+        .unwrap();
+    proxy
+        .send(&call(r#"{"op": "pay", "id": 1}"#))
+        .expect(201, "", "replayed");
 }
 
 #[test]
 fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
     let upstream = Upstream::payments();
     for (when, lines, message) in [
-        ("'json:/a/b'", "fingerprint = { body = 'json', ignore = ['/a'] }", "not covered by the fingerprint"),
-        ("'xml:/a/b/@c'", "fingerprint = { body = 'xml', ignore = ['/a/b'] }", "not covered by the fingerprint"),
-        ("'form:a=1'", "fingerprint = { body = 'form', ignore = ['a'] }", "not covered by the fingerprint"),
-        ("'json:/a'", "fingerprint.body = 'none'", "not covered by the fingerprint"),
+        (
+            "'json:/a/b'",
+            "fingerprint = { body = 'json', ignore = ['/a'] }",
+            "not covered by the fingerprint",
+        ),
+        (
+            "'xml:/a/b/@c'",
+            "fingerprint = { body = 'xml', ignore = ['/a/b'] }",
+            "not covered by the fingerprint",
+        ),
+        (
+            "'form:a=1'",
+            "fingerprint = { body = 'form', ignore = ['a'] }",
+            "not covered by the fingerprint",
+        ),
+        (
+            "'json:/a'",
+            "fingerprint.body = 'none'",
+            "not covered by the fingerprint",
+        ),
         ("'json:/a=1', 'json:/a=2'", "", "requires two values"),
         ("'json:/a='", "", "invalid condition"),
         ("'op=pay'", "", "invalid condition"),
@@ -305,10 +425,27 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         let (code, output) = cli(&with_routes(&upstream, &[("r", when, lines)]), &["check"]);
         assert!(code == 78 && output.contains(message), "{when}\n{output}");
     }
-    assert_eq!(cli(&Proxy::builder(&upstream).defaults("when = ['query:a']"), &["check"]).0, 78);
-    let ignoring = ("rest", "", "fingerprint = { body = 'json', ignore = ['/meta'] }");
-    let (code, output) = cli(&with_routes(&upstream, &[("r", "'json:/meta/retry'", ""), ignoring]), &["check"]);
-    assert!(code == 0 && output.contains("route `rest` ignores `json:/meta/retry`"), "{output}");
+    assert_eq!(
+        cli(
+            &Proxy::builder(&upstream).defaults("when = ['query:a']"),
+            &["check"]
+        )
+        .0,
+        78
+    );
+    let ignoring = (
+        "rest",
+        "",
+        "fingerprint = { body = 'json', ignore = ['/meta'] }",
+    );
+    let (code, output) = cli(
+        &with_routes(&upstream, &[("r", "'json:/meta/retry'", ""), ignoring]),
+        &["check"],
+    );
+    assert!(
+        code == 0 && output.contains("route `rest` ignores `json:/meta/retry`"),
+        "{output}"
+    );
     for (first, second, is_hidden) in [
         ("'query:a=1'", "'query:a=1', 'query:b'", true),
         ("'query:a'", "'query:a=1'", true),
@@ -317,8 +454,15 @@ fn check_refuses_unsafe_conditions_and_finds_hidden_routes() {
         ("'query:a=1'", "", false),
         ("", "'query:a=1'", false),
     ] {
-        let (code, output) = cli(&with_routes(&upstream, &[("a", first, ""), ("b", second, "")]), &["check"]);
-        assert_eq!((code, output.contains("can never match")), (0, is_hidden), "{first} and {second}\n{output}");
+        let (code, output) = cli(
+            &with_routes(&upstream, &[("a", first, ""), ("b", second, "")]),
+            &["check"],
+        );
+        assert_eq!(
+            (code, output.contains("can never match")),
+            (0, is_hidden),
+            "{first} and {second}\n{output}"
+        );
     }
 }
 
@@ -327,23 +471,45 @@ fn explain_names_the_condition_that_failed() {
     let upstream = Upstream::payments();
     let config = pay_route(&upstream, "");
     for (body, expected) in [
-        (PAY, ["pay (/api when json:/op=pay)", "yes: idempotency-key"]),
+        (
+            PAY,
+            ["pay (/api when json:/op=pay)", "yes: idempotency-key"],
+        ),
         (OTHER, ["pay: json:/op=pay is false", "using [defaults]"]),
-        (r#"{"op": 1, "op": 2}"#, ["pay: json:/op=pay cannot be read: it appears more than once", "rejected: 400"]),
+        (
+            r#"{"op": 1, "op": 2}"#,
+            [
+                "pay: json:/op=pay cannot be read: it appears more than once",
+                "rejected: 400",
+            ],
+        ),
     ] {
         let headers = ["-H", "Idempotency-Key: k", "-H", "Authorization: a"];
-        let (_, output) = cli(&config, &[&["explain", "POST", "/api", "-d", body], &headers[..]].concat());
-        assert!(expected.iter().all(|text| output.contains(text)), "{output}");
+        let (_, output) = cli(
+            &config,
+            &[&["explain", "POST", "/api", "-d", body], &headers[..]].concat(),
+        );
+        assert!(
+            expected.iter().all(|text| output.contains(text)),
+            "{output}"
+        );
     }
 }
 
 #[test]
 fn openapi_does_not_require_a_key_that_only_some_operations_need() {
     let upstream = Upstream::payments();
-    let config = pay_route(&upstream, "mode = 'enforce'\nkey.required = true").defaults("mode = 'off'");
+    let config =
+        pay_route(&upstream, "mode = 'enforce'\nkey.required = true").defaults("mode = 'off'");
     let document = json!({"openapi": "3.0.3", "paths": {"/api": {"post": {"responses": {}}}}});
     fs::write(config.dir().join("api.json"), document.to_string()).unwrap();
     let (code, output) = cli(&config, &["openapi", "api.json"]);
-    assert!(code == 0 && output.contains("is routed by `when`; using route `pay`"), "{output}");
-    assert!(output.contains("Idempotency-Key") && output.contains("\"required\": false"), "{output}");
+    assert!(
+        code == 0 && output.contains("is routed by `when`; using route `pay`"),
+        "{output}"
+    );
+    assert!(
+        output.contains("Idempotency-Key") && output.contains("\"required\": false"),
+        "{output}"
+    );
 }

@@ -20,31 +20,51 @@ fingerprint.ignore = ["/Envelope/Header/Security/Nonce", "/Envelope/Header/Secur
 
 fn envelope(nonce: &str, operation: &str) -> String {
     format!(
-        "<s:Envelope xmlns:s='urn:s'><s:Header><Security Id='{nonce}'><Nonce>{nonce}</Nonce></Security></s:Header>\
-         <s:Body>{operation}</s:Body></s:Envelope>"
+        "<s:Envelope xmlns:s='urn:s'><s:Header><Security \
+         Id='{nonce}'><Nonce>{nonce}</Nonce></Security></s:Header><s:Body>{operation}</s:Body></s:Envelope>"
     )
 }
 
 fn transfer(nonce: &str, amount: &str) -> String {
-    envelope(nonce, &format!("<Transfer><RequestId>\n {KEY}\n</RequestId><Amount>{amount}</Amount></Transfer>"))
+    envelope(
+        nonce,
+        &format!("<Transfer><RequestId>\n {KEY}\n</RequestId><Amount>{amount}</Amount></Transfer>"),
+    )
 }
 
 fn call(body: impl Into<Vec<u8>>) -> Req {
-    Req::new("POST", "/soap").header("Content-Type", "text/xml").body(body)
+    Req::new("POST", "/soap")
+        .header("Content-Type", "text/xml")
+        .body(body)
 }
 
 #[test]
 fn retry_may_differ_only_in_the_ignored_nodes() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).route(TRANSFER).start();
-    proxy.send(&call(transfer("1", "5"))).expect(201, "", "executed");
-    assert_eq!(upstream.last_request().body.bytes, transfer("1", "5").as_bytes());
-    proxy.send(&call(transfer("22", "5"))).expect(201, "", "replayed");
+    proxy
+        .send(&call(transfer("1", "5")))
+        .expect(201, "", "executed");
+    assert_eq!(
+        upstream.last_request().body.bytes,
+        transfer("1", "5").as_bytes()
+    );
+    proxy
+        .send(&call(transfer("22", "5")))
+        .expect(201, "", "replayed");
     for amount in ["6", " 5", "&#53;"] {
-        proxy.send(&call(transfer("1", amount))).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&call(transfer("1", amount)))
+            .expect(422, "key-reused", "mismatch");
     }
-    proxy.send(&call(transfer("1", "5").replace("<Nonce>", "<Nonce/><Nonce>"))).expect(422, "key-reused", "mismatch");
-    proxy.send(&call(envelope("1", "<Balance/>"))).expect(201, "", "");
+    proxy
+        .send(&call(
+            transfer("1", "5").replace("<Nonce>", "<Nonce/><Nonce>"),
+        ))
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&call(envelope("1", "<Balance/>")))
+        .expect(201, "", "");
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -55,11 +75,23 @@ fn key_that_cannot_be_read_is_rejected() {
     let valid = transfer("1", "5");
     for (body, problem) in [
         (envelope("1", "<Transfer/>"), "key-missing"),
-        (valid.replace("<Amount>", "<RequestId>2</RequestId><Amount>"), "key-invalid"),
-        (valid.replace("</s:Body>", "<Transfer/></s:Body>"), "key-invalid"),
-        (valid.replace("<s:Body>", "<s:Body/><s:Body>"), "request-invalid"),
+        (
+            valid.replace("<Amount>", "<RequestId>2</RequestId><Amount>"),
+            "key-invalid",
+        ),
+        (
+            valid.replace("</s:Body>", "<Transfer/></s:Body>"),
+            "key-invalid",
+        ),
+        (
+            valid.replace("<s:Body>", "<s:Body/><s:Body>"),
+            "request-invalid",
+        ),
         (format!("<!DOCTYPE x>{valid}"), "request-invalid"),
-        (format!("<?xml version='1.0' encoding='Shift_JIS'?>{valid}"), "request-invalid"),
+        (
+            format!("<?xml version='1.0' encoding='Shift_JIS'?>{valid}"),
+            "request-invalid",
+        ),
         (transfer("1", "&euro;"), "request-invalid"),
     ] {
         proxy.send(&call(body)).expect(400, problem, "not-executed");
@@ -70,11 +102,17 @@ fn key_that_cannot_be_read_is_rejected() {
 #[test]
 fn request_hash_needs_a_body_that_can_be_normalized() {
     let upstream = Upstream::payments();
-    let route = TRANSFER.replace("when =", "# ").replace("xml:/Envelope/Body/Transfer/RequestId", "request-hash");
-    let proxy = Proxy::builder(&upstream).route(&format!("{route}key.window = '1h'")).start();
+    let route = TRANSFER
+        .replace("when =", "# ")
+        .replace("xml:/Envelope/Body/Transfer/RequestId", "request-hash");
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{route}key.window = '1h'"))
+        .start();
     let valid = transfer("1", "5");
     proxy.send(&call(valid.clone())).expect(201, "", "executed");
-    proxy.send(&call(transfer("2", "5"))).expect(201, "", "replayed");
+    proxy
+        .send(&call(transfer("2", "5")))
+        .expect(201, "", "replayed");
     for request in [
         call(&valid[1..]),
         call(format!("<!DOCTYPE x>{valid}")),
@@ -82,7 +120,9 @@ fn request_hash_needs_a_body_that_can_be_normalized() {
         call(valid.clone()).header("Content-Encoding", "gzip"),
         call(valid + &" ".repeat(1 << 20)),
     ] {
-        proxy.send(&request).expect(400, "key-invalid", "not-executed");
+        proxy
+            .send(&request)
+            .expect(400, "key-invalid", "not-executed");
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -99,30 +139,55 @@ fn latin_1_value_serves_as_placeholder_and_reference() {
             exchange.respond(404, &[], b"");
         }
     }));
-    let lines = "unknown = 'probe'\nprobe.path = '/transfers/{key}/{xml:/Envelope/Body/Transfer/Amount}'\n\
-                 reference = ['xml:/Envelope/Body/Transfer/Amount']";
-    let proxy = Proxy::builder(&upstream).route(&format!("{TRANSFER}{lines}")).start();
+    let lines = "unknown = 'probe'\n\
+         probe.path = '/transfers/{key}/{xml:/Envelope/Body/Transfer/Amount}'\n\
+         reference = ['xml:/Envelope/Body/Transfer/Amount']";
+    let proxy = Proxy::builder(&upstream)
+        .route(&format!("{TRANSFER}{lines}"))
+        .start();
     let latin_1 = |nonce: &str| {
-        let text = format!("<?xml version='1.0' encoding='ISO-8859-1'?>{}", transfer(nonce, "5£"));
-        call(text.chars().map(|c| u8::try_from(c).unwrap()).collect::<Vec<_>>())
+        let text = format!(
+            "<?xml version='1.0' encoding='ISO-8859-1'?>{}",
+            transfer(nonce, "5£")
+        );
+        call(
+            text.chars()
+                .map(|c| u8::try_from(c).unwrap())
+                .collect::<Vec<_>>(),
+        )
     };
     let lost = proxy.send(&latin_1("é"));
-    let record_id = lost.expect(502, "outcome-unknown", "unknown").json()["record_id"].as_str().unwrap().to_owned();
+    let record_id = lost.expect(502, "outcome-unknown", "unknown").json()["record_id"]
+        .as_str()
+        .unwrap()
+        .to_owned();
     let record = crate::all_stores::keys_command::keys(&proxy, &["show", &record_id]);
     assert!(record.stdout.contains("5£"), "{}", record.stdout);
-    assert_eq!(proxy.send(&latin_1("2")).expect(200, "", "replayed").text(), "<Done/>");
+    assert_eq!(
+        proxy.send(&latin_1("2")).expect(200, "", "replayed").text(),
+        "<Done/>"
+    );
     assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
 fn forward_auth_reads_the_caller_from_xml() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
-        if exchange.request.method == "POST" { exchange.pay() } else { exchange.respond(200, &[], b"<user id='7'/>") }
+        if exchange.request.method == "POST" {
+            exchange.pay()
+        } else {
+            exchange.respond(200, &[], b"<user id='7'/>")
+        }
     }));
-    let lines = "scope = ['forward-auth']\nforward_auth = { request = 'GET /me', identity = 'xml:/user/@id' }";
+    let lines = "scope = ['forward-auth']\nforward_auth = { request = 'GET /me', identity = \
+         'xml:/user/@id' }";
     let proxy = Proxy::builder(&upstream).defaults(lines).start();
-    proxy.send(&Req::post("/pay").auth("old").key("k")).expect(201, "", "executed");
-    proxy.send(&Req::post("/pay").auth("new").key("k")).expect(201, "", "replayed");
+    proxy
+        .send(&Req::post("/pay").auth("old").key("k"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/pay").auth("new").key("k"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -132,14 +197,31 @@ fn invalid_use_of_xml_is_refused() {
     let probe = "unknown = 'probe'\nprobe.path = '/p/{key}'\nprobe.match = { '/k' = '{key}' }";
     for (lines, message) in [
         ("stamp = 'xml:/a/b'", "expected `json:/POINTER`"),
-        (&format!("{probe}\nprobe.results = 'xml:/a'"), "expected `json:/POINTER`"),
-        (&format!("{probe}\nprobe.results = 'json:'\nprobe.total = 'xml:/a'"), "a probe cannot read XML"),
+        (
+            &format!("{probe}\nprobe.results = 'xml:/a'"),
+            "expected `json:/POINTER`",
+        ),
+        (
+            &format!("{probe}\nprobe.results = 'json:'\nprobe.total = 'xml:/a'"),
+            "a probe cannot read XML",
+        ),
         ("key.sources = ['xml:/s:Envelope/Id']", "without prefixes"),
-        ("reference = ['xml:/Envelope/Header/Password']", "cannot be a reference"),
-        ("fingerprint = { body = 'xml', ignore = ['/a/*'] }", "invalid XML path"),
-        ("fingerprint = { body = 'xml', ignore = ['/a'] }", "the whole document"),
+        (
+            "reference = ['xml:/Envelope/Header/Password']",
+            "cannot be a reference",
+        ),
+        (
+            "fingerprint = { body = 'xml', ignore = ['/a/*'] }",
+            "invalid XML path",
+        ),
+        (
+            "fingerprint = { body = 'xml', ignore = ['/a'] }",
+            "the whole document",
+        ),
     ] {
-        let (code, output) = Proxy::builder(&upstream).defaults(lines).start_expecting_exit();
+        let (code, output) = Proxy::builder(&upstream)
+            .defaults(lines)
+            .start_expecting_exit();
         assert!(code == 78 && output.contains(message), "{lines}\n{output}");
     }
 }

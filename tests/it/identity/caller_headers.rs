@@ -10,11 +10,23 @@ pub(super) fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
     let with = |value: &str| request.clone().header(name, value);
     proxy.send(&with("A")).expect(201, "", "executed");
     for other in [with("secret-B"), with(""), with("A").header(name, "B")] {
-        let text = proxy.send(&other).expect(409, "caller-changed", "not-executed").text();
-        assert!(text.contains(&name.to_lowercase()) && !text.contains("secret-B"), "{text}");
+        let text = proxy
+            .send(&other)
+            .expect(409, "caller-changed", "not-executed")
+            .text();
+        assert!(
+            text.contains(&name.to_lowercase()) && !text.contains("secret-B"),
+            "{text}"
+        );
     }
-    let text = proxy.send(request).expect(409, "caller-changed", "not-executed").text();
-    assert!(text.contains("caller_headers") && text.contains("`scope`"), "{text}");
+    let text = proxy
+        .send(request)
+        .expect(409, "caller-changed", "not-executed")
+        .text();
+    assert!(
+        text.contains("caller_headers") && text.contains("`scope`"),
+        "{text}"
+    );
     proxy.send(&with("A")).expect(201, "", "replayed");
 }
 
@@ -22,10 +34,21 @@ pub(super) fn assert_compared(proxy: &Proxy, request: &Req, name: &str) {
 fn problem_has_the_id_of_the_existing_record() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1").header("X-Tenant-Id", "A")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("X-Tenant-Id", "A"))
+        .expect(201, "", "executed");
     let other = Req::pay("k1").header("X-Tenant-Id", "B");
-    let problem = proxy.send(&other).expect(409, "caller-changed", "not-executed").json();
-    assert_eq!(problem["record_id"], upstream.last_request().header("idempotency-record-id").unwrap());
+    let problem = proxy
+        .send(&other)
+        .expect(409, "caller-changed", "not-executed")
+        .json();
+    assert_eq!(
+        problem["record_id"],
+        upstream
+            .last_request()
+            .header("idempotency-record-id")
+            .unwrap()
+    );
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -41,23 +64,43 @@ fn common_headers_are_compared() {
     assert_compared(&proxy, &Req::pay("k2"), "X_API_Key");
     assert_compared(&proxy, &Req::post("/pay").key("k3"), "Private-Token");
     assert_compared(&proxy, &Req::post("/all").key("k4"), "X-Tenant-Id");
-    assert_compared(&proxy, &Req::post("/app").key("k5").header("X-App", "a"), "Authorization");
-    let hidden = Req::pay("k6").header("Stripe-Account", "A").header("Connection", "Stripe-Account");
-    proxy.send(&hidden).expect(400, "request-invalid", "not-executed");
+    assert_compared(
+        &proxy,
+        &Req::post("/app").key("k5").header("X-App", "a"),
+        "Authorization",
+    );
+    let hidden = Req::pay("k6")
+        .header("Stripe-Account", "A")
+        .header("Connection", "Stripe-Account");
+    proxy
+        .send(&hidden)
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 5);
 }
 
 #[test]
 fn retry_with_a_missing_or_new_signature_gets_no_replay() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).route("name = 'hook'\npath = '/hook'\nscope = []").start();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'hook'\npath = '/hook'\nscope = []")
+        .start();
     for name in ["X-Signature", "X-Hub-Signature-256", "API-Sign", "X-WSSE"] {
-        assert_compared(&proxy, &Req::post("/pay").key(name).header("X-API-Key", "pk"), name);
+        assert_compared(
+            &proxy,
+            &Req::post("/pay").key(name).header("X-API-Key", "pk"),
+            name,
+        );
         assert_eq!(upstream.executions(name), 1);
     }
     // `scope = []` ignores credentials, so that a webhook can be signed anew for each delivery.
     for (signature, status) in [("one", "executed"), ("two", "replayed")] {
-        proxy.send(&Req::post("/hook").key("event").header("X-Signature", signature)).expect(201, "", status);
+        proxy
+            .send(
+                &Req::post("/hook")
+                    .key("event")
+                    .header("X-Signature", signature),
+            )
+            .expect(201, "", status);
     }
     assert_eq!(upstream.executions("event"), 1);
 }
@@ -65,13 +108,28 @@ fn retry_with_a_missing_or_new_signature_gets_no_replay() {
 #[test]
 fn order_and_per_request_headers_are_ignored() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("key = { header = \"X-Client-Token\" }").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("key = { header = \"X-Client-Token\" }")
+        .start();
     let attempt = |value: &str| {
-        let names = ["X-Client-Token", "X-Request-Id", "X-CSRF-Token", "X-Signature-Nonce"];
-        names.iter().fold(Req::post("/pay").auth("a"), |request, name| request.header(name, value))
+        let names = [
+            "X-Client-Token",
+            "X-Request-Id",
+            "X-CSRF-Token",
+            "X-Signature-Nonce",
+        ];
+        names
+            .iter()
+            .fold(Req::post("/pay").auth("a"), |request, name| {
+                request.header(name, value)
+            })
     };
-    proxy.send(&attempt("k").header("X-Org", "o").header("X-Team", "t")).expect(201, "", "executed");
-    proxy.send(&attempt("\"k\"").header("X-Team", "t").header("X-Org", "o")).expect(201, "", "replayed");
+    proxy
+        .send(&attempt("k").header("X-Org", "o").header("X-Team", "t"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&attempt("\"k\"").header("X-Team", "t").header("X-Org", "o"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
 }
 
@@ -83,20 +141,34 @@ fn settings_override_the_rule() {
         .defaults("caller_headers = { include = [\"X-Ledger\"], exclude = [\"X-Session-Id\"] }")
         .start();
     assert_compared(&proxy, &Req::pay("k1"), "X-Ledger");
-    for (key, name, second) in [("k2", "X-Session-Id", "replayed"), ("k3", "Stripe-Account", "executed")] {
-        proxy.send(&Req::pay(key).header(name, "A")).expect(201, "", "executed");
-        proxy.send(&Req::pay(key).header(name, "B")).expect(201, "", second);
+    for (key, name, second) in [
+        ("k2", "X-Session-Id", "replayed"),
+        ("k3", "Stripe-Account", "executed"),
+    ] {
+        proxy
+            .send(&Req::pay(key).header(name, "A"))
+            .expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(key).header(name, "B"))
+            .expect(201, "", second);
     }
-    assert_eq!(["k1", "k2", "k3"].map(|key| upstream.executions(key)), [1, 1, 2]);
+    assert_eq!(
+        ["k1", "k2", "k3"].map(|key| upstream.executions(key)),
+        [1, 1, 2]
+    );
 }
 
 #[test]
 fn other_tenant_cannot_wait_for_the_response() {
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).defaults("in_flight = \"wait\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("in_flight = \"wait\"")
+        .start();
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
-    proxy.send(&Req::pay("k1").header("Stripe-Account", "B")).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").header("Stripe-Account", "B"))
+        .expect(409, "caller-changed", "not-executed");
     latch.open();
     first.response().expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), 1);
@@ -105,12 +177,18 @@ fn other_tenant_cannot_wait_for_the_response() {
 #[test]
 fn probe_asks_about_the_same_tenant() {
     let upstream = Upstream::start(by_method(lose_response, |exchange| {
-        let status = if exchange.request.headers("stripe-account") == ["A"] { 200 } else { 404 };
+        let status = if exchange.request.headers("stripe-account") == ["A"] {
+            200
+        } else {
+            404
+        };
         exchange.respond(status, &[], b"");
     }));
     let proxy = with_probe(Proxy::builder(&upstream), "0s").start();
     let request = Req::pay("k1").header("Stripe-Account", "A");
-    proxy.send(&request).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
     proxy.send(&request).expect(200, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -1,4 +1,5 @@
-//! Credentials that differ between attempts: unverified JWTs, request signatures and `key.uniqueness = "global"`.
+//! Credentials that differ between attempts: unverified JWTs, request signatures and
+//! `key.uniqueness = "global"`.
 
 use crate::{
     all_stores::caller_scope::jwt,
@@ -10,9 +11,13 @@ use crate::{
     },
 };
 
-/// For each template, replaces `USER` and `ATTEMPT`, and passes the result to `authenticate`. Asserts that a second
-/// attempt is refused and that a second user is a separate operation.
-fn assert_stable_caller(settings: &str, templates: &[&str], authenticate: impl Fn(Req, &str) -> Req) {
+/// For each template, replaces `USER` and `ATTEMPT`, and passes the result to `authenticate`.
+/// Asserts that a second attempt is refused and that a second user is a separate operation.
+fn assert_stable_caller(
+    settings: &str,
+    templates: &[&str],
+    authenticate: impl Fn(Req, &str) -> Req,
+) {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).defaults(settings).start();
     for (index, template) in templates.iter().enumerate() {
@@ -33,7 +38,8 @@ fn assert_stable_caller(settings: &str, templates: &[&str], authenticate: impl F
 
 const DEFAULT: &str = "anonymous = \"reject\"";
 const GLOBAL: &str = "key = { uniqueness = \"global\" }";
-const SIMPLE_JWT: &str = r#"{"token_type":"access","exp":ATTEMPT,"iat":ATTEMPT,"jti":"jATTEMPT","user_id":USER}"#;
+const SIMPLE_JWT: &str =
+    r#"{"token_type":"access","exp":ATTEMPT,"iat":ATTEMPT,"jti":"jATTEMPT","user_id":USER}"#;
 
 #[test]
 fn jwt_without_string_subject_names_its_user() {
@@ -50,13 +56,19 @@ fn jwt_without_string_subject_names_its_user() {
         r#"{"user_id":1,"tenant_id":USER,"exp":ATTEMPT}"#,
         r#"{"iss":"USER","exp":ATTEMPT}"#,
     ];
-    assert_stable_caller(DEFAULT, &claims, |request, claims| request.auth(&jwt(claims, "c2ln")));
+    assert_stable_caller(DEFAULT, &claims, |request, claims| {
+        request.auth(&jwt(claims, "c2ln"))
+    });
 }
 
 #[test]
 fn jwt_is_recognized_in_any_scope_source() {
     let scope = "scope = [\"header:Authorization\", \"header:X-Access\", \"cookie:auth\"]";
-    for (name, prefix) in [("Authorization", "JWT "), ("X-Access", ""), ("Cookie", "a=b; auth=")] {
+    for (name, prefix) in [
+        ("Authorization", "JWT "),
+        ("X-Access", ""),
+        ("Cookie", "a=b; auth="),
+    ] {
         assert_stable_caller(scope, &[SIMPLE_JWT], |request, claims| {
             request.header(name, &format!("{prefix}{}", jwt(claims, "c2ln")))
         });
@@ -67,16 +79,22 @@ fn jwt_is_recognized_in_any_scope_source() {
 fn jwt_without_known_claim_is_not_executed_again() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":1}"#, "c2ln"))).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":2}"#, "c2ln"))).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":1}"#, "c2ln")))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&jwt(r#"{"x":"a","y":2}"#, "c2ln")))
+        .expect(409, "caller-changed", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
 #[test]
 fn signed_request_names_its_signer() {
     let credentials = [
-        "AWS4-HMAC-SHA256 Credential=USER/2026010ATTEMPT/eu/s/aws4_request, SignedHeaders=a;b, Signature=ATTEMPT",
-        "AWS4-ECDSA-P256-SHA256 Credential=USER/20260101/s/aws4_request,SignedHeaders=host,Signature=ATTEMPT",
+        "AWS4-HMAC-SHA256 Credential=USER/2026010ATTEMPT/eu/s/aws4_request, SignedHeaders=a;b, \
+         Signature=ATTEMPT",
+        "AWS4-ECDSA-P256-SHA256 \
+         Credential=USER/20260101/s/aws4_request,SignedHeaders=host,Signature=ATTEMPT",
         "AWS USER:ATTEMPT=",
         "SharedKey USER:ATTEMPT=",
         "hmac USER:ATTEMPT:ATTEMPT",
@@ -89,7 +107,9 @@ fn signed_request_names_its_signer() {
         r#"Signature keyId="https://a.test/USER",algorithm="hs2019",signature="ATTEMPT""#,
         "EG1-HMAC-SHA256 client_token=c;access_token=USER;nonce=ATTEMPT;signature=ATTEMPT",
     ];
-    assert_stable_caller(DEFAULT, &credentials, |request, value| request.header("Authorization", value));
+    assert_stable_caller(DEFAULT, &credentials, |request, value| {
+        request.header("Authorization", value)
+    });
 }
 
 #[test]
@@ -97,17 +117,28 @@ fn message_signature_names_its_key() {
     let input = r#"sig=("@method" "@path");created=ATTEMPT;keyid="USER""#;
     for settings in ["anonymous = \"share\"", "scope = [\"header:Signature\"]"] {
         assert_stable_caller(settings, &[input], |request, value| {
-            request.header("Signature-Input", value).header("Signature", "sig=:c2ln:")
+            request
+                .header("Signature-Input", value)
+                .header("Signature", "sig=:c2ln:")
         });
     }
     let draft = r#"keyId="USER",signature="ATTEMPT""#;
-    assert_stable_caller(DEFAULT, &[draft], |request, value| request.header("Signature", value));
+    assert_stable_caller(DEFAULT, &[draft], |request, value| {
+        request.header("Signature", value)
+    });
 }
 
 /// Runs `keys show --key k1` with additional arguments.
 pub(super) fn show_record(proxy: &Proxy, more: &[&str]) -> CliOutput {
     let (file, admin) = (proxy.config.file(), proxy.admin_address());
-    let mut args = vec!["keys", "show", "--key", "k1", "--config", file.to_str().unwrap()];
+    let mut args = vec![
+        "keys",
+        "show",
+        "--key",
+        "k1",
+        "--config",
+        file.to_str().unwrap(),
+    ];
     args.extend(["--admin", admin.as_str(), "--token", ADMIN_TOKEN]);
     args.extend_from_slice(more);
     run_cli(&args)
@@ -117,12 +148,25 @@ pub(super) fn show_record(proxy: &Proxy, more: &[&str]) -> CliOutput {
 fn global_key_belongs_to_its_first_credential() {
     let upstream = Upstream::payments();
     let scope = "scope = [\"header:Authorization\", \"cookie:sid\"]";
-    let proxy = Proxy::builder(&upstream).defaults(GLOBAL).defaults(scope).defaults("anonymous = \"share\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(GLOBAL)
+        .defaults(scope)
+        .defaults("anonymous = \"share\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let anonymous = Req::post("/pay").key("k1");
-    for other in [Req::pay("k1").auth("refreshed"), anonymous.clone().header("Cookie", "sid=2"), anonymous] {
+    for other in [
+        Req::pay("k1").auth("refreshed"),
+        anonymous.clone().header("Cookie", "sid=2"),
+        anonymous,
+    ] {
         let response = proxy.send(&other);
-        assert!(response.expect(409, "caller-changed", "not-executed").text().contains("key.uniqueness"));
+        assert!(
+            response
+                .expect(409, "caller-changed", "not-executed")
+                .text()
+                .contains("key.uniqueness")
+        );
     }
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 1);
@@ -133,9 +177,14 @@ fn global_key_belongs_to_its_first_credential() {
 #[test]
 fn global_keys_keep_limits_per_caller() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults(GLOBAL).set("limits", "new_keys_per_caller = 1").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(GLOBAL)
+        .set("limits", "new_keys_per_caller = 1")
+        .start();
     for name in ["a", "b", "c", "d", "e", "f"] {
-        proxy.send(&Req::pay(name).auth(name)).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(name).auth(name))
+            .expect(201, "", "executed");
     }
 }
 
@@ -143,24 +192,42 @@ fn global_keys_keep_limits_per_caller() {
 fn negotiate_callers_share_their_keys() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    let send =
-        |key: &str, credential: &str| proxy.send(&Req::post("/pay").key(key).header("Authorization", credential));
+    let send = |key: &str, credential: &str| {
+        proxy.send(
+            &Req::post("/pay")
+                .key(key)
+                .header("Authorization", credential),
+        )
+    };
     send("k1", "Negotiate YIIA").expect(201, "", "executed");
     for credential in ["Negotiate YIIB", "negotiate  YIIC==", "Kerberos YIID"] {
         send("k1", credential).expect(409, "caller-changed", "not-executed");
     }
     send("k1", "Negotiate YIIA").expect(201, "", "replayed");
     send("k2", "Negotiate YIIB").expect(201, "", "executed");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2"), proxy.log_count("NTLM")), (1, 1, 0));
+    assert_eq!(
+        (
+            upstream.executions("k1"),
+            upstream.executions("k2"),
+            proxy.log_count("NTLM")
+        ),
+        (1, 1, 0)
+    );
 }
 
 #[test]
 fn first_ntlm_request_is_logged() {
     let upstream = Upstream::payments();
-    for (request, scheme) in [(Req::new("GET", "/"), "ntlm"), (Req::post("/pay").key("k1"), "Negotiate")] {
+    for (request, scheme) in [
+        (Req::new("GET", "/"), "ntlm"),
+        (Req::post("/pay").key("k1"), "Negotiate"),
+    ] {
         let mut proxy = Proxy::builder(&upstream).start();
         let request = request.header("Authorization", &format!("{scheme} TlRMTVNTUAABAAAA"));
-        assert_eq!([proxy.send(&request).status, proxy.send(&request).status], [201; 2]);
+        assert_eq!(
+            [proxy.send(&request).status, proxy.send(&request).status],
+            [201; 2]
+        );
         proxy.wait_log_text("NTLM, which cannot work through oncegate");
         proxy.sigterm();
         proxy.wait_exit(DEADLINE);

@@ -1,4 +1,5 @@
-//! A Digest client sends its first request without credentials, and needs the upstream's 401 in response.
+//! A Digest client sends its first request without credentials, and needs the upstream's 401 in
+//! response.
 
 use crate::support::{
     client::Req,
@@ -11,7 +12,11 @@ const CHALLENGE: &str = r#"Basic realm="api", Digest realm="api", nonce="fresh""
 /// Starts an upstream that requires Digest authentication.
 fn digest_upstream() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
-        if exchange.request.header("authorization").is_some_and(|value| value.contains("fresh")) {
+        if exchange
+            .request
+            .header("authorization")
+            .is_some_and(|value| value.contains("fresh"))
+        {
             exchange.pay();
         } else {
             exchange.respond(401, &[("WWW-Authenticate", CHALLENGE)], b"log in");
@@ -24,22 +29,34 @@ fn anonymous() -> Req {
 }
 
 fn assert_handshake(proxy: &Proxy, first: &Req) {
-    let answer = |nonce: &str| anonymous().header("Authorization", &format!("Digest username=a, nonce={nonce}"));
+    let answer = |nonce: &str| {
+        anonymous().header(
+            "Authorization",
+            &format!("Digest username=a, nonce={nonce}"),
+        )
+    };
     let assert_challenged = |request: &Req| {
         let response = proxy.send(request);
-        assert_eq!((response.status, response.header("www-authenticate")), (401, Some(CHALLENGE)));
+        assert_eq!(
+            (response.status, response.header("www-authenticate")),
+            (401, Some(CHALLENGE))
+        );
     };
     assert_challenged(first);
     assert_challenged(&answer("stale"));
     proxy.send(&answer("fresh1")).expect(201, "", "executed");
     assert_challenged(first);
-    proxy.send(&answer("fresh2")).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&answer("fresh2"))
+        .expect(409, "caller-changed", "not-executed");
 }
 
 #[test]
 fn shared_anonymous_caller_obtains_the_challenge() {
     let upstream = digest_upstream();
-    let proxy = Proxy::builder(&upstream).defaults("anonymous = \"share\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("anonymous = \"share\"")
+        .start();
     assert_handshake(&proxy, &anonymous());
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -49,8 +66,13 @@ fn rejected_anonymous_request_causes_no_upstream_request() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     // curl starts Digest authentication with a `Content-Type` and an empty body.
-    for request in [anonymous(), Req::post("/orders/7/capture").key("k1").body("")] {
-        proxy.send(&request).expect(400, "caller-unknown", "not-executed");
+    for request in [
+        anonymous(),
+        Req::post("/orders/7/capture").key("k1").body(""),
+    ] {
+        proxy
+            .send(&request)
+            .expect(400, "caller-unknown", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }

@@ -1,4 +1,5 @@
-//! A stranger who forges Alice's JWT subject can block her predictable key. Each documented remedy prevents that.
+//! A stranger who forges Alice's JWT subject can block her predictable key. Each documented remedy
+//! prevents that.
 
 use crate::support::{
     client::{Req, Response},
@@ -9,8 +10,12 @@ use crate::support::{
 
 const GUESSED_KEY: &str = "order-1001";
 
-/// Sends the forgery, then Alice's payment with `key` twice. Returns the three responses and the number of executions.
-fn attack(configure: impl FnOnce(ProxyBuilder) -> ProxyBuilder, key: &str) -> ([Response; 3], usize) {
+/// Sends the forgery, then Alice's payment with `key` twice. Returns the three responses and the
+/// number of executions.
+fn attack(
+    configure: impl FnOnce(ProxyBuilder) -> ProxyBuilder,
+    key: &str,
+) -> ([Response; 3], usize) {
     let signer = Signer::es256("k1");
     let token = signer.token(&claims("alice"));
     let authorization = format!("Bearer {token}");
@@ -32,11 +37,17 @@ fn attack(configure: impl FnOnce(ProxyBuilder) -> ProxyBuilder, key: &str) -> ([
     let forged = unsigned(r#"{"alg":"none"}"#, &claims("alice").to_string()) + ".";
     let forgery = Req::post("/pay").auth(&forged).key(GUESSED_KEY).body("{");
     let payment = Req::post("/pay").auth(&token).key(key).body("{}");
-    ([&forgery, &payment, &payment].map(|request| proxy.send(request)), upstream.executions_total())
+    (
+        [&forgery, &payment, &payment].map(|request| proxy.send(request)),
+        upstream.executions_total(),
+    )
 }
 
 #[track_caller]
-fn expect_paid(([forgery, payment, retry], executions): ([Response; 3], usize), forgery_status: u16) {
+fn expect_paid(
+    ([forgery, payment, retry], executions): ([Response; 3], usize),
+    forgery_status: u16,
+) {
     payment.expect(201, "", "executed");
     retry.expect(201, "", "replayed");
     assert_eq!((forgery.status, executions), (forgery_status, 1));
@@ -52,17 +63,34 @@ fn default_scope_lets_a_forgery_block_a_predictable_key() {
 
 #[test]
 fn random_key_is_not_blocked() {
-    expect_paid(attack(|builder| builder, "8e03978e-40d5-43e8-bc93-6894a57f9324"), 400);
+    expect_paid(
+        attack(|builder| builder, "8e03978e-40d5-43e8-bc93-6894a57f9324"),
+        400,
+    );
 }
 
 #[test]
 fn verified_jwt_refuses_the_forgery() {
-    let verify = |builder: ProxyBuilder| builder.defaults("scope = ['jwt:sub']").set("jwt", "jwks = 'file:jwks.json'");
+    let verify = |builder: ProxyBuilder| {
+        builder
+            .defaults("scope = ['jwt:sub']")
+            .set("jwt", "jwks = 'file:jwks.json'")
+    };
     expect_paid(attack(verify, GUESSED_KEY), 401);
 }
 
 #[test]
 fn forward_auth_refuses_the_forgery() {
     let lookup = "forward_auth = { request = 'GET /me', identity = 'header:X-User' }";
-    expect_paid(attack(|builder| builder.defaults("scope = ['forward-auth']").defaults(lookup), GUESSED_KEY), 401);
+    expect_paid(
+        attack(
+            |builder| {
+                builder
+                    .defaults("scope = ['forward-auth']")
+                    .defaults(lookup)
+            },
+            GUESSED_KEY,
+        ),
+        401,
+    );
 }

@@ -25,9 +25,15 @@ pub(super) fn api() -> Script {
             return exchange.pay();
         }
         let headers = &exchange.request.head.headers;
-        let user = ["alice", "bob"].iter().position(|user| headers.iter().any(|(_, value)| value.contains(*user)));
+        let user = ["alice", "bob"]
+            .iter()
+            .position(|user| headers.iter().any(|(_, value)| value.contains(*user)));
         match user.map(|id| id.to_string()) {
-            Some(id) => exchange.respond(200, &[("X-User", id.as_str())], format!(r#"{{"id":{id}}}"#).as_bytes()),
+            Some(id) => exchange.respond(
+                200,
+                &[("X-User", id.as_str())],
+                format!(r#"{{"id":{id}}}"#).as_bytes(),
+            ),
             None => exchange.respond(401, &[("WWW-Authenticate", "Token")], b"log in"),
         }
     })
@@ -38,15 +44,26 @@ fn respond(status: u16, body: &'static str) -> Script {
 }
 
 fn lookups(upstream: &Upstream) -> usize {
-    upstream.requests().iter().filter(|request| request.target == "/me").count()
+    upstream
+        .requests()
+        .iter()
+        .filter(|request| request.target == "/me")
+        .count()
 }
 
 #[test]
 fn new_credential_of_the_same_user_gets_the_replay() {
     for identity in [JSON_ID, "identity = \"header:X-User\""] {
         let upstream = Upstream::start(api());
-        let proxy = proxy_builder(&upstream, &format!("{identity}, headers = [\"X-Pass\"]")).start();
-        for name in ["Authorization", "Cookie", "Private-Token", "X-API-Key", "X-Pass"] {
+        let proxy =
+            proxy_builder(&upstream, &format!("{identity}, headers = [\"X-Pass\"]")).start();
+        for name in [
+            "Authorization",
+            "Cookie",
+            "Private-Token",
+            "X-API-Key",
+            "X-Pass",
+        ] {
             let send = |value: &str| proxy.send(&Req::post("/pay").key(name).header(name, value));
             send("s=alice1").expect(201, "", "executed");
             send("s=alice2").expect(201, "", "replayed");
@@ -63,8 +80,12 @@ fn tenant_and_second_credential_are_compared() {
     assert_compared(&proxy, &Req::pay("k1").auth("alice"), "Stripe-Account");
     assert_compared(&proxy, &Req::pay("k2").auth("alice"), "Private-Token");
     assert_compared(&proxy, &Req::pay("k3").auth("alice"), "X-Forwarded-Host");
-    let repeated = Req::pay("k4").auth("alice").header("Authorization", "Bearer bob");
-    proxy.send(&repeated).expect(400, "request-invalid", "not-executed");
+    let repeated = Req::pay("k4")
+        .auth("alice")
+        .header("Authorization", "Bearer bob");
+    proxy
+        .send(&repeated)
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 3);
 }
 
@@ -73,11 +94,18 @@ fn cache_is_used_only_for_an_identical_lookup() {
     let upstream = Upstream::start(api());
     let proxy = proxy_builder(&upstream, &format!("{JSON_ID}, cache_ttl = \"5m\"")).start();
     let base = || Req::post("/pay").auth("alice");
-    let requests =
-        [base(), base().auth("alice2"), base().header("Cookie", "a=b"), base().header("X-Org", "o"), base().host("b")];
+    let requests = [
+        base(),
+        base().auth("alice2"),
+        base().header("Cookie", "a=b"),
+        base().header("X-Org", "o"),
+        base().host("b"),
+    ];
     for (index, request) in requests.iter().enumerate() {
         for key in [format!("a{index}"), format!("b{index}")] {
-            proxy.send(&request.clone().key(&key).header("X-Request-Id", &key)).expect(201, "", "executed");
+            proxy
+                .send(&request.clone().key(&key).header("X-Request-Id", &key))
+                .expect(201, "", "executed");
             assert_eq!(lookups(&upstream), index + 1);
         }
     }
@@ -102,21 +130,42 @@ fn refusals_and_failures_do_not_claim_the_key() {
     for refused in [Req::pay("k1"), Req::post("/pay").key("k1")] {
         let response = client.expect_usable(&refused);
         response.expect(401, "", "not-executed");
-        assert_eq!((response.header("www-authenticate"), response.text().as_str()), (Some("Token"), "log in"));
+        assert_eq!(
+            (
+                response.header("www-authenticate"),
+                response.text().as_str()
+            ),
+            (Some("Token"), "log in")
+        );
     }
     upstream.set_script(respond(403, "no"));
     proxy.send(&request).expect(403, "", "not-executed");
 
-    let bodies = ["", "<html>", "{}", r#"{"id":null}"#, r#"{"id":""}"#, r#"{"id":false}"#, r#"{"id":1,"id":2}"#];
+    let bodies = [
+        "",
+        "<html>",
+        "{}",
+        r#"{"id":null}"#,
+        r#"{"id":""}"#,
+        r#"{"id":false}"#,
+        r#"{"id":1,"id":2}"#,
+    ];
     let mut scripts = bodies.map(|body| respond(200, body)).to_vec();
     scripts.extend([302, 404, 429, 500].map(|status| respond(status, r#"{"id":1}"#)));
     scripts.push(Script::on_request(|exchange| exchange.close()));
     for script in scripts {
         upstream.set_script(script);
-        assert!(proxy.send(&request).expect(503, "identity-unavailable", "not-executed").has_header("retry-after"));
+        assert!(
+            proxy
+                .send(&request)
+                .expect(503, "identity-unavailable", "not-executed")
+                .has_header("retry-after")
+        );
     }
     upstream.set_script(respond(200, r#"{"id":"guest"}"#));
-    proxy.send(&Req::post("/pay").key("k1")).expect(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&Req::post("/pay").key("k1"))
+        .expect(400, "caller-unknown", "not-executed");
     assert_eq!(lookups(&upstream), upstream.requests().len());
 
     upstream.set_script(api());
@@ -127,8 +176,12 @@ fn refusals_and_failures_do_not_claim_the_key() {
 #[test]
 fn slow_lookup_times_out() {
     let (upstream, _latch) = Upstream::with_latch();
-    let proxy = proxy_builder(&upstream, JSON_ID).set("upstream", "response_timeout = \"100ms\"").start();
-    proxy.send(&Req::pay("k1")).expect(503, "identity-unavailable", "not-executed");
+    let proxy = proxy_builder(&upstream, JSON_ID)
+        .set("upstream", "response_timeout = \"100ms\"")
+        .start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "identity-unavailable", "not-executed");
 }
 
 #[test]
@@ -136,8 +189,14 @@ fn shadow_mode_recognizes_a_refreshed_token() {
     let upstream = Upstream::start(api());
     let proxy = proxy_builder(&upstream, JSON_ID).route(PAY).start();
     send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
-    assert_eq!(send_and_count(&proxy, &Req::pay("k1").auth("alice2")).1["would_replay"], 1);
-    assert_eq!(send_and_count(&proxy, &Req::pay("k1")).1["would_reject"]["caller-unknown"], 1);
+    assert_eq!(
+        send_and_count(&proxy, &Req::pay("k1").auth("alice2")).1["would_replay"],
+        1
+    );
+    assert_eq!(
+        send_and_count(&proxy, &Req::pay("k1")).1["would_reject"]["caller-unknown"],
+        1
+    );
     assert_eq!(upstream.executions("k1"), 3);
 }
 
@@ -145,36 +204,84 @@ fn shadow_mode_recognizes_a_refreshed_token() {
 fn commands_take_the_identity_as_an_argument() {
     let upstream = Upstream::start(api());
     let proxy = proxy_builder(&upstream, JSON_ID).start();
-    proxy.send(&Req::pay("k1").auth("bob")).expect(201, "", "executed");
-    let record_id = upstream.last_request().header("idempotency-record-id").unwrap().to_owned();
+    proxy
+        .send(&Req::pay("k1").auth("bob"))
+        .expect(201, "", "executed");
+    let record_id = upstream
+        .last_request()
+        .header("idempotency-record-id")
+        .unwrap()
+        .to_owned();
     assert!(show_record(&proxy, &[]).stderr.contains("--identity"));
-    assert!(show_record(&proxy, &["--identity", "1"]).stdout.contains(&record_id));
+    assert!(
+        show_record(&proxy, &["--identity", "1"])
+            .stdout
+            .contains(&record_id)
+    );
 
     let file = proxy.config.file();
     let file = file.to_str().unwrap();
-    let mut args = vec!["explain", "-c", file, "POST", "/pay", "-H", "Idempotency-Key: k1", "-H", "X-Org: o"];
+    let mut args = vec![
+        "explain",
+        "-c",
+        file,
+        "POST",
+        "/pay",
+        "-H",
+        "Idempotency-Key: k1",
+        "-H",
+        "X-Org: o",
+    ];
     assert!(run_cli(&args).stdout.contains("--identity"));
     args.extend(["--identity", "1"]);
     let report = run_cli(&args).stdout;
-    assert!(report.contains(&record_id) && report.contains("differs in x-org"), "{report}");
+    assert!(
+        report.contains(&record_id) && report.contains("differs in x-org"),
+        "{report}"
+    );
 }
 
 #[test]
 fn conflicting_settings_are_reported() {
     let upstream = Upstream::payments();
     for (lines, message) in [
-        ("forward_auth = { request = \"\" }", "requires `forward_auth.request`"),
+        (
+            "forward_auth = { request = \"\" }",
+            "requires `forward_auth.request`",
+        ),
         ("forward_auth = { request = \"HEAD /me\" }", "has no body"),
-        ("forward_auth = { identity = \"query:id\" }", "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`"),
-        ("forward_auth = { headers = [\"Content-Length\"] }", "headers = [\"Content-Length\"]"),
-        ("scope = []\nforward_auth = { request = \"GET /a\" }", "`forward_auth` has no effect"),
-        ("scope = [\"forward-auth\", \"header:Authorization\"]", "cannot be combined with `forward-auth`"),
-        ("caller_headers = { include = [\"A\"], exclude = [\"a\"] }", "is in both"),
-        ("caller_headers = { exclude = [\"X-*\"] }", "wildcards are not supported"),
+        (
+            "forward_auth = { identity = \"query:id\" }",
+            "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`",
+        ),
+        (
+            "forward_auth = { headers = [\"Content-Length\"] }",
+            "headers = [\"Content-Length\"]",
+        ),
+        (
+            "scope = []\nforward_auth = { request = \"GET /a\" }",
+            "`forward_auth` has no effect",
+        ),
+        (
+            "scope = [\"forward-auth\", \"header:Authorization\"]",
+            "cannot be combined with `forward-auth`",
+        ),
+        (
+            "caller_headers = { include = [\"A\"], exclude = [\"a\"] }",
+            "is in both",
+        ),
+        (
+            "caller_headers = { exclude = [\"X-*\"] }",
+            "wildcards are not supported",
+        ),
     ] {
-        let builder = proxy_builder(&upstream, JSON_ID).route(&format!("name = \"a\"\npath = \"/a\"\n{lines}"));
+        let builder = proxy_builder(&upstream, JSON_ID)
+            .route(&format!("name = \"a\"\npath = \"/a\"\n{lines}"));
         builder.write();
         let output = run_cli(&["check", "--config", builder.file().to_str().unwrap()]);
-        assert!(format!("{}{}", output.stdout, output.stderr).contains(message), "{output:?}");
+        assert!(
+            format!("{}{}", output.stdout, output.stderr).contains(message),
+            "{output:?}"
+        );
     }
 }

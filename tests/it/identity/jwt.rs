@@ -1,4 +1,5 @@
-//! `scope = ["jwt:CLAIM"]`: identifying callers by verified JWT claims, and rejecting invalid tokens.
+//! `scope = ["jwt:CLAIM"]`: identifying callers by verified JWT claims, and rejecting invalid
+//! tokens.
 
 use serde_json::{Value, json};
 
@@ -27,7 +28,13 @@ fn write_keys(builder: &ProxyBuilder, keys: &str) {
 
 fn assert_unauthorized(response: &Response) {
     response.expect(401, "caller-unknown", "not-executed");
-    assert!(response.header("www-authenticate").unwrap().starts_with("Bearer realm=\"oncegate\""), "{response:?}");
+    assert!(
+        response
+            .header("www-authenticate")
+            .unwrap()
+            .starts_with("Bearer realm=\"oncegate\""),
+        "{response:?}"
+    );
 }
 
 #[test]
@@ -40,12 +47,30 @@ fn refreshed_token_gets_the_replay() {
     let second = proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
     second.expect(201, "", "replayed");
     assert_eq!(first.body, second.body);
-    proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))).body("{}")).expect(422, "key-reused", "mismatch");
-    proxy.send(&Req::pay("k1").auth(&signer.token(&claims("bob")))).expect(201, "", "executed");
+    proxy
+        .send(
+            &Req::pay("k1")
+                .auth(&signer.token(&claims("alice")))
+                .body("{}"),
+        )
+        .expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("k1").auth(&signer.token(&claims("bob"))))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2);
     // The token is forwarded to the upstream.
-    assert!(upstream.last_request().header("authorization").unwrap().starts_with("Bearer eyJ"));
-    assert_eq!(proxy.log_count("jwt:sub"), 0, "verified tokens should not trigger the default-scope warning");
+    assert!(
+        upstream
+            .last_request()
+            .header("authorization")
+            .unwrap()
+            .starts_with("Bearer eyJ")
+    );
+    assert_eq!(
+        proxy.log_count("jwt:sub"),
+        0,
+        "verified tokens should not trigger the default-scope warning"
+    );
 }
 
 #[test]
@@ -53,8 +78,12 @@ fn refreshed_token_is_caller_changed_under_default_scope() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice")))).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice")))).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
+        .expect(409, "caller-changed", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -70,12 +99,18 @@ fn all_supported_algorithms_verify() {
     let upstream = Upstream::payments();
     let proxy = proxy_builder(&upstream, &jwks(&signers.each_ref())).start();
     for (signer, key) in signers.iter().zip(["k1", "k2", "k3", "k4", "k5"]) {
-        proxy.send(&Req::pay(key).auth(&signer.token(&claims("alice")))).expect(201, "", "executed");
-        proxy.send(&Req::pay(key).auth(&signer.token(&claims("alice")))).expect(201, "", "replayed");
+        proxy
+            .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
+            .expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(key).auth(&signer.token(&claims("alice"))))
+            .expect(201, "", "replayed");
     }
     // Without a `kid`, the key is selected by type.
     let without_kid = Signer::rsa("", "PS256");
-    proxy.send(&Req::pay("k1").auth(&without_kid.token(&claims("alice")))).expect(201, "", "replayed");
+    proxy
+        .send(&Req::pay("k1").auth(&without_kid.token(&claims("alice"))))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 5);
 }
 
@@ -88,66 +123,195 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
     let attacker = Signer::es256("k");
     let unknown_kid = Signer::es256("unheard-of");
     let without_kid = Signer::es256("");
-    let none = |alg: &str| unsigned(&json!({"alg": alg, "kid": "k"}).to_string(), &good.to_string());
+    let none = |alg: &str| {
+        unsigned(
+            &json!({"alg": alg, "kid": "k"}).to_string(),
+            &good.to_string(),
+        )
+    };
     let public = trusted.jwk()["x"].as_str().unwrap().to_owned();
     let modulus = rsa.jwk()["n"].as_str().unwrap().to_owned();
     let header_with = |extra: Value| {
         let mut header = json!({"alg": "ES256", "kid": "k"});
-        header.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
+        header
+            .as_object_mut()
+            .unwrap()
+            .extend(extra.as_object().unwrap().clone());
         header
     };
-    let other_alg = |signer: &Signer, alg: &str, kid: &str| signer.sign(&json!({"alg": alg, "kid": kid}), &good);
+    let other_alg = |signer: &Signer, alg: &str, kid: &str| {
+        signer.sign(&json!({"alg": alg, "kid": kid}), &good)
+    };
     let bob = unsigned("", &claims("bob").to_string());
     vec![
         ("alg none", format!("{}.", none("none"))),
-        ("alg None with a signature", format!("{}.{signature}", none("None"))),
+        (
+            "alg None with a signature",
+            format!("{}.{signature}", none("None")),
+        ),
         ("alg is missing", trusted.sign(&json!({"kid": "k"}), &good)),
-        ("alg is not a string", trusted.sign(&json!({"alg": 1, "kid": "k"}), &good)),
-        ("HS256 with a public key", hs256(&json!({"alg": "HS256", "kid": "k"}), &good, public.as_bytes())),
-        ("HS256 with the RSA key", hs256(&json!({"alg": "HS256", "kid": "rsa"}), &good, modulus.as_bytes())),
-        ("HS256 with a secret of the key set", hs256(&json!({"alg": "HS256", "kid": "oct"}), &good, b"secret")),
-        ("ES256 over a secret of the key set", hs256(&json!({"alg": "ES256", "kid": "oct"}), &good, b"secret")),
+        (
+            "alg is not a string",
+            trusted.sign(&json!({"alg": 1, "kid": "k"}), &good),
+        ),
+        (
+            "HS256 with a public key",
+            hs256(
+                &json!({"alg": "HS256", "kid": "k"}),
+                &good,
+                public.as_bytes(),
+            ),
+        ),
+        (
+            "HS256 with the RSA key",
+            hs256(
+                &json!({"alg": "HS256", "kid": "rsa"}),
+                &good,
+                modulus.as_bytes(),
+            ),
+        ),
+        (
+            "HS256 with a secret of the key set",
+            hs256(&json!({"alg": "HS256", "kid": "oct"}), &good, b"secret"),
+        ),
+        (
+            "ES256 over a secret of the key set",
+            hs256(&json!({"alg": "ES256", "kid": "oct"}), &good, b"secret"),
+        ),
         ("an untrusted key with a known kid", attacker.token(&good)),
-        ("an untrusted key with an unknown kid", unknown_kid.token(&good)),
+        (
+            "an untrusted key with an unknown kid",
+            unknown_kid.token(&good),
+        ),
         ("an untrusted key without a kid", without_kid.token(&good)),
-        ("kid is not a string", trusted.sign(&json!({"alg": "ES256", "kid": 1}), &good)),
-        ("the kid of a key of another curve", other_alg(trusted, "ES256", "p384")),
-        ("wrong curve for the algorithm", other_alg(p384, "ES256", "p384")),
-        ("the kid of a key of another kind", other_alg(trusted, "ES256", "rsa")),
-        ("an RSA key for an ECDSA algorithm", other_alg(rsa, "ES256", "rsa")),
-        ("PKCS1 signature with a PSS header", other_alg(rsa, "PS256", "rsa")),
+        (
+            "kid is not a string",
+            trusted.sign(&json!({"alg": "ES256", "kid": 1}), &good),
+        ),
+        (
+            "the kid of a key of another curve",
+            other_alg(trusted, "ES256", "p384"),
+        ),
+        (
+            "wrong curve for the algorithm",
+            other_alg(p384, "ES256", "p384"),
+        ),
+        (
+            "the kid of a key of another kind",
+            other_alg(trusted, "ES256", "rsa"),
+        ),
+        (
+            "an RSA key for an ECDSA algorithm",
+            other_alg(rsa, "ES256", "rsa"),
+        ),
+        (
+            "PKCS1 signature with a PSS header",
+            other_alg(rsa, "PS256", "rsa"),
+        ),
         ("SHA-512", other_alg(rsa, "RS512", "rsa")),
-        ("a key that is for encryption", other_alg(trusted, "ES256", "enc")),
-        ("a key that is not for verification", other_alg(trusted, "ES256", "ops")),
-        ("a key that is for another algorithm", other_alg(trusted, "ES256", "alg")),
-        ("embedded jwk", attacker.sign(&header_with(json!({"jwk": attacker.jwk()})), &good)),
-        ("jku header", attacker.sign(&header_with(json!({"jku": "http://127.0.0.1:1/"})), &good)),
-        ("crit", trusted.sign(&header_with(json!({"crit": ["exp"]})), &good)),
-        ("crit that is empty", trusted.sign(&header_with(json!({"crit": []})), &good)),
+        (
+            "a key that is for encryption",
+            other_alg(trusted, "ES256", "enc"),
+        ),
+        (
+            "a key that is not for verification",
+            other_alg(trusted, "ES256", "ops"),
+        ),
+        (
+            "a key that is for another algorithm",
+            other_alg(trusted, "ES256", "alg"),
+        ),
+        (
+            "embedded jwk",
+            attacker.sign(&header_with(json!({"jwk": attacker.jwk()})), &good),
+        ),
+        (
+            "jku header",
+            attacker.sign(&header_with(json!({"jku": "http://127.0.0.1:1/"})), &good),
+        ),
+        (
+            "crit",
+            trusted.sign(&header_with(json!({"crit": ["exp"]})), &good),
+        ),
+        (
+            "crit that is empty",
+            trusted.sign(&header_with(json!({"crit": []})), &good),
+        ),
         (
             "a header with a member twice",
-            trusted.sign_text(r#"{"alg":"none","alg":"ES256","kid":"k"}"#, &good.to_string()),
+            trusted.sign_text(
+                r#"{"alg":"none","alg":"ES256","kid":"k"}"#,
+                &good.to_string(),
+            ),
         ),
         (
             "a claim twice",
-            trusted.sign_text(r#"{"alg":"ES256","kid":"k"}"#, &good.to_string().replace("{", r#"{"sub":"bob","#)),
+            trusted.sign_text(
+                r#"{"alg":"ES256","kid":"k"}"#,
+                &good.to_string().replace("{", r#"{"sub":"bob","#),
+            ),
         ),
-        ("expired", trusted.token(&claims_with("alice", "exp", json!(now() - 31)))),
-        ("exp is missing", trusted.token(&claims_with("alice", "exp", Value::Null))),
-        ("exp is not a number", trusted.token(&claims_with("alice", "exp", json!("9999999999")))),
-        ("nbf is in the future", trusted.token(&claims_with("alice", "nbf", json!(now() + 60)))),
-        ("nbf is not a number", trusted.token(&claims_with("alice", "nbf", json!("0")))),
-        ("another issuer", trusted.token(&claims_with("alice", "iss", json!("https://idp.test")))),
-        ("no issuer", trusted.token(&claims_with("alice", "iss", Value::Null))),
-        ("a list of issuers", trusted.token(&claims_with("alice", "iss", json!([ISSUER])))),
-        ("another audience", trusted.token(&claims_with("alice", "aud", json!(["refunds", "PAYMENTS"])))),
-        ("no audience", trusted.token(&claims_with("alice", "aud", Value::Null))),
-        ("no subject", trusted.token(&claims_with("alice", "sub", Value::Null))),
-        ("an empty subject", trusted.token(&claims_with("alice", "sub", json!("")))),
-        ("a subject that is a list", trusted.token(&claims_with("alice", "sub", json!(["alice"])))),
-        ("a subject with a fraction", trusted.token(&claims_with("alice", "sub", json!(1.5)))),
+        (
+            "expired",
+            trusted.token(&claims_with("alice", "exp", json!(now() - 31))),
+        ),
+        (
+            "exp is missing",
+            trusted.token(&claims_with("alice", "exp", Value::Null)),
+        ),
+        (
+            "exp is not a number",
+            trusted.token(&claims_with("alice", "exp", json!("9999999999"))),
+        ),
+        (
+            "nbf is in the future",
+            trusted.token(&claims_with("alice", "nbf", json!(now() + 60))),
+        ),
+        (
+            "nbf is not a number",
+            trusted.token(&claims_with("alice", "nbf", json!("0"))),
+        ),
+        (
+            "another issuer",
+            trusted.token(&claims_with("alice", "iss", json!("https://idp.test"))),
+        ),
+        (
+            "no issuer",
+            trusted.token(&claims_with("alice", "iss", Value::Null)),
+        ),
+        (
+            "a list of issuers",
+            trusted.token(&claims_with("alice", "iss", json!([ISSUER]))),
+        ),
+        (
+            "another audience",
+            trusted.token(&claims_with("alice", "aud", json!(["refunds", "PAYMENTS"]))),
+        ),
+        (
+            "no audience",
+            trusted.token(&claims_with("alice", "aud", Value::Null)),
+        ),
+        (
+            "no subject",
+            trusted.token(&claims_with("alice", "sub", Value::Null)),
+        ),
+        (
+            "an empty subject",
+            trusted.token(&claims_with("alice", "sub", json!(""))),
+        ),
+        (
+            "a subject that is a list",
+            trusted.token(&claims_with("alice", "sub", json!(["alice"]))),
+        ),
+        (
+            "a subject with a fraction",
+            trusted.token(&claims_with("alice", "sub", json!(1.5))),
+        ),
         ("tampered payload", format!("{header}{bob}.{signature}")),
-        ("another signature", format!("{signed}.{}", signature.chars().rev().collect::<String>())),
+        (
+            "another signature",
+            format!("{signed}.{}", signature.chars().rev().collect::<String>()),
+        ),
         ("no signature", format!("{signed}.")),
         ("two parts", signed.to_owned()),
         ("five parts", format!("{token}.a.b")),
@@ -155,7 +319,10 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
         ("not base64url", format!("{header}.{payload}.+/{signature}")),
         ("a list of tokens", format!("{token}, {token}")),
         ("no JSON", trusted.sign_text("alg", "sub")),
-        ("too long", trusted.token(&claims_with("alice", "x", json!("x".repeat(16 << 10))))),
+        (
+            "too long",
+            trusted.token(&claims_with("alice", "x", json!("x".repeat(16 << 10)))),
+        ),
         ("opaque", "secret".to_owned()),
         ("nothing", String::new()),
     ]
@@ -163,7 +330,11 @@ fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'stati
 
 #[test]
 fn invalid_tokens_are_rejected_without_side_effects() {
-    let (trusted, p384, rsa) = (Signer::es256("k"), Signer::es384("p384"), Signer::rsa("rsa", "RS256"));
+    let (trusted, p384, rsa) = (
+        Signer::es256("k"),
+        Signer::es384("p384"),
+        Signer::rsa("rsa", "RS256"),
+    );
     let jwk_with = |kid: &str, member: &str, value: Value| {
         let mut jwk = trusted.jwk();
         jwk["kid"] = json!(kid);
@@ -178,7 +349,9 @@ fn invalid_tokens_are_rejected_without_side_effects() {
     ]});
     let upstream = Upstream::payments();
     // An invalid token must not fall back to the shared anonymous scope.
-    let proxy = proxy_builder(&upstream, &set.to_string()).defaults("anonymous = \"share\"").start();
+    let proxy = proxy_builder(&upstream, &set.to_string())
+        .defaults("anonymous = \"share\"")
+        .start();
     let invalid_tokens = invalid_tokens(&trusted, &p384, &rsa);
     for (description, token) in &invalid_tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
@@ -189,21 +362,37 @@ fn invalid_tokens_are_rejected_without_side_effects() {
             "{description}: {response:?}"
         );
     }
-    for request in
-        [Req::pay("k1").without("authorization"), Req::post("/pay").key("k1").header("Authorization", "Basic YTpi")]
-    {
+    for request in [
+        Req::pay("k1").without("authorization"),
+        Req::post("/pay")
+            .key("k1")
+            .header("Authorization", "Basic YTpi"),
+    ] {
         let response = proxy.send(&request);
         assert_unauthorized(&response);
-        assert_eq!(response.header("www-authenticate"), Some("Bearer realm=\"oncegate\""));
+        assert_eq!(
+            response.header("www-authenticate"),
+            Some("Bearer realm=\"oncegate\"")
+        );
     }
     let token = trusted.token(&claims("alice"));
-    let twice = Req::pay("k1").auth(&token).header("Authorization", &format!("Bearer {token}"));
-    proxy.send(&twice).expect(400, "request-invalid", "not-executed");
-    let hidden = Req::pay("k1").auth(&token).header("Connection", "authorization");
-    proxy.send(&hidden).expect(400, "request-invalid", "not-executed");
+    let twice = Req::pay("k1")
+        .auth(&token)
+        .header("Authorization", &format!("Bearer {token}"));
+    proxy
+        .send(&twice)
+        .expect(400, "request-invalid", "not-executed");
+    let hidden = Req::pay("k1")
+        .auth(&token)
+        .header("Connection", "authorization");
+    proxy
+        .send(&hidden)
+        .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.requests().len(), 0);
     // The key is still unclaimed, and invalid tokens cannot replay its response afterwards.
-    proxy.send(&Req::pay("k1").auth(&token)).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&token))
+        .expect(201, "", "executed");
     for (description, token) in &invalid_tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
         assert_eq!(
@@ -230,11 +419,17 @@ fn clock_skew_and_audience_lists_are_accepted() {
         ("aud", json!(["refunds", AUDIENCE])),
         ("aud", json!("other")),
     ] {
-        let response = proxy.send(&Req::pay("k1").auth(&signer.token(&claims_with("alice", name, value.clone()))));
+        let response = proxy.send(&Req::pay("k1").auth(&signer.token(&claims_with(
+            "alice",
+            name,
+            value.clone(),
+        ))));
         assert_eq!(response.status, 201, "{name} {value}: {response:?}");
     }
     let lower = format!("bearer  {}", signer.token(&claims("alice")));
-    proxy.send(&Req::post("/pay").key("k2").header("Authorization", &lower)).expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/pay").key("k2").header("Authorization", &lower))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -242,12 +437,18 @@ fn clock_skew_and_audience_lists_are_accepted() {
 fn token_issuer_separates_callers_if_none_is_configured() {
     let upstream = Upstream::payments();
     let signer = Signer::es256("k");
-    let proxy =
-        proxy_builder(&upstream, &jwks(&[&signer])).set("jwt", "issuer = \"\"").set("jwt", "audience = []").start();
+    let proxy = proxy_builder(&upstream, &jwks(&[&signer]))
+        .set("jwt", "issuer = \"\"")
+        .set("jwt", "audience = []")
+        .start();
     for issuer in [json!("x"), json!("y"), Value::Null] {
         let token = || signer.token(&claims_with("alice", "iss", issuer.clone()));
-        proxy.send(&Req::pay("k1").auth(&token())).expect(201, "", "executed");
-        proxy.send(&Req::pay("k1").auth(&token())).expect(201, "", "replayed");
+        proxy
+            .send(&Req::pay("k1").auth(&token()))
+            .expect(201, "", "executed");
+        proxy
+            .send(&Req::pay("k1").auth(&token()))
+            .expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions("k1"), 3);
 }
@@ -286,9 +487,13 @@ fn only_keyed_requests_on_jwt_routes_need_a_token() {
         .defaults("scope = [\"header:Authorization\"]")
         .route("name = \"pay\"\npath = \"/pay\"\nscope = [\"jwt:sub\"]")
         .start();
-    proxy.send(&Req::post("/pay").auth("nonsense")).expect(201, "", "");
+    proxy
+        .send(&Req::post("/pay").auth("nonsense"))
+        .expect(201, "", "");
     assert_eq!(proxy.send(&Req::get("/pay")).status, 201);
-    proxy.send(&Req::post("/other").key("k1").auth("opaque")).expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/other").key("k1").auth("opaque"))
+        .expect(201, "", "executed");
     assert_unauthorized(&proxy.send(&Req::post("/pay").key("k1").auth("opaque")));
 }
 
@@ -298,7 +503,8 @@ fn jwks_file_changes_are_picked_up() {
     let (old, new) = (Signer::es256("old"), Signer::es256("new"));
     let builder = proxy_builder(&upstream, &jwks(&[&old]));
     let proxy = builder.start();
-    let pay_as = |signer: &Signer| proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
+    let pay_as =
+        |signer: &Signer| proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice"))));
     pay_as(&old).expect(201, "", "executed");
     // An unknown `kid` triggers a refresh.
     write_keys(&builder, &jwks(&[&new, &old]));
@@ -331,22 +537,49 @@ fn explain_and_keys_show_accept_jwt_callers() {
         let header_args = ["-H", "Idempotency-Key: k1", "-H", &line];
         let output = run_cli_in(
             builder.dir(),
-            &[&["explain", "--config", file.to_str().unwrap(), "POST", "/pay"], &header_args[..]].concat(),
+            &[
+                &[
+                    "explain",
+                    "--config",
+                    file.to_str().unwrap(),
+                    "POST",
+                    "/pay",
+                ],
+                &header_args[..],
+            ]
+            .concat(),
         );
         assert_eq!(output.code, 0, "{output:?}");
         output.stdout
     };
-    let record_id =
-        |text: &str| text.lines().find_map(|line| line.strip_prefix("record ID ")).unwrap().trim().to_owned();
+    let record_id = |text: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix("record ID "))
+            .unwrap()
+            .trim()
+            .to_owned()
+    };
     let report = explain(&signer.token(&claims("alice")));
-    assert!(report.contains("by jwt:sub") && report.contains("the token is verified"), "{report}");
+    assert!(
+        report.contains("by jwt:sub") && report.contains("the token is verified"),
+        "{report}"
+    );
     assert!(!report.contains("alice"), "{report}");
-    assert_eq!(record_id(&report), record_id(&explain(&signer.token(&claims("alice")))));
+    assert_eq!(
+        record_id(&report),
+        record_id(&explain(&signer.token(&claims("alice"))))
+    );
     let expired = signer.token(&claims_with("alice", "exp", json!(1)));
-    assert!(explain(&expired).contains("401 caller-unknown"), "{}", explain(&expired));
+    assert!(
+        explain(&expired).contains("401 caller-unknown"),
+        "{}",
+        explain(&expired)
+    );
     // `keys show` accepts an expired token, which may be all that an operator has.
     let proxy = builder.start();
-    proxy.send(&Req::pay("k1").auth(&signer.token(&claims("alice")))).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&signer.token(&claims("alice"))))
+        .expect(201, "", "executed");
     let admin = proxy.admin_address();
     let caller = format!("Authorization: Bearer {expired}");
     let token = crate::support::proxy::ADMIN_TOKEN;
@@ -367,47 +600,116 @@ fn explain_and_keys_show_accept_jwt_callers() {
             &caller,
         ],
     );
-    assert!(show.code == 0 && show.stdout.contains("completed"), "{show:?}");
+    assert!(
+        show.code == 0 && show.stdout.contains("completed"),
+        "{show:?}"
+    );
 }
 
 #[test]
 fn check_reports_unusable_jwt_config() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
-    std::fs::write(path("none.json"), r#"{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}"#).unwrap();
+    std::fs::write(
+        path("none.json"),
+        r#"{"keys": [{"kty": "oct", "k": "c2VjcmV0"}]}"#,
+    )
+    .unwrap();
     std::fs::write(path("text.json"), "keys").unwrap();
     std::fs::write(path("good.json"), jwks(&[&Signer::es256("k")])).unwrap();
     let check = |scope: &str, jwt: &str| {
-        let text =
-            format!("[defaults]\nscope = [{scope}]\n[jwt]\n{jwt}\n[upstream]\nurl = \"http://127.0.0.1:9000\"\n");
+        let text = format!(
+            "[defaults]\nscope = [{scope}]\n[jwt]\n{jwt}\n[upstream]\n\
+             url = \"http://127.0.0.1:9000\"\n"
+        );
         std::fs::write(path("a.toml"), text).unwrap();
         run_cli_in(dir.path(), &["check", "a.toml"])
     };
     for (scope, jwt, location, message) in [
         ("\"jwt:sub\"", "", "a.toml:2:10", "jwt.jwks"),
-        ("\"jwt:sub\"", "jwks = \"file:missing.json\"", "a.toml:4:8", "cannot read the file"),
-        ("\"jwt:sub\"", "jwks = \"file:text.json\"", "a.toml:4:8", "JSON Web Key Set"),
-        ("\"jwt:sub\"", "jwks = \"file:none.json\"", "a.toml:4:8", "no usable signing key"),
-        ("\"jwt:sub\"", "jwks = \"/etc/jwks.json\"", "a.toml:4:8", "file:/etc"),
-        ("\"jwt:sub\"", "jwks = \"https://user:pass@idp.test/\"", "a.toml:4:8", "host"),
-        ("\"jwt:exp\"", "jwks = \"file:good.json\"", "a.toml:2:10", "cannot identify a caller"),
-        ("\"jwt:iss\"", "jwks = \"file:good.json\"", "a.toml:2:10", "same for all"),
-        ("\"jwt:sub\", \"header:Authorization\"", "jwks = \"file:good.json\"", "a.toml:2:21", "cannot be combined"),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"file:missing.json\"",
+            "a.toml:4:8",
+            "cannot read the file",
+        ),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"file:text.json\"",
+            "a.toml:4:8",
+            "JSON Web Key Set",
+        ),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"file:none.json\"",
+            "a.toml:4:8",
+            "no usable signing key",
+        ),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"/etc/jwks.json\"",
+            "a.toml:4:8",
+            "file:/etc",
+        ),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"https://user:pass@idp.test/\"",
+            "a.toml:4:8",
+            "host",
+        ),
+        (
+            "\"jwt:exp\"",
+            "jwks = \"file:good.json\"",
+            "a.toml:2:10",
+            "cannot identify a caller",
+        ),
+        (
+            "\"jwt:iss\"",
+            "jwks = \"file:good.json\"",
+            "a.toml:2:10",
+            "same for all",
+        ),
+        (
+            "\"jwt:sub\", \"header:Authorization\"",
+            "jwks = \"file:good.json\"",
+            "a.toml:2:21",
+            "cannot be combined",
+        ),
     ] {
         let output = check(scope, jwt);
         assert_eq!(output.code, 78, "{scope} {jwt}: {output:?}");
-        assert!(output.stderr.contains(location) && output.stderr.contains(message), "{scope} {jwt}: {output:?}");
+        assert!(
+            output.stderr.contains(location) && output.stderr.contains(message),
+            "{scope} {jwt}: {output:?}"
+        );
         assert!(!output.stderr.contains("user:pass"), "{output:?}");
     }
-    let valid = check("\"jwt:sub\"", "jwks = \"file:good.json\"\naudience = [\"payments\"]");
-    assert!(valid.code == 0 && !valid.stderr.contains("warning"), "{valid:?}");
+    let valid = check(
+        "\"jwt:sub\"",
+        "jwks = \"file:good.json\"\naudience = [\"payments\"]",
+    );
+    assert!(
+        valid.code == 0 && !valid.stderr.contains("warning"),
+        "{valid:?}"
+    );
     for (scope, jwt, message) in [
         ("\"jwt:sub\"", "jwks = \"file:good.json\"", "audience"),
-        ("\"jwt:sub\"", "jwks = \"http://idp.test/keys\"\naudience = [\"a\"]", "without TLS"),
-        ("\"header:X-Key\"", "jwks = \"file:good.json\"", "no scope uses"),
+        (
+            "\"jwt:sub\"",
+            "jwks = \"http://idp.test/keys\"\naudience = [\"a\"]",
+            "without TLS",
+        ),
+        (
+            "\"header:X-Key\"",
+            "jwks = \"file:good.json\"",
+            "no scope uses",
+        ),
     ] {
         let output = check(scope, jwt);
-        assert!(output.code == 0 && output.stderr.contains(message), "{scope} {jwt}: {output:?}");
+        assert!(
+            output.code == 0 && output.stderr.contains(message),
+            "{scope} {jwt}: {output:?}"
+        );
     }
 }
 
@@ -417,7 +719,11 @@ fn tenant_and_second_credential_are_compared() {
     let signer = Signer::es256("k");
     let proxy = proxy_builder(&upstream, &jwks(&[&signer])).start();
     for name in ["Stripe-Account", "X-API-Key"] {
-        assert_compared(&proxy, &Req::pay(name).auth(&signer.token(&claims("alice"))), name);
+        assert_compared(
+            &proxy,
+            &Req::pay(name).auth(&signer.token(&claims("alice"))),
+            name,
+        );
     }
     assert_eq!(upstream.executions_total(), 2);
 }

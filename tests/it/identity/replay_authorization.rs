@@ -1,5 +1,5 @@
-//! `replay.authorize`: a replay skips the upstream's access checks, so the proxy first sends an authorization request
-//! with the caller's credentials.
+//! `replay.authorize`: a replay skips the upstream's access checks, so the proxy first sends an
+//! authorization request with the caller's credentials.
 
 use std::sync::{
     Arc,
@@ -20,12 +20,20 @@ fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {
 /// Starts a payments upstream that handles `/me` with `authorize`.
 fn upstream_with_auth(authorize: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Upstream {
     Upstream::start(Script::on_request(move |exchange| {
-        if exchange.request.target.starts_with("/me") { authorize(exchange) } else { exchange.pay() }
+        if exchange.request.target.starts_with("/me") {
+            authorize(exchange)
+        } else {
+            exchange.pay()
+        }
     }))
 }
 
 fn auth_request_count(upstream: &Upstream) -> usize {
-    upstream.requests().iter().filter(|request| request.target == "/me?of=replay").count()
+    upstream
+        .requests()
+        .iter()
+        .filter(|request| request.target == "/me?of=replay")
+        .count()
 }
 
 #[test]
@@ -43,7 +51,11 @@ fn replay_requires_2xx_from_authorization_endpoint() {
     });
     let proxy = proxy_builder(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    assert_eq!(auth_request_count(&upstream), 0, "the first request needs no separate authorization");
+    assert_eq!(
+        auth_request_count(&upstream),
+        0,
+        "the first request needs no separate authorization"
+    );
     for granted in [200, 204, 299] {
         status.store(granted, SeqCst);
         let replay = proxy.send(&Req::pay("k1"));
@@ -54,17 +66,29 @@ fn replay_requires_2xx_from_authorization_endpoint() {
         status.store(denied, SeqCst);
         let response = proxy.send(&Req::pay("k1"));
         assert_eq!(
-            (response.status, response.idempotency_status(), response.text().as_str()),
+            (
+                response.status,
+                response.idempotency_status(),
+                response.text().as_str()
+            ),
             (denied, "not-executed", "who are you?")
         );
         assert_eq!(response.headers("idempotency-status"), ["not-executed"]);
         assert_eq!(response.header("idempotent-replayed"), None);
-        assert_eq!(response.header("www-authenticate"), Some("Bearer realm=\"api\""));
+        assert_eq!(
+            response.header("www-authenticate"),
+            Some("Bearer realm=\"api\"")
+        );
     }
     assert_eq!(auth_request_count(&upstream), 9);
     // A mismatch replays nothing, so it needs no authorization.
-    proxy.send(&Req::pay("k1").body("{}")).expect(422, "key-reused", "mismatch");
-    assert_eq!((auth_request_count(&upstream), upstream.executions("k1")), (9, 1));
+    proxy
+        .send(&Req::pay("k1").body("{}"))
+        .expect(422, "key-reused", "mismatch");
+    assert_eq!(
+        (auth_request_count(&upstream), upstream.executions("k1")),
+        (9, 1)
+    );
 }
 
 #[test]
@@ -85,13 +109,28 @@ fn authorization_request_carries_credentials_but_no_key_or_body() {
     proxy.send(&request).expect(201, "", "executed");
     proxy.send(&request).expect(201, "", "replayed");
     let auth_request = upstream.last_request();
-    assert_eq!((auth_request.method.as_str(), auth_request.target.as_str()), ("GET", "/me?of=replay"));
+    assert_eq!(
+        (auth_request.method.as_str(), auth_request.target.as_str()),
+        ("GET", "/me?of=replay")
+    );
     assert_eq!(auth_request.headers("authorization"), ["Bearer token"]);
     assert_eq!(auth_request.headers("cookie"), ["sid=1; theme=dark"]);
     assert_eq!(auth_request.headers("x-session"), ["s"]);
     assert_eq!(auth_request.headers("host"), ["api.test"]);
-    assert!(auth_request.header("x-forwarded-for").unwrap().starts_with("9.9.9.9"));
-    for name in ["idempotency-key", "x-other", "content-type", "content-length", "x-http-method-override", "expect"] {
+    assert!(
+        auth_request
+            .header("x-forwarded-for")
+            .unwrap()
+            .starts_with("9.9.9.9")
+    );
+    for name in [
+        "idempotency-key",
+        "x-other",
+        "content-type",
+        "content-length",
+        "x-http-method-override",
+        "expect",
+    ] {
         assert_eq!(auth_request.header(name), None, "{name}");
     }
     assert!(auth_request.body.bytes.is_empty());
@@ -109,15 +148,27 @@ fn waiting_duplicate_is_authorized_too() {
             exchange.respond(403, &[], b"no");
         }
     }));
-    let proxy = proxy_builder(&upstream).defaults("in_flight = \"wait\"").start();
+    let proxy = proxy_builder(&upstream)
+        .defaults("in_flight = \"wait\"")
+        .start();
     let mut first = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     let mut second = Req::pay("k1").begin(proxy.address());
     latch.open();
     first.response().expect(201, "", "executed");
     let response = second.response();
-    assert_eq!((response.status, response.idempotency_status(), response.text().as_str()), (403, "not-executed", "no"));
-    assert_eq!((auth_request_count(&upstream), upstream.executions("k1")), (1, 1));
+    assert_eq!(
+        (
+            response.status,
+            response.idempotency_status(),
+            response.text().as_str()
+        ),
+        (403, "not-executed", "no")
+    );
+    assert_eq!(
+        (auth_request_count(&upstream), upstream.executions("k1")),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -130,8 +181,16 @@ fn failed_authorization_request_prevents_replay() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let hang = Latch::new();
     let scripts: Vec<(u16, &str, Script)> = vec![
-        (502, "upstream-unreachable", Script::on_request(|exchange| exchange.close())),
-        (502, "upstream-unreachable", Script::on_request(|exchange| exchange.respond(403, &[], &[b'x'; 1025]))),
+        (
+            502,
+            "upstream-unreachable",
+            Script::on_request(|exchange| exchange.close()),
+        ),
+        (
+            502,
+            "upstream-unreachable",
+            Script::on_request(|exchange| exchange.respond(403, &[], &[b'x'; 1025])),
+        ),
         (
             502,
             "upstream-unreachable",
@@ -159,13 +218,19 @@ fn failed_authorization_request_prevents_replay() {
     ];
     for (status, problem_type, script) in scripts {
         upstream.set_script(script);
-        proxy.send(&Req::pay("k1")).expect(status, problem_type, "not-executed");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(status, problem_type, "not-executed");
     }
     hang.open();
     upstream.stop();
-    proxy.send(&Req::pay("k1")).expect(502, "upstream-unreachable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "upstream-unreachable", "not-executed");
     upstream.restart();
-    upstream.set_script(Script::on_request(|exchange| exchange.respond(200, &[], &[b'y'; 200_000])));
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(200, &[], &[b'y'; 200_000])
+    }));
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }

@@ -12,20 +12,36 @@ fn issuer_and_subject_identify_jwt_caller() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let token = |claims: &str| jwt(claims, "c2ln");
-    proxy.send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"alice"}"#))).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"alice"}"#)))
+        .expect(201, "", "executed");
     // A different issuer or subject is a different caller.
-    proxy.send(&Req::pay("k1").auth(&token(r#"{"iss":"y","sub":"alice"}"#))).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"bob"}"#))).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").auth(&token(r#"{"sub":"alice"}"#))).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&token(r#"{"iss":"y","sub":"alice"}"#)))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&token(r#"{"iss":"x","sub":"bob"}"#)))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth(&token(r#"{"sub":"alice"}"#)))
+        .expect(201, "", "executed");
     // The first caller, with a different token.
     let refreshed = token(r#"{"sub":"alice","iss":"x","exp":9}"#);
-    proxy.send(&Req::pay("k1").auth(&refreshed)).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").auth(&refreshed))
+        .expect(409, "caller-changed", "not-executed");
     // The `Bearer` scheme is recognized case-insensitively.
-    let lower = Req::pay("k1").without("authorization").header("Authorization", &format!("bearer {refreshed}"));
-    proxy.send(&lower).expect(409, "caller-changed", "not-executed");
+    let lower = Req::pay("k1")
+        .without("authorization")
+        .header("Authorization", &format!("bearer {refreshed}"));
+    proxy
+        .send(&lower)
+        .expect(409, "caller-changed", "not-executed");
     // A missing issuer equals an empty one.
     let empty = token(r#"{"iss":"","sub":"alice"}"#);
-    proxy.send(&Req::pay("k1").auth(&empty)).expect(409, "caller-changed", "not-executed");
+    proxy
+        .send(&Req::pay("k1").auth(&empty))
+        .expect(409, "caller-changed", "not-executed");
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -50,7 +66,11 @@ fn non_jwt_token_is_an_opaque_credential() {
     ];
     for token in &tokens {
         let response = proxy.send(&Req::pay("k1").auth(token));
-        assert_eq!((response.status, response.idempotency_status()), (201, "executed"), "{token}");
+        assert_eq!(
+            (response.status, response.idempotency_status()),
+            (201, "executed"),
+            "{token}"
+        );
     }
     assert_eq!(upstream.executions("k1"), tokens.len());
 }
@@ -61,11 +81,20 @@ fn jwt_scope_hint_is_logged_once() {
     let proxy = Proxy::builder(&upstream).start();
     for sub in ["alice", "bob"] {
         let token = jwt(&format!(r#"{{"sub":"{sub}"}}"#), "c2ln");
-        proxy.send(&Req::pay("k1").auth(&token)).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay("k1").auth(&token))
+            .expect(201, "", "executed");
     }
     proxy.wait_log_text("callers are sending JWTs");
-    let warnings: Vec<_> = proxy.log_lines().into_iter().filter(|line| line.contains("sending JWTs")).collect();
-    assert!(warnings.len() == 1 && warnings[0].contains("jwt:sub"), "{warnings:?}");
+    let warnings: Vec<_> = proxy
+        .log_lines()
+        .into_iter()
+        .filter(|line| line.contains("sending JWTs"))
+        .collect();
+    assert!(
+        warnings.len() == 1 && warnings[0].contains("jwt:sub"),
+        "{warnings:?}"
+    );
     assert!(!proxy.log_text().contains("alice"));
 }
 
@@ -76,23 +105,38 @@ fn anonymous_keyed_request_is_rejected_with_advice() {
     let response = proxy.send(&Req::post("/pay").key("k1"));
     response.expect(400, "caller-unknown", "not-executed");
     let detail = response.json()["detail"].as_str().unwrap().to_owned();
-    assert!(detail.contains("scope") && detail.contains("anonymous"), "{detail}");
+    assert!(
+        detail.contains("scope") && detail.contains("anonymous"),
+        "{detail}"
+    );
     // Unprotected requests need no caller.
     proxy.send(&Req::post("/pay")).expect(201, "", "");
-    proxy.send(&Req::post("/pay").key("k1").header("X-API-Key", "a")).expect(201, "", "executed");
-    let received: Vec<_> = upstream.requests().iter().map(|sent| format!("{} {}", sent.method, sent.target)).collect();
+    proxy
+        .send(&Req::post("/pay").key("k1").header("X-API-Key", "a"))
+        .expect(201, "", "executed");
+    let received: Vec<_> = upstream
+        .requests()
+        .iter()
+        .map(|sent| format!("{} {}", sent.method, sent.target))
+        .collect();
     assert_eq!(received, ["POST /pay", "POST /pay"]);
 }
 
 #[test]
 fn anonymous_share_rejects_requests_with_cookies() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("anonymous = \"share\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("anonymous = \"share\"")
+        .start();
     let request = Req::post("/pay").key("k1");
     proxy.send(&request).expect(201, "", "executed");
     proxy.send(&request).expect(201, "", "replayed");
-    proxy.send(&request.clone().header("Cookie", "session=1")).expect(400, "caller-unknown", "not-executed");
-    proxy.send(&request.clone().auth("a").header("Cookie", "session=1")).expect(201, "", "executed");
+    proxy
+        .send(&request.clone().header("Cookie", "session=1"))
+        .expect(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&request.clone().auth("a").header("Cookie", "session=1"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -100,9 +144,15 @@ fn anonymous_share_rejects_requests_with_cookies() {
 fn empty_scope_is_shared_by_all_callers() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).defaults("scope = []").start();
-    proxy.send(&Req::post("/pay").key("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").header("Cookie", "a=b")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k1").auth("b")).expect(201, "", "replayed");
+    proxy
+        .send(&Req::post("/pay").key("k1"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("Cookie", "a=b"))
+        .expect(201, "", "replayed");
+    proxy
+        .send(&Req::pay("k1").auth("b"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -115,12 +165,18 @@ fn duplicate_scope_source_is_rejected() {
     let twice = [
         Req::pay("k1").header("Authorization", "Bearer b"),
         Req::pay("k1").header("Authorization", "Bearer a"),
-        Req::pay("k1").header("X-API-Key", "1").header("x-api-key", "1"),
+        Req::pay("k1")
+            .header("X-API-Key", "1")
+            .header("x-api-key", "1"),
         Req::pay("k1").header("Cookie", "sid=1; sid=2"),
-        Req::pay("k1").header("Cookie", "sid=1").header("Cookie", "sid=1"),
+        Req::pay("k1")
+            .header("Cookie", "sid=1")
+            .header("Cookie", "sid=1"),
     ];
     for request in twice {
-        proxy.send(&request).expect(400, "request-invalid", "not-executed");
+        proxy
+            .send(&request)
+            .expect(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
 }
@@ -128,14 +184,28 @@ fn duplicate_scope_source_is_rejected() {
 #[test]
 fn cookie_identifies_caller() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("scope = [\"cookie:sid\"]").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("scope = [\"cookie:sid\"]")
+        .start();
     let request = |cookie: &str| Req::post("/pay").key("k1").header("Cookie", cookie);
-    proxy.send(&request("sid=1; theme=dark")).expect(201, "", "executed");
-    proxy.send(&request("theme=light; sid=1")).expect(201, "", "replayed");
+    proxy
+        .send(&request("sid=1; theme=dark"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&request("theme=light; sid=1"))
+        .expect(201, "", "replayed");
     proxy.send(&request("sid=2")).expect(201, "", "executed");
-    proxy.send(&request("SID=1")).expect(400, "caller-unknown", "not-executed");
-    proxy.send(&request("xsid=1")).expect(400, "caller-unknown", "not-executed");
-    proxy.send(&Req::post("/pay").key("k1").auth("a")).expect(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&request("SID=1"))
+        .expect(400, "caller-unknown", "not-executed");
+    proxy
+        .send(&request("xsid=1"))
+        .expect(400, "caller-unknown", "not-executed");
+    proxy.send(&Req::post("/pay").key("k1").auth("a")).expect(
+        400,
+        "caller-unknown",
+        "not-executed",
+    );
     assert_eq!(upstream.executions("k1"), 2);
 }
 
@@ -144,11 +214,19 @@ fn all_present_scope_sources_are_combined() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").header("X-API-Key", "1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").header("X-API-Key", "2")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").header("X-API-Key", "2")).expect(201, "", "replayed");
+    proxy
+        .send(&Req::pay("k1").header("X-API-Key", "1"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("X-API-Key", "2"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").header("X-API-Key", "2"))
+        .expect(201, "", "replayed");
     // The same value in a different header is a different caller.
-    proxy.send(&Req::post("/pay").key("k1").header("X-API-Key", "Bearer a")).expect(201, "", "executed");
+    proxy
+        .send(&Req::post("/pay").key("k1").header("X-API-Key", "Bearer a"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 4);
 }
 
@@ -157,7 +235,13 @@ fn basic_credentials_identify_caller() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let request = |value: &str| Req::post("/pay").key("k1").header("Authorization", value);
-    proxy.send(&request("Basic YTpi")).expect(201, "", "executed");
-    proxy.send(&request("Basic YTpi")).expect(201, "", "replayed");
-    proxy.send(&request("Basic YTpj")).expect(201, "", "executed");
+    proxy
+        .send(&request("Basic YTpi"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&request("Basic YTpi"))
+        .expect(201, "", "replayed");
+    proxy
+        .send(&request("Basic YTpj"))
+        .expect(201, "", "executed");
 }

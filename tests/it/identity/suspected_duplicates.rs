@@ -1,4 +1,5 @@
-//! A retry that executes again under another credential is counted and reported, and no other request is.
+//! A retry that executes again under another credential is counted and reported, and no other
+//! request is.
 
 use super::{forward_auth, jwt};
 use crate::support::{
@@ -20,10 +21,16 @@ fn suspected(proxy: &Proxy) -> f64 {
     Scrape::fetch(proxy).get("oncegate_suspected_duplicates_total{route=\"_defaults\"}")
 }
 
-/// Responds with the status in a token such as `401`, loses the response for `lost`, and otherwise pays.
+/// Responds with the status in a token such as `401`, loses the response for `lost`, and otherwise
+/// pays.
 fn api() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
-        let token = exchange.request.header("authorization").unwrap().trim_start_matches("Bearer ").to_owned();
+        let token = exchange
+            .request
+            .header("authorization")
+            .unwrap()
+            .trim_start_matches("Bearer ")
+            .to_owned();
         match token.parse() {
             Ok(status) => exchange.respond(status, &[], b""),
             Err(_) if token == "lost" => {
@@ -39,7 +46,9 @@ fn api() -> Upstream {
 fn refreshed_tokens_are_reported_in_both_modes() {
     for (mode, status) in [("enforce", "executed"), ("shadow", "")] {
         let upstream = api();
-        let proxy = Proxy::builder(&upstream).defaults(&format!("mode = '{mode}'")).start();
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("mode = '{mode}'"))
+            .start();
         for key in ["secret-1", "secret-2", "secret-3", "secret-4", "secret-5"] {
             for token in ["secret-old", "secret-new"] {
                 proxy.send(&pay(token, key)).expect(201, "", status);
@@ -50,17 +59,28 @@ fn refreshed_tokens_are_reported_in_both_modes() {
 
         let output = proxy.report(&["--check"]);
         assert_eq!(output.code, 1, "{output:?}");
-        for text in ["problem: at least 5 requests executed again", "forward-auth", "key.uniqueness"] {
+        for text in [
+            "problem: at least 5 requests executed again",
+            "forward-auth",
+            "key.uniqueness",
+        ] {
             assert!(output.stdout.contains(text), "{}", output.stdout);
         }
         assert_eq!(proxy.report(&[]).code, 0);
 
         proxy.wait_log_text(WARNING);
-        assert!(proxy.log_count(WARNING) < 5 && proxy.log_count("secret") == 0, "{}", proxy.log_text());
+        assert!(
+            proxy.log_count(WARNING) < 5 && proxy.log_count("secret") == 0,
+            "{}",
+            proxy.log_text()
+        );
         let log = proxy.config.dir().join("copy.log");
         std::fs::write(&log, proxy.log_lines().join("\n")).unwrap();
         let output = run_cli(&["report", "--check", "--log", log.to_str().unwrap()]);
-        assert!(output.code == 1 && output.stdout.contains("under another credential"), "{output:?}");
+        assert!(
+            output.code == 1 && output.stdout.contains("under another credential"),
+            "{output:?}"
+        );
     }
 }
 
@@ -82,11 +102,21 @@ fn only_a_success_after_a_success_or_an_unknown_outcome_counts() {
         (&["lost", "502"], 0.0, 1),
     ] {
         let key = tokens.join("-");
-        tokens.iter().for_each(|token| drop(proxy.send(&pay(token, &key))));
+        tokens
+            .iter()
+            .for_each(|token| drop(proxy.send(&pay(token, &key))));
         total += counted;
-        assert_eq!((suspected(&proxy), upstream.executions(&key)), (total, executions), "{key}");
+        assert_eq!(
+            (suspected(&proxy), upstream.executions(&key)),
+            (total, executions),
+            "{key}"
+        );
     }
-    for request in [pay("old", "k1"), pay("new", "k1").body("{}"), pay("new", "k2")] {
+    for request in [
+        pay("old", "k1"),
+        pay("new", "k1").body("{}"),
+        pay("new", "k2"),
+    ] {
         proxy.send(&request).expect(201, "", "executed");
     }
     assert_eq!(suspected(&proxy), total);
@@ -124,10 +154,17 @@ fn verified_callers_and_request_hashes_never_count() {
     let signer = Signer::es256("k");
     let (names, keys) = (["alice", "bob"], jwks(&[&signer]));
     for (builder, requests) in [
-        (jwt::proxy_builder(&upstream, &keys), names.map(|name| pay(&signer.token(&claims(name)), "k"))),
-        (forward_auth::proxy_builder(&upstream, "identity = 'json:/id'"), names.map(|name| pay(name, "k"))),
         (
-            Proxy::builder(&upstream).route("name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']"),
+            jwt::proxy_builder(&upstream, &keys),
+            names.map(|name| pay(&signer.token(&claims(name)), "k")),
+        ),
+        (
+            forward_auth::proxy_builder(&upstream, "identity = 'json:/id'"),
+            names.map(|name| pay(name, "k")),
+        ),
+        (
+            Proxy::builder(&upstream)
+                .route("name = 'pay'\npath = '/pay'\nkey.sources = ['request-hash']"),
             names.map(|name| Req::post("/pay").auth(name)),
         ),
     ] {

@@ -1,4 +1,5 @@
-//! A change to a setting that determines record IDs is refused at startup and by SIGHUP, unless it is accepted.
+//! A change to a setting that determines record IDs is refused at startup and by SIGHUP, unless it
+//! is accepted.
 
 use crate::{
     all_stores::encryption::{HASH_KEY, KEY, OTHER, with_keys},
@@ -18,27 +19,43 @@ const PARTNER: &str = "scope = [\"header:X-Partner\"]";
 const SHADOW: &str = "mode = \"shadow\"";
 
 fn order(key: &str) -> Req {
-    Req::post("/orders").auth("a").header("X-Partner", "p").key(key).body("{ \"id\": 7 }")
+    Req::post("/orders")
+        .auth("a")
+        .header("X-Partner", "p")
+        .key(key)
+        .body("{ \"id\": 7 }")
 }
 
 /// Adds the route `orders` with the settings in `lines`.
 fn orders(builder: &ProxyBuilder, lines: &[&str]) -> ProxyBuilder {
-    builder.clone().route(&format!("name = \"orders\"\npath = \"/orders\"\n{}", lines.join("\n")))
+    builder.clone().route(&format!(
+        "name = \"orders\"\npath = \"/orders\"\n{}",
+        lines.join("\n")
+    ))
 }
 
-/// Asserts that the start fails with a message that contains `change`, the consequence and the flag.
+/// Asserts that the start fails with a message that contains `change`, the consequence and the
+/// flag.
 #[track_caller]
 fn expect_refused(builder: &ProxyBuilder, change: &str) -> String {
     let (code, log) = builder.start_expecting_exit();
     assert_eq!(code, 78, "{log}");
-    assert!([change, "can execute again", ACCEPT_FLAG].iter().all(|text| log.contains(text)), "{change}: {log}");
+    assert!(
+        [change, "can execute again", ACCEPT_FLAG]
+            .iter()
+            .all(|text| log.contains(text)),
+        "{change}: {log}"
+    );
     log
 }
 
 #[test]
 fn each_setting_is_refused_by_a_reload_and_at_startup() {
     let hash = "key = { sources = [\"request-hash\"], window = \"10m\" }";
-    let (other_field, other_path) = (FORWARD_AUTH.replace("/id", "/name"), FORWARD_AUTH.replace("/me", "/you"));
+    let (other_field, other_path) = (
+        FORWARD_AUTH.replace("/id", "/name"),
+        FORWARD_AUTH.replace("/me", "/you"),
+    );
     let cases: [(&[&str], &[&str], &str); 12] = [
         (&[], &[PARTNER], "scope"),
         (&[PARTNER], &[], "scope"),
@@ -46,7 +63,11 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
         (&[], &["key.uniqueness = \"global\""], "key.uniqueness"),
         (&[], &["key.per_path = true"], "key.per_path"),
         (&[], &["outcome = 'webhook'"], "key.per_path"),
-        (&[hash], &[hash, "fingerprint.body = \"json\""], "fingerprint.body"),
+        (
+            &[hash],
+            &[hash, "fingerprint.body = \"json\""],
+            "fingerprint.body",
+        ),
         (&[FORWARD_AUTH], &[&other_field], "forward_auth.identity"),
         (&[FORWARD_AUTH], &[&other_path], "forward_auth.request"),
         (&[PARTNER], &[PARTNER, "methods = [\"PATCH\"]"], "methods"),
@@ -56,9 +77,15 @@ fn each_setting_is_refused_by_a_reload_and_at_startup() {
     let upstream = Upstream::payments();
     for (before, after, setting) in cases {
         let builder = Backend::Embedded.proxy(&upstream);
-        let (change, after) = (format!("route `orders`: `{setting}`"), orders(&builder, after));
+        let (change, after) = (
+            format!("route `orders`: `{setting}`"),
+            orders(&builder, after),
+        );
         let error = orders(&builder, before).start().reload(&after).unwrap_err();
-        assert!(error.contains(&change) && error.contains(ACCEPT_FLAG), "{error}");
+        assert!(
+            error.contains(&change) && error.contains(ACCEPT_FLAG),
+            "{error}"
+        );
         expect_refused(&after, &change);
     }
 }
@@ -69,10 +96,14 @@ fn refused_reload_applies_nothing() {
     let builder = Proxy::builder(&upstream);
     let proxy = builder.start();
     proxy.send(&order("k")).expect(201, "", "executed");
-    let error = proxy.reload(&builder.defaults(PARTNER).defaults("mismatch_status = 409")).unwrap_err();
+    let error = proxy
+        .reload(&builder.defaults(PARTNER).defaults("mismatch_status = 409"))
+        .unwrap_err();
     assert!(error.contains("[defaults]: `scope`"), "{error}");
     proxy.send(&order("k")).expect(201, "", "replayed");
-    proxy.send(&order("k").body("other")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&order("k").body("other"))
+        .expect(422, "key-reused", "mismatch");
 }
 
 #[test]
@@ -81,18 +112,36 @@ fn only_routes_that_change_an_id_count_as_a_change() {
     let base = Backend::Embedded.proxy(&upstream);
     let partners = format!("name = \"partners\"\npath = \"/partners/{{*rest}}\"\n{PARTNER}");
     let builder = base.clone().route(&partners);
-    orders(&builder, &[]).start().send(&order("k")).expect(201, "", "executed");
-    let renamed = builder.clone().route("name = \"sales\"\npath = \"/orders\"\nkey = { required = true }");
-    let reordered = builder.clone().defaults("scope = [\"header:X-API-Key\", \"header:Authorization\"]");
-    for unchanged in [renamed, reordered.defaults("retention = \"3d\"").defaults("unknown = \"retry\"")] {
+    orders(&builder, &[])
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "executed");
+    let renamed = builder
+        .clone()
+        .route("name = \"sales\"\npath = \"/orders\"\nkey = { required = true }");
+    let reordered = builder
+        .clone()
+        .defaults("scope = [\"header:X-API-Key\", \"header:Authorization\"]");
+    for unchanged in [
+        renamed,
+        reordered
+            .defaults("retention = \"3d\"")
+            .defaults("unknown = \"retry\""),
+    ] {
         let proxy = unchanged.start();
         proxy.send(&order("k")).expect(201, "", "replayed");
         assert_eq!(proxy.log_count("record IDs"), 0);
     }
     expect_refused(&base, "route `partners`: `scope`");
-    expect_refused(&base.route(&partners.replace("\"partners\"", "\"other\"")), "route `other`: `scope`");
+    expect_refused(
+        &base.route(&partners.replace("\"partners\"", "\"other\"")),
+        "route `other`: `scope`",
+    );
     // It has the settings of `[defaults]`, but takes requests from a route that does not.
-    expect_refused(&builder.route("name = \"nested\"\npath = \"/partners/orders\""), "`overlapping routes`");
+    expect_refused(
+        &builder.route("name = \"nested\"\npath = \"/partners/orders\""),
+        "`overlapping routes`",
+    );
 }
 
 #[test]
@@ -124,18 +173,31 @@ fn route_keeps_its_settings_while_it_is_in_shadow_mode() {
     let upstream = Upstream::payments();
     let builder = Backend::Embedded.proxy(&upstream);
     let proxy = builder.start();
-    let (shadow, enforce) = (orders(&builder, &[PARTNER, SHADOW]), orders(&builder, &[PARTNER]));
+    let (shadow, enforce) = (
+        orders(&builder, &[PARTNER, SHADOW]),
+        orders(&builder, &[PARTNER]),
+    );
     for step in [&shadow, &enforce] {
         proxy.reload(step).unwrap();
     }
     proxy.send(&order("k")).expect(201, "", "executed");
 
-    proxy.reload(&orders(&builder, &["scope = []", SHADOW])).unwrap();
+    proxy
+        .reload(&orders(&builder, &["scope = []", SHADOW]))
+        .unwrap();
     let changed = orders(&builder, &["scope = []"]);
-    assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `scope`"));
+    assert!(
+        proxy
+            .reload(&changed)
+            .unwrap_err()
+            .contains("route `orders`: `scope`")
+    );
     drop(proxy);
     expect_refused(&changed, "route `orders`: `scope`");
-    enforce.start().send(&order("k")).expect(201, "", "replayed");
+    enforce
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "replayed");
 }
 
 #[test]
@@ -145,20 +207,32 @@ fn route_with_the_default_settings_keeps_them_in_shadow_mode() {
     let (proxy, changed) = (orders(&builder, &[]).start(), orders(&builder, &[PARTNER]));
     proxy.send(&order("k")).expect(201, "", "executed");
     proxy.reload(&orders(&builder, &[PARTNER, SHADOW])).unwrap();
-    assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `scope`"));
+    assert!(
+        proxy
+            .reload(&changed)
+            .unwrap_err()
+            .contains("route `orders`: `scope`")
+    );
     drop(proxy);
     drop(orders(&builder, &["mode = 'off'"]).start());
     expect_refused(&changed, "route `orders`: `scope`");
-    orders(&builder, &[]).start().send(&order("k")).expect(201, "", "replayed");
+    orders(&builder, &[])
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "replayed");
 }
 
 #[test]
 fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
     let upstream = Upstream::payments();
-    // The route's settings are either the only ones in the store, or replace previous ones that a restart accepts.
+    // The route's settings are either the only ones in the store, or replace previous ones that a
+    // restart accepts.
     for has_previous in [false, true] {
         let builder = Backend::Embedded.proxy(&upstream);
-        let (per_path, key) = (orders(&builder, &["key.per_path = true"]), has_previous.to_string());
+        let (per_path, key) = (
+            orders(&builder, &["key.per_path = true"]),
+            has_previous.to_string(),
+        );
         if has_previous {
             drop(builder.start());
         }
@@ -166,7 +240,12 @@ fn route_cannot_return_to_the_default_settings_through_shadow_mode() {
         proxy.send(&order(&key)).expect(201, "", "executed");
         proxy.reload(&orders(&builder, &[SHADOW])).unwrap();
         for changed in [orders(&builder, &[]), builder.clone()] {
-            assert!(proxy.reload(&changed).unwrap_err().contains("route `orders`: `key.per_path`"));
+            assert!(
+                proxy
+                    .reload(&changed)
+                    .unwrap_err()
+                    .contains("route `orders`: `key.per_path`")
+            );
         }
         proxy.reload(&per_path).unwrap();
         proxy.send(&order(&key)).expect(201, "", "replayed");
@@ -181,8 +260,15 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
     let proxy = orders(&builder, &["key.per_path = true"]).start();
     proxy.send(&order("k")).expect(201, "", "executed");
     // `/orders` would fall to `[defaults]`, which enforces with other IDs.
-    let moved = builder.clone().route(&format!("name = 'orders'\npath = '/v2/orders'\nkey.per_path = true\n{SHADOW}"));
-    assert!(proxy.reload(&moved).unwrap_err().contains("route `orders`: `path`"));
+    let moved = builder.clone().route(&format!(
+        "name = 'orders'\npath = '/v2/orders'\nkey.per_path = true\n{SHADOW}"
+    ));
+    assert!(
+        proxy
+            .reload(&moved)
+            .unwrap_err()
+            .contains("route `orders`: `path`")
+    );
     proxy.send(&order("k")).expect(201, "", "replayed");
     drop(proxy);
     expect_refused(&moved, "route `orders`: `path`");
@@ -194,12 +280,20 @@ fn route_cannot_give_up_its_requests_while_it_enters_shadow_mode() {
 #[test]
 fn reload_refuses_store_settings_with_which_a_restart_would_fail() {
     let upstream = Upstream::payments();
-    let changes = [(format!("hash_key = {OTHER:?}"), "`hash_key`"), ("namespace = 'two'".into(), "`namespace`")];
+    let changes = [
+        (format!("hash_key = {OTHER:?}"), "`hash_key`"),
+        ("namespace = 'two'".into(), "`namespace`"),
+    ];
     for mode in ["mode = 'enforce'", SHADOW] {
         let builder = Backend::Embedded.proxy(&upstream);
         let proxy = builder.clone().defaults(mode).start();
         for (line, change) in &changes {
-            assert!(proxy.reload(&builder.clone().set("store", line)).unwrap_err().contains(change));
+            assert!(
+                proxy
+                    .reload(&builder.clone().set("store", line))
+                    .unwrap_err()
+                    .contains(change)
+            );
         }
     }
 }
@@ -207,9 +301,14 @@ fn reload_refuses_store_settings_with_which_a_restart_would_fail() {
 #[test]
 fn ignore_case_is_a_change_if_the_path_is_in_the_id() {
     let upstream = Upstream::payments();
-    let builder = Backend::Embedded.proxy(&upstream).defaults("key.per_path = true");
+    let builder = Backend::Embedded
+        .proxy(&upstream)
+        .defaults("key.per_path = true");
     drop(orders(&builder, &[]).start());
-    expect_refused(&orders(&builder, &["ignore_case = true"]), "route `orders`: `ignore_case`");
+    expect_refused(
+        &orders(&builder, &["ignore_case = true"]),
+        "route `orders`: `ignore_case`",
+    );
 }
 
 #[test]
@@ -220,9 +319,17 @@ fn shadow_only_instance_is_checked_when_it_starts_to_enforce() {
     // Not even the flag makes it write its settings.
     let shadow = changed.clone().defaults(SHADOW).flag(ACCEPT_FLAG);
     drop(shadow.start());
-    builder.start().send(&order("k")).expect(201, "", "executed");
+    builder
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "executed");
     let proxy = shadow.start();
-    assert!(proxy.reload(&changed).unwrap_err().contains("[defaults]: `scope`"));
+    assert!(
+        proxy
+            .reload(&changed)
+            .unwrap_err()
+            .contains("[defaults]: `scope`")
+    );
     proxy.reload(&builder).unwrap();
     proxy.send(&order("k")).expect(201, "", "replayed");
 }
@@ -232,35 +339,69 @@ fn hash_key_and_namespace_are_checked_and_the_key_is_not_stored() {
     let upstream = Upstream::payments();
     let plain = Backend::Embedded.proxy(&upstream);
     let builder = with_keys(plain.clone(), &format!("{KEY:?}"));
-    builder.start().send(&order("k")).expect(201, "", "executed");
-    let log = expect_refused(&builder.clone().set("store", &format!("hash_key = {OTHER:?}")), "[store]: `hash_key`");
-    let file = String::from_utf8_lossy(&std::fs::read(builder.dir().join("records.db")).unwrap()).into_owned();
+    builder
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "executed");
+    let log = expect_refused(
+        &builder
+            .clone()
+            .set("store", &format!("hash_key = {OTHER:?}")),
+        "[store]: `hash_key`",
+    );
+    let file = String::from_utf8_lossy(&std::fs::read(builder.dir().join("records.db")).unwrap())
+        .into_owned();
     assert!(file.contains("hash_key") && !log.contains(&OTHER[..40]));
     // The second text is the decoded key.
     for secret in [&HASH_KEY[..40], "@ABCDEFGHIJKLMNO"] {
         assert!(!log.contains(secret) && !file.contains(secret));
     }
     expect_refused(&plain, "[store]: `hash_key`");
-    expect_refused(&builder.clone().set("store", "namespace = \"two\""), "[store]: `namespace`");
-    let (code, log) = builder.clone().set("store", "hash_key = \"\"").start_expecting_exit();
-    assert!(code == 78 && log.contains("`store.encryption_key` requires `store.hash_key`"), "{log}");
-    builder.start().send(&order("k")).expect(201, "", "replayed");
+    expect_refused(
+        &builder.clone().set("store", "namespace = \"two\""),
+        "[store]: `namespace`",
+    );
+    let (code, log) = builder
+        .clone()
+        .set("store", "hash_key = \"\"")
+        .start_expecting_exit();
+    assert!(
+        code == 78 && log.contains("`store.encryption_key` requires `store.hash_key`"),
+        "{log}"
+    );
+    builder
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "replayed");
 }
 
 #[test]
 fn dropping_the_hash_key_is_never_a_rollback() {
     let upstream = Upstream::payments();
-    let builder = Backend::Embedded.proxy(&upstream).set("store", "hash_key = '${HASH_KEY:-}'");
+    let builder = Backend::Embedded
+        .proxy(&upstream)
+        .set("store", "hash_key = '${HASH_KEY:-}'");
     let plain = builder.set("store", "encryption_key = '${KEY:-}'");
     let encrypted = plain.clone().env("HASH_KEY", HASH_KEY).env("KEY", KEY);
     drop(plain.start());
-    encrypted.clone().flag(ACCEPT_FLAG).start().send(&order("k")).expect(201, "", "executed");
+    encrypted
+        .clone()
+        .flag(ACCEPT_FLAG)
+        .start()
+        .send(&order("k"))
+        .expect(201, "", "executed");
     for _ in 0..3 {
         expect_refused(&plain, "[store]: `hash_key`");
-        encrypted.start().send(&order("k")).expect(201, "", "replayed");
+        encrypted
+            .start()
+            .send(&order("k"))
+            .expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions("k"), 1);
-    plain.flag(ACCEPT_FLAG).start().wait_log_text("accepted by --accept-config-change");
+    plain
+        .flag(ACCEPT_FLAG)
+        .start()
+        .wait_log_text("accepted by --accept-config-change");
 }
 
 #[test]
@@ -275,10 +416,24 @@ fn equal_id_from_another_forward_auth_field_gets_no_replay() {
         let before = format!("{FORWARD_AUTH}\nkey.uniqueness = {uniqueness:?}");
         let upstream = Upstream::start(api(br#"{"id":1}"#));
         let builder = Backend::Embedded.proxy(&upstream);
-        builder.clone().defaults(&before).start().send(&order("k")).expect(201, "", "executed");
+        builder
+            .clone()
+            .defaults(&before)
+            .start()
+            .send(&order("k"))
+            .expect(201, "", "executed");
         upstream.set_script(api(br#"{"id":2,"account":1}"#));
-        let proxy = builder.defaults(&before.replace("/id", "/account")).flag(ACCEPT_FLAG).start();
+        let proxy = builder
+            .defaults(&before.replace("/id", "/account"))
+            .flag(ACCEPT_FLAG)
+            .start();
         let response = proxy.send(&order("k").without("Authorization").auth("b"));
-        assert_eq!((response.problem_type().as_str(), upstream.executions_total()), ("caller-changed", 1));
+        assert_eq!(
+            (
+                response.problem_type().as_str(),
+                upstream.executions_total()
+            ),
+            ("caller-changed", 1)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! SIGHUP and `oncegate reload` reload the configuration atomically, without affecting in-flight requests.
+//! SIGHUP and `oncegate reload` reload the configuration atomically, without affecting in-flight
+//! requests.
 
 use std::time::Duration;
 
@@ -37,8 +38,12 @@ fn a_reload_changes_routes_and_defaults() {
         .defaults("mismatch_status = 409")
         .route("name = \"required\"\npath = \"/required\"\nkey = { required = true }");
     reload_with(&proxy, &changed);
-    proxy.wait_until("the new route is active", || proxy.send(&Req::post("/required").auth("a")).status == 400);
-    proxy.send(&Req::pay("before").body("{}")).expect(409, "key-reused", "mismatch");
+    proxy.wait_until("the new route is active", || {
+        proxy.send(&Req::post("/required").auth("a")).status == 400
+    });
+    proxy
+        .send(&Req::pay("before").body("{}"))
+        .expect(409, "key-reused", "mismatch");
     // Records survive the reload.
     proxy.send(&Req::pay("before")).expect(201, "", "replayed");
 }
@@ -47,12 +52,19 @@ fn a_reload_changes_routes_and_defaults() {
 fn reload_changes_connection_limit() {
     const SILENCE: Duration = Duration::from_millis(150);
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "max_connections = 1").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_connections = 1")
+        .start();
     let set_limit = |max: u32| {
         let limit = format!("max_connections = {max}");
-        reload(&proxy, &proxy.config.toml().replace("max_connections = 1", &limit));
+        reload(
+            &proxy,
+            &proxy.config.toml().replace("max_connections = 1", &limit),
+        );
         let line = format!("oncegate_connections_limit {max}");
-        proxy.wait_until("the new limit is active", || proxy.admin_get("/metrics").text().contains(&line));
+        proxy.wait_until("the new limit is active", || {
+            proxy.admin_get("/metrics").text().contains(&line)
+        });
     };
     let mut first = proxy.connect();
     first.expect_usable(&Req::get("/1"));
@@ -63,7 +75,10 @@ fn reload_changes_connection_limit() {
     set_limit(1);
     let mut third = Req::get("/3").begin(proxy.address());
     drop(first);
-    assert!(third.is_silent_for(SILENCE), "the remaining connection should still fill the limit");
+    assert!(
+        third.is_silent_for(SILENCE),
+        "the remaining connection should still fill the limit"
+    );
     drop(second);
     assert_eq!(third.response().status, 201);
 }
@@ -77,13 +92,19 @@ fn invalid_config_is_logged_and_ignored() {
         "this is not toml".to_owned(),
         good.replace("[upstream]", "[upstream]\nunknown_key = 1"),
         format!(
-            "{good}\n[[route]]\nname = \"x\"\npath = \"/required\"\nretention = \"1x\"\nkey = {{ required = true }}\n"
+            "{good}\n[[route]]\nname = \"x\"\npath = \"/required\"\nretention = \"1x\"\n\
+             key = {{ required = true }}\n"
         ),
         String::new(),
     ];
     for (index, config) in broken.iter().enumerate() {
-        let errors =
-            || proxy.log_lines().iter().filter(|line| line.to_lowercase().contains("\"level\":\"error\"")).count();
+        let errors = || {
+            proxy
+                .log_lines()
+                .iter()
+                .filter(|line| line.to_lowercase().contains("\"level\":\"error\""))
+                .count()
+        };
         let before = errors();
         reload(&proxy, config);
         proxy.wait_until("the error is reported", || errors() > before);
@@ -143,12 +164,22 @@ fn in_flight_request_keeps_its_upstream() {
     let proxy = Proxy::builder(&old).start();
     let mut running = Req::pay("k1").begin(proxy.address());
     old.wait_executions(1);
-    let changed = proxy.config.clone().set("upstream", &format!("url = {:?}", new.url()));
+    let changed = proxy
+        .config
+        .clone()
+        .set("upstream", &format!("url = {:?}", new.url()));
     reload_with(&proxy, &changed);
-    proxy.wait_until("the new upstream is used", || proxy.send(&Req::get("/")).status == 200);
-    proxy.send(&Req::pay("k1")).expect(409, "in-progress", "in-progress");
+    proxy.wait_until("the new upstream is used", || {
+        proxy.send(&Req::get("/")).status == 200
+    });
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "in-progress", "in-progress");
     latch.open();
-    assert_eq!(running.response().expect(201, "", "executed").text(), "from the old one");
+    assert_eq!(
+        running.response().expect(201, "", "executed").text(),
+        "from the old one"
+    );
     assert_eq!(proxy.send(&Req::pay("k1")).text(), "from the old one");
     assert_eq!(proxy.send(&Req::pay("k2")).text(), "from the new one");
 }
@@ -158,11 +189,20 @@ fn keep_alive_connections_use_new_config() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let mut client = proxy.connect();
-    client.expect_usable(&Req::post("/required").auth("a")).expect(201, "", "");
-    let changed = proxy.config.clone().route("name = \"required\"\npath = \"/required\"\nkey = { required = true }");
+    client
+        .expect_usable(&Req::post("/required").auth("a"))
+        .expect(201, "", "");
+    let changed = proxy
+        .config
+        .clone()
+        .route("name = \"required\"\npath = \"/required\"\nkey = { required = true }");
     reload_with(&proxy, &changed);
-    proxy.wait_until("the new route is active", || proxy.send(&Req::post("/required").auth("a")).status == 400);
-    client.expect_usable(&Req::post("/required").auth("a")).expect(400, "key-missing", "not-executed");
+    proxy.wait_until("the new route is active", || {
+        proxy.send(&Req::post("/required").auth("a")).status == 400
+    });
+    client
+        .expect_usable(&Req::post("/required").auth("a"))
+        .expect(400, "key-missing", "not-executed");
 }
 
 #[test]
@@ -172,11 +212,22 @@ fn a_reload_under_traffic_loses_nothing() {
     let address = proxy.address().clone();
     let sending = crate::support::client::in_background(move || {
         crate::support::client::parallel(4, |worker| {
-            (0..100).all(|index| Req::pay(&format!("w{worker}-{index}")).send(&address).status == 201)
+            (0..100).all(|index| {
+                Req::pay(&format!("w{worker}-{index}"))
+                    .send(&address)
+                    .status
+                    == 201
+            })
         })
     });
     for round in 0..10 {
-        reload_with(&proxy, &proxy.config.clone().defaults(&format!("max_request_body = \"{}KiB\"", 100 + round)));
+        reload_with(
+            &proxy,
+            &proxy
+                .config
+                .clone()
+                .defaults(&format!("max_request_body = \"{}KiB\"", 100 + round)),
+        );
         upstream.wait_executions(upstream.executions_total().min(399) + 1);
     }
     assert_eq!(sending.join().unwrap(), [true; 4]);
@@ -186,14 +237,26 @@ fn a_reload_under_traffic_loses_nothing() {
 #[test]
 fn lease_is_validated_against_active_store_timeout() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("store", "timeout = \"2s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("store", "timeout = \"2s\"")
+        .start();
     let good = proxy.config.toml();
     // This file is valid by itself, but `store.timeout` only changes on restart.
-    let shorter = proxy.config.clone().defaults("lease = \"1s\"").defaults("mismatch_status = 409").toml();
-    reload(&proxy, &shorter.replace("timeout = \"2s\"", "timeout = \"250ms\""));
+    let shorter = proxy
+        .config
+        .clone()
+        .defaults("lease = \"1s\"")
+        .defaults("mismatch_status = 409")
+        .toml();
+    reload(
+        &proxy,
+        &shorter.replace("timeout = \"2s\"", "timeout = \"250ms\""),
+    );
     proxy.wait_log_text("at least four times `store.timeout`, which stays 2s until a restart");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    proxy.send(&Req::pay("k1").body("other")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("k1").body("other"))
+        .expect(422, "key-reused", "mismatch");
     reload(&proxy, &good);
     proxy.wait_event("reloaded");
 }
@@ -201,7 +264,13 @@ fn lease_is_validated_against_active_store_timeout() {
 /// Overwrites the config file and runs `oncegate reload`.
 fn reload_command(proxy: &Proxy, config: &str) -> CliOutput {
     std::fs::write(proxy.config.file(), config).unwrap();
-    run_cli(&["reload", "--admin", &proxy.admin_address(), "--token", ADMIN_TOKEN])
+    run_cli(&[
+        "reload",
+        "--admin",
+        &proxy.admin_address(),
+        "--token",
+        ADMIN_TOKEN,
+    ])
 }
 
 #[test]
@@ -209,7 +278,11 @@ fn reload_command_prints_what_changed() {
     let upstream = Upstream::payments();
     let base = Proxy::builder(&upstream);
     let pay = "name = 'pay'\npath = '/pay'\nmethods = ['POST']";
-    let proxy = base.clone().route(&format!("{pay}\nmode = 'shadow'")).route("name = 'a'\npath = '/a'").start();
+    let proxy = base
+        .clone()
+        .route(&format!("{pay}\nmode = 'shadow'"))
+        .route("name = 'a'\npath = '/a'")
+        .start();
     assert_eq!(retry_status(&proxy, "before"), "");
     let changed = base
         .set("store", "namespace = 'other'")
@@ -229,25 +302,46 @@ fn reload_command_prints_what_changed() {
     ];
     assert_eq!(output.stdout.lines().collect::<Vec<_>>(), expected);
     assert_eq!(retry_status(&proxy, "after"), "replayed");
-    assert_eq!((upstream.executions("before"), upstream.executions("after")), (2, 1));
+    assert_eq!(
+        (upstream.executions("before"), upstream.executions("after")),
+        (2, 1)
+    );
 
-    let overview = Req::get("/overview").auth(ADMIN_TOKEN).send(proxy.admin()).json();
+    let overview = Req::get("/overview")
+        .auth(ADMIN_TOKEN)
+        .send(proxy.admin())
+        .json();
     assert_eq!(overview["configuration"]["routes"][1]["mode"], "enforce");
     assert_eq!(overview["configuration"]["store"]["namespace"], "oncegate");
 }
 
 #[test]
 fn reload_command_prints_the_errors_of_the_instance() {
-    let proxy = Proxy::builder(&Upstream::payments()).set("server", "shutdown_delay = '10m'").start();
-    for (line, expected) in [("retension = '1h'", "did you mean `retention`?"), ("scope = []", "changes record IDs")] {
+    let proxy = Proxy::builder(&Upstream::payments())
+        .set("server", "shutdown_delay = '10m'")
+        .start();
+    for (line, expected) in [
+        ("retension = '1h'", "did you mean `retention`?"),
+        ("scope = []", "changes record IDs"),
+    ] {
         let output = reload_command(&proxy, &proxy.config.clone().defaults(line).toml());
-        assert!(output.code == 78 && output.stderr.contains(expected) && output.stdout.is_empty(), "{output:?}");
+        assert!(
+            output.code == 78 && output.stderr.contains(expected) && output.stdout.is_empty(),
+            "{output:?}"
+        );
     }
-    assert!(reload_command(&proxy, &proxy.config.toml()).stdout.contains("is unchanged"));
+    assert!(
+        reload_command(&proxy, &proxy.config.toml())
+            .stdout
+            .contains("is unchanged")
+    );
     proxy.sigterm();
     proxy.wait_not_ready();
     let output = reload_command(&proxy, &proxy.config.toml());
-    assert!(output.code == 1 && output.stderr.contains("shutting down"), "{output:?}");
+    assert!(
+        output.code == 1 && output.stderr.contains("shutting down"),
+        "{output:?}"
+    );
 }
 
 #[test]
@@ -257,8 +351,17 @@ fn reload_of_an_unchanged_file_says_so_and_rereads_secrets() {
     let proxy = config.start();
     std::fs::write(config.dir().join("token"), "rotated").unwrap();
     let CliOutput { code, stdout, .. } = reload_command(&proxy, &config.toml());
-    assert!(code == 0 && stdout.contains("oncegate.toml is unchanged") && !stdout.contains("rotated"), "{stdout}");
+    assert!(
+        code == 0 && stdout.contains("oncegate.toml is unchanged") && !stdout.contains("rotated"),
+        "{stdout}"
+    );
     assert!(stdout.ends_with("  admin.token changed\n"), "{stdout}");
     proxy.wait_log_text("the file is unchanged");
-    assert_eq!(Req::get("/records").auth("rotated").send(proxy.admin()).status, 200);
+    assert_eq!(
+        Req::get("/records")
+            .auth("rotated")
+            .send(proxy.admin())
+            .status,
+        200
+    );
 }

@@ -1,4 +1,5 @@
-//! Graceful shutdown: in-flight requests finish and are stored, new ones get 503, and the process exits on time.
+//! Graceful shutdown: in-flight requests finish and are stored, new ones get 503, and the process
+//! exits on time.
 
 use std::time::{Duration, Instant};
 
@@ -35,9 +36,13 @@ fn shutdown_waits_for_execution_after_client_disconnect() {
 #[test]
 fn shutdown_waits_for_execution_after_504() {
     let (upstream, latch) = blocking_upstream();
-    let mut proxy =
-        Proxy::builder(&upstream).store("file:records.db").set("upstream", "response_timeout = \"100ms\"").start();
-    proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
+    let mut proxy = Proxy::builder(&upstream)
+        .store("file:records.db")
+        .set("upstream", "response_timeout = \"100ms\"")
+        .start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(504, "outcome-unknown", "in-progress");
     proxy.sigterm();
     wait_listener_closed(&proxy);
     latch.open();
@@ -50,7 +55,9 @@ fn shutdown_waits_for_execution_after_504() {
 #[test]
 fn idle_connections_do_not_delay_shutdown() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).set("server", "header_timeout = \"60s\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .set("server", "header_timeout = \"60s\"")
+        .start();
     let mut idle: Vec<Client> = (0..5).map(|_| proxy.connect()).collect();
     for client in &mut idle[..3] {
         client.expect_usable(&Req::get("/"));
@@ -76,20 +83,26 @@ fn second_signal_skips_grace_period() {
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     latch.open();
     proxy.restart();
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
 }
 
 #[test]
 fn shutdown_delay_fails_readiness_but_keeps_serving() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"60s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_delay = \"60s\"")
+        .start();
     proxy.sigterm();
     proxy.wait_not_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::get("/")).expect(201, "", "");
     assert_eq!(proxy.admin_get("/livez").status, 200);
 
-    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"1s\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_delay = \"1s\"")
+        .start();
     let started = Instant::now();
     proxy.sigterm();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
@@ -99,9 +112,12 @@ fn shutdown_delay_fails_readiness_but_keeps_serving() {
 #[test]
 fn shutdown_delay_moves_http1_clients_to_new_connections() {
     let (upstream, latch) = blocking_upstream();
-    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"10m\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_delay = \"10m\"")
+        .start();
     let mut idle = proxy.connect();
-    idle.expect_usable(&Req::post("/pay").key("no-caller")).expect(400, "caller-unknown", "not-executed");
+    idle.expect_usable(&Req::post("/pay").key("no-caller"))
+        .expect(400, "caller-unknown", "not-executed");
     let running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     proxy.sigterm();
@@ -109,7 +125,13 @@ fn shutdown_delay_moves_http1_clients_to_new_connections() {
     latch.open();
     idle.send(&Req::pay("k2").bytes());
     for mut client in [running, idle, Req::pay("k3").begin(proxy.address())] {
-        assert_eq!(client.response().expect(201, "", "executed").header("connection"), Some("close"));
+        assert_eq!(
+            client
+                .response()
+                .expect(201, "", "executed")
+                .header("connection"),
+            Some("close")
+        );
         client.expect_closed();
     }
     assert_eq!(upstream.executions_total(), 3);
@@ -118,7 +140,9 @@ fn shutdown_delay_moves_http1_clients_to_new_connections() {
 #[test]
 fn shutdown_delay_moves_http2_clients_to_new_connections() {
     let (upstream, latch) = blocking_upstream();
-    let proxy = Proxy::builder(&upstream).set("server", "shutdown_delay = \"10m\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_delay = \"10m\"")
+        .start();
     let mut client = H2Client::connect(proxy.address());
     let running = client.start(H2Client::pay("k1"), true);
     upstream.wait_executions(1);
@@ -131,7 +155,9 @@ fn shutdown_delay_moves_http2_clients_to_new_connections() {
     let mut late = H2Client::connect(proxy.address());
     let stream = late.start(H2Client::pay("k2"), true);
     assert_eq!(late.finish(stream).unwrap().status, 201);
-    proxy.wait_until("the late client has received GOAWAY", || late.is_going_away());
+    proxy.wait_until("the late client has received GOAWAY", || {
+        late.is_going_away()
+    });
     assert_eq!(upstream.executions_total(), 2);
 }
 
@@ -142,7 +168,9 @@ fn sigint_and_admin_drain_shut_down_gracefully() {
     proxy.signal(Signal::INT);
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let mut proxy = Proxy::builder(&upstream).start();
-    let response = Req::new("POST", "/drain").auth(ADMIN_TOKEN).send(proxy.admin());
+    let response = Req::new("POST", "/drain")
+        .auth(ADMIN_TOKEN)
+        .send(proxy.admin());
     assert!((200..300).contains(&response.status), "{response:?}");
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
@@ -153,7 +181,9 @@ fn websocket_is_closed_after_grace() {
         exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
         exchange.echo();
     }));
-    let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .set("server", "shutdown_grace = \"300ms\"")
+        .start();
     let request = Req::get("/chat")
         .header("Connection", "Upgrade")
         .header("Upgrade", "websocket")
@@ -171,8 +201,10 @@ fn websocket_is_closed_after_grace() {
 #[test]
 fn waiting_duplicate_gets_a_response_during_shutdown() {
     let (upstream, latch) = blocking_upstream();
-    let mut proxy =
-        Proxy::builder(&upstream).defaults("in_flight = \"wait\"").defaults("wait_timeout = \"30s\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .defaults("in_flight = \"wait\"")
+        .defaults("wait_timeout = \"30s\"")
+        .start();
     let mut running = Req::pay("k1").begin(proxy.address());
     upstream.wait_executions(1);
     let mut waiting = Req::pay("k1").begin(proxy.address());
@@ -183,7 +215,10 @@ fn waiting_duplicate_gets_a_response_during_shutdown() {
     running.response().expect(201, "", "executed");
     // Any of these responses is valid. A dropped connection is not.
     let response = waiting.response();
-    assert!(["replayed", "in-progress", "not-executed"].contains(&response.idempotency_status()), "{response:?}");
+    assert!(
+        ["replayed", "in-progress", "not-executed"].contains(&response.idempotency_status()),
+        "{response:?}"
+    );
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }
 
@@ -197,8 +232,14 @@ fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
         exchange.read_to_end();
     }));
     for (target, disconnects) in [("/silent", true), ("/silent", false), ("/endless", false)] {
-        let mut proxy = Proxy::builder(&upstream).set("server", "shutdown_grace = \"300ms\"").start();
-        let mut client = Req::post(target).key("k1").auth("alice").body("{}").begin(proxy.address());
+        let mut proxy = Proxy::builder(&upstream)
+            .set("server", "shutdown_grace = \"300ms\"")
+            .start();
+        let mut client = Req::post(target)
+            .key("k1")
+            .auth("alice")
+            .body("{}")
+            .begin(proxy.address());
         client.read_until(b"hello");
         let client = if disconnects {
             client.reset();
@@ -208,9 +249,16 @@ fn unfinished_stream_is_not_reported_as_unsaved_outcome() {
         };
         proxy.sigterm();
         assert_eq!(proxy.wait_exit(DEADLINE), 0, "{target}");
-        assert_eq!(proxy.log_count("before all outcomes were stored"), 0, "{target} {disconnects}");
+        assert_eq!(
+            proxy.log_count("before all outcomes were stored"),
+            0,
+            "{target} {disconnects}"
+        );
         // The truncated stream must not appear complete.
-        assert!(client.is_none_or(|mut client| !client.read_to_end().0.ends_with(b"0\r\n\r\n")), "{target}");
+        assert!(
+            client.is_none_or(|mut client| !client.read_to_end().0.ends_with(b"0\r\n\r\n")),
+            "{target}"
+        );
     }
 }
 
@@ -225,14 +273,21 @@ fn shutdown_waits_for_stream_that_starts_after_504() {
         exchange.last_chunk(&[]);
         exchange.execute();
     }));
-    let mut proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"").start();
-    proxy.send(&Req::pay("k1")).expect(504, "outcome-unknown", "in-progress");
+    let mut proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"200ms\"")
+        .start();
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(504, "outcome-unknown", "in-progress");
     proxy.sigterm();
     wait_listener_closed(&proxy);
     start_stream.open();
     end_stream.wait_for_waiters(1);
     std::thread::sleep(Duration::from_millis(300));
-    assert!(proxy.is_running() && !upstream.is_closed(0), "shutdown should wait for the stream to end");
+    assert!(
+        proxy.is_running() && !upstream.is_closed(0),
+        "shutdown should wait for the stream to end"
+    );
     end_stream.open();
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
 }

@@ -23,7 +23,9 @@ struct NotifySocket {
 impl NotifySocket {
     fn bind(address: &SocketAddr) -> Self {
         let socket = UnixDatagram::bind_addr(address).unwrap();
-        socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        socket
+            .set_read_timeout(Some(Duration::from_secs(20)))
+            .unwrap();
         Self { socket }
     }
 
@@ -58,18 +60,28 @@ impl NotifySocket {
 
 /// Parses the value of a `NAME=number` line in `message`.
 fn number(message: &str, name: &str) -> u64 {
-    let value = message.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
-    value.unwrap_or_else(|| panic!("no {name}: {message}")).parse().unwrap()
+    let value = message
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix('='));
+    value
+        .unwrap_or_else(|| panic!("no {name}: {message}"))
+        .parse()
+        .unwrap()
 }
 
 fn proxy_builder(upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream).set("server", "shutdown_delay = \"1s\"").set("server", "shutdown_grace = \"7s\"")
+    Proxy::builder(upstream)
+        .set("server", "shutdown_delay = \"1s\"")
+        .set("server", "shutdown_grace = \"7s\"")
 }
 
 fn assert_lifecycle_messages(manager: &NotifySocket, name: &str) {
     let upstream = Upstream::payments();
     let mut proxy = proxy_builder(&upstream).env("NOTIFY_SOCKET", name).start();
-    assert_eq!(manager.recv(), format!("READY=1\nSTATUS=serving at 127.0.0.1:{}", proxy.port()));
+    assert_eq!(
+        manager.recv(),
+        format!("READY=1\nSTATUS=serving at 127.0.0.1:{}", proxy.port())
+    );
     for valid in [true, false] {
         if !valid {
             std::fs::write(proxy.config.file(), "nonsense").unwrap();
@@ -84,7 +96,10 @@ fn assert_lifecycle_messages(manager: &NotifySocket, name: &str) {
     let stopping = manager.recv();
     assert!(stopping.starts_with("STOPPING=1\n"), "{stopping}");
     let stop_timeout = Duration::from_micros(number(&stopping, "EXTEND_TIMEOUT_USEC"));
-    assert!((Duration::from_secs(9)..Duration::from_secs(12)).contains(&stop_timeout), "{stop_timeout:?}");
+    assert!(
+        (Duration::from_secs(9)..Duration::from_secs(12)).contains(&stop_timeout),
+        "{stop_timeout:?}"
+    );
     assert_eq!(proxy.wait_exit(stop_timeout), 0);
     manager.assert_no_more_messages();
 }
@@ -109,10 +124,15 @@ fn watchdog_pings_continue_during_shutdown() {
     let name = format!("oncegate-watched-{}", std::process::id());
     let manager = NotifySocket::bind(&SocketAddr::from_abstract_name(&name).unwrap());
     let upstream = Upstream::payments();
-    let builder = proxy_builder(&upstream).env("NOTIFY_SOCKET", &format!("@{name}")).env("WATCHDOG_USEC", "200000");
+    let builder = proxy_builder(&upstream)
+        .env("NOTIFY_SOCKET", &format!("@{name}"))
+        .env("WATCHDOG_USEC", "200000");
     let mut proxy = builder.start();
     assert!(manager.recv_skipping_watchdog().starts_with("READY=1\n"));
-    assert_eq!([manager.recv(), manager.recv(), manager.recv()], ["WATCHDOG=1"; 3]);
+    assert_eq!(
+        [manager.recv(), manager.recv(), manager.recv()],
+        ["WATCHDOG=1"; 3]
+    );
     proxy.sigterm();
     assert!(manager.recv_skipping_watchdog().starts_with("STOPPING=1\n"));
     // These arrive during `shutdown_delay`.
@@ -124,8 +144,15 @@ fn watchdog_pings_continue_during_shutdown() {
 #[test]
 fn unreachable_notify_socket_is_only_a_warning() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).env("NOTIFY_SOCKET", "/nowhere/notify").start();
+    let proxy = Proxy::builder(&upstream)
+        .env("NOTIFY_SOCKET", "/nowhere/notify")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.wait_log_text("cannot connect to NOTIFY_SOCKET");
-    assert_eq!(proxy.log_count("cannot connect to NOTIFY_SOCKET"), 1, "{}", proxy.log_text());
+    assert_eq!(
+        proxy.log_count("cannot connect to NOTIFY_SOCKET"),
+        1,
+        "{}",
+        proxy.log_text()
+    );
 }

@@ -13,29 +13,58 @@ use crate::support::{
 fn quoted_commands_succeed_and_delete_no_record() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        exchange.respond(exchange.request.target["/pay/".len()..].parse().unwrap(), &[], b"");
+        exchange.respond(
+            exchange.request.target["/pay/".len()..].parse().unwrap(),
+            &[],
+            b"",
+        );
     }));
-    let proxy = Proxy::builder(&upstream).route("name = 'create payment'\npath = '/pay/{status}'").start();
-    proxy.config.clone().set("admin", &format!("listen = {:?}", proxy.admin_address())).write();
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'create payment'\npath = '/pay/{status}'")
+        .start();
+    proxy
+        .config
+        .clone()
+        .set("admin", &format!("listen = {:?}", proxy.admin_address()))
+        .write();
     let send_all = |expected| {
         for status in [400, 500] {
-            let request = Req::post(&format!("/pay/{status}")).auth("a").key(&status.to_string());
+            let request = Req::post(&format!("/pay/{status}"))
+                .auth("a")
+                .key(&status.to_string());
             proxy.send(&request).expect(status, "", expected);
         }
     };
     send_all("executed");
 
-    let alerts = read_repo_file("docker/alerts.yaml").replace("{{ $labels.route }}", "create payment");
-    let quotes = alerts.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
-    let commands: BTreeSet<_> = quotes.filter_map(|quote| quote.strip_prefix("oncegate ")).collect();
-    assert!(commands.iter().any(|command| command.starts_with("keys purge")), "{commands:?}");
+    let alerts =
+        read_repo_file("docker/alerts.yaml").replace("{{ $labels.route }}", "create payment");
+    let quotes = alerts
+        .lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2));
+    let commands: BTreeSet<_> = quotes
+        .filter_map(|quote| quote.strip_prefix("oncegate "))
+        .collect();
+    assert!(
+        commands
+            .iter()
+            .any(|command| command.starts_with("keys purge")),
+        "{commands:?}"
+    );
     for command in commands {
         let mut shell = Command::new("/bin/sh");
-        shell.args(["-c", &format!("\"$0\" {command}")]).arg(binary()).env_clear().current_dir(proxy.config.dir());
+        shell
+            .args(["-c", &format!("\"$0\" {command}")])
+            .arg(binary())
+            .env_clear()
+            .current_dir(proxy.config.dir());
         let output = shell.output().unwrap();
         assert!(output.status.success(), "{command}: {output:?}");
         if command.starts_with("keys purge") {
-            assert!(output.stdout.starts_with(b"would purge 1 of 2"), "{command}: {output:?}");
+            assert!(
+                output.stdout.starts_with(b"would purge 1 of 2"),
+                "{command}: {output:?}"
+            );
         }
     }
     send_all("replayed");

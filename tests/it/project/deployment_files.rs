@@ -1,4 +1,5 @@
-//! Static checks of the deployment files. `tests/docker`, `tests/packages` and `tests/kubernetes` run them.
+//! Static checks of the deployment files. `tests/docker`, `tests/packages` and `tests/kubernetes`
+//! run them.
 
 use std::{fs, path::Path};
 
@@ -14,9 +15,15 @@ use crate::support::{
 fn files_name_the_current_versions() {
     let version = env!("CARGO_PKG_VERSION");
     for (file, text) in [
-        ("Dockerfile", format!("FROM rust:{}-", env!("CARGO_PKG_RUST_VERSION"))),
+        (
+            "Dockerfile",
+            format!("FROM rust:{}-", env!("CARGO_PKG_RUST_VERSION")),
+        ),
         ("Dockerfile", format!("image.version=\"{version}\"")),
-        ("docker/kubernetes/sidecar/deployment.yaml", format!("oncegate:{version}\n")),
+        (
+            "docker/kubernetes/sidecar/deployment.yaml",
+            format!("oncegate:{version}\n"),
+        ),
         ("CHANGELOG.md", format!("## [{version}]")),
     ] {
         assert!(read_repo_file(file).contains(&text), "{file}: {text}");
@@ -42,29 +49,62 @@ fn sidecar(value: &Value) -> Option<&Value> {
 #[test]
 fn helm_values_add_the_same_sidecar_as_the_component() {
     let values = manifest("helm-values.yaml");
-    let mut expected = sidecar(&manifest("sidecar/deployment.yaml")).unwrap().clone();
+    let mut expected = sidecar(&manifest("sidecar/deployment.yaml"))
+        .unwrap()
+        .clone();
     // The values list the variables that the component takes from a ConfigMap.
     expected.as_object_mut().unwrap().remove("envFrom");
     let mut actual = sidecar(&values).unwrap().clone();
-    let from_config_map = ["ONCEGATE_STORE", "ONCEGATE_UPSTREAM", "ONCEGATE_TRUSTED_PROXIES"];
-    let variables: Vec<_> = actual["env"].as_array_mut().unwrap().drain(..from_config_map.len()).collect();
-    assert_eq!(variables.iter().map(|variable| &variable["name"]).collect::<Vec<_>>(), from_config_map);
+    let from_config_map = [
+        "ONCEGATE_STORE",
+        "ONCEGATE_UPSTREAM",
+        "ONCEGATE_TRUSTED_PROXIES",
+    ];
+    let variables: Vec<_> = actual["env"]
+        .as_array_mut()
+        .unwrap()
+        .drain(..from_config_map.len())
+        .collect();
+    assert_eq!(
+        variables
+            .iter()
+            .map(|variable| &variable["name"])
+            .collect::<Vec<_>>(),
+        from_config_map
+    );
     assert_eq!(actual, expected);
 
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("oncegate.toml"), values["podAnnotations"]["oncegate.toml"].as_str().unwrap()).unwrap();
-    let variables: Vec<_> =
-        variables.iter().map(|one| (one["name"].as_str().unwrap(), one["value"].as_str().unwrap())).collect();
+    fs::write(
+        dir.path().join("oncegate.toml"),
+        values["podAnnotations"]["oncegate.toml"].as_str().unwrap(),
+    )
+    .unwrap();
+    let variables: Vec<_> = variables
+        .iter()
+        .map(|one| {
+            (
+                one["name"].as_str().unwrap(),
+                one["value"].as_str().unwrap(),
+            )
+        })
+        .collect();
     let check = run_cli_with_env(dir.path(), &["check"], &variables);
     assert_eq!(check.code, 0, "{check:?}");
 }
 
 #[test]
 fn pod_monitor_scrapes_the_admin_port_of_the_sidecar() {
-    let (monitor, patch) = (manifest("podmonitor.yaml"), manifest("sidecar/deployment.yaml"));
+    let (monitor, patch) = (
+        manifest("podmonitor.yaml"),
+        manifest("sidecar/deployment.yaml"),
+    );
     let mut ports = sidecar(&patch).unwrap()["ports"].as_array().unwrap().iter();
     let admin = ports.find(|port| port["containerPort"] == 9180).unwrap();
-    assert_eq!(monitor["spec"]["podMetricsEndpoints"][0]["port"], admin["name"]);
+    assert_eq!(
+        monitor["spec"]["podMetricsEndpoints"][0]["port"],
+        admin["name"]
+    );
 }
 
 // ---- docker/oncegate.service
@@ -72,7 +112,10 @@ fn pod_monitor_scrapes_the_admin_port_of_the_sidecar() {
 /// Returns all values of `key` in the unit file, in order.
 fn unit_values(key: &str) -> Vec<String> {
     let unit = read_repo_file("docker/oncegate.service");
-    unit.lines().filter_map(|line| line.strip_prefix(key)?.strip_prefix('=')).map(str::to_owned).collect()
+    unit.lines()
+        .filter_map(|line| line.strip_prefix(key)?.strip_prefix('='))
+        .map(str::to_owned)
+        .collect()
 }
 
 #[test]
@@ -96,15 +139,20 @@ fn unit_runs_a_valid_command_on_the_default_config() {
 #[test]
 fn unit_needs_only_systemd_239() {
     // Add a directive only if the manual pages of version 239 have it.
-    let supported = "After AmbientCapabilities CapabilityBoundingSet Description Documentation EnvironmentFile \
-        ExecReload ExecStart Group KillMode LimitNOFILE LockPersonality MemoryDenyWriteExecute NoNewPrivileges \
-        PrivateDevices PrivateTmp PrivateUsers ProtectControlGroups ProtectHome ProtectKernelModules \
-        ProtectKernelTunables ProtectSystem RemoveIPC Restart RestartPreventExitStatus RestartSec \
-        RestrictAddressFamilies RestrictNamespaces RestrictRealtime RuntimeDirectory StartLimitIntervalSec \
-        StateDirectory StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter \
-        TimeoutStopSec Type UMask User WantedBy Wants WatchdogSec WorkingDirectory";
+    let supported = "After AmbientCapabilities CapabilityBoundingSet Description Documentation \
+         EnvironmentFile ExecReload ExecStart Group KillMode LimitNOFILE LockPersonality \
+         MemoryDenyWriteExecute NoNewPrivileges PrivateDevices PrivateTmp PrivateUsers \
+         ProtectControlGroups ProtectHome ProtectKernelModules ProtectKernelTunables ProtectSystem \
+         RemoveIPC Restart RestartPreventExitStatus RestartSec RestrictAddressFamilies \
+         RestrictNamespaces RestrictRealtime RuntimeDirectory StartLimitIntervalSec StateDirectory \
+         StateDirectoryMode SystemCallArchitectures SystemCallErrorNumber SystemCallFilter \
+         TimeoutStopSec Type UMask User WantedBy Wants WatchdogSec WorkingDirectory";
     let unit = read_repo_file("docker/oncegate.service").replace("\\\n", "");
-    for (key, _) in unit.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('=')) {
+    for (key, _) in unit
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| line.split_once('='))
+    {
         assert!(supported.split(' ').any(|name| name == key), "{key}");
     }
     assert_eq!(unit_values("Type"), ["notify"]);
@@ -117,15 +165,36 @@ fn unit_uses_documented_exit_codes() {
     for code in codes.split(' ') {
         assert!(reference.contains(&format!("\n| `{code}` |")), "{code}");
     }
-    assert!(codes.split(' ').any(|code| code == "78"), "an invalid configuration would cause a restart loop");
+    assert!(
+        codes.split(' ').any(|code| code == "78"),
+        "an invalid configuration would cause a restart loop"
+    );
 }
 
 #[test]
 fn unit_has_a_state_directory_for_the_default_store() {
-    assert_eq!(unit_values("Environment"), [""; 0], "a variable would override the file");
+    assert_eq!(
+        unit_values("Environment"),
+        [""; 0],
+        "a variable would override the file"
+    );
     let starter = run_cli(&["init"]).stdout;
-    let loaded = config::parse(&starter, "oncegate.toml", Path::new("/etc/oncegate"), &|_| None).unwrap();
-    let Location::File(store) = &loaded.settings.store.location else { panic!("{:?}", loaded.settings.store) };
-    assert_eq!(store.parent().unwrap(), Path::new("/var/lib").join(&unit_values("StateDirectory")[0]));
-    assert_eq!(loaded.settings.admin.token_file, Some(store.with_file_name("oncegate.token")));
+    let loaded = config::parse(
+        &starter,
+        "oncegate.toml",
+        Path::new("/etc/oncegate"),
+        &|_| None,
+    )
+    .unwrap();
+    let Location::File(store) = &loaded.settings.store.location else {
+        panic!("{:?}", loaded.settings.store)
+    };
+    assert_eq!(
+        store.parent().unwrap(),
+        Path::new("/var/lib").join(&unit_values("StateDirectory")[0])
+    );
+    assert_eq!(
+        loaded.settings.admin.token_file,
+        Some(store.with_file_name("oncegate.token"))
+    );
 }

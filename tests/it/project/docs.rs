@@ -1,4 +1,5 @@
-//! Checks the documentation's commands, configurations, links and reference tables against the program.
+//! Checks the documentation's commands, configurations, links and reference tables against the
+//! program.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,21 +21,40 @@ const TROUBLESHOOTING: &str = "docs/troubleshooting.md";
 
 fn pages() -> Vec<String> {
     let mut pages = list_files("docs", "md");
-    pages.extend(["README.md", "CONTRIBUTING.md", "SECURITY.md", "benches/README.md"].map(str::to_owned));
+    pages.extend(
+        [
+            "README.md",
+            "CONTRIBUTING.md",
+            "SECURITY.md",
+            "benches/README.md",
+        ]
+        .map(str::to_owned),
+    );
     pages
 }
 
 fn inline_code(text: &str) -> impl Iterator<Item = &str> {
-    text.split('`').skip(1).step_by(2).filter(|code| !code.contains('\n'))
+    text.split('`')
+        .skip(1)
+        .step_by(2)
+        .filter(|code| !code.contains('\n'))
 }
 
 /// Returns the inline code in one column of the first table after `heading`.
 fn table_column(page: &str, heading: &str, column: usize) -> BTreeSet<String> {
     let text = read_repo_file(page);
-    let (_, section) = text.split_once(&format!("# {heading}\n")).unwrap_or_else(|| panic!("{page}: no {heading}"));
-    let rows = section.lines().skip_while(|line| !line.starts_with('|')).take_while(|line| line.starts_with('|'));
-    let values: BTreeSet<_> =
-        rows.skip(2).flat_map(|row| inline_code(row.split('|').nth(column + 1).unwrap())).map(str::to_owned).collect();
+    let (_, section) = text
+        .split_once(&format!("# {heading}\n"))
+        .unwrap_or_else(|| panic!("{page}: no {heading}"));
+    let rows = section
+        .lines()
+        .skip_while(|line| !line.starts_with('|'))
+        .take_while(|line| line.starts_with('|'));
+    let values: BTreeSet<_> = rows
+        .skip(2)
+        .flat_map(|row| inline_code(row.split('|').nth(column + 1).unwrap()))
+        .map(str::to_owned)
+        .collect();
     assert!(!values.is_empty(), "{page}: no table under {heading}");
     values
 }
@@ -50,7 +70,12 @@ fn configurations_are_valid() {
                 .warnings;
             warnings.retain(|diagnostic| diagnostic.severity != Severity::Note);
             let expected = block.matches("# check warns").count();
-            assert_eq!(warnings.len(), expected, "{page}: {}", config::render(&warnings, false));
+            assert_eq!(
+                warnings.len(),
+                expected,
+                "{page}: {}",
+                config::render(&warnings, false)
+            );
             checked += 1;
         }
     }
@@ -66,34 +91,54 @@ fn documented_commands_and_flags_exist() {
         let scripts = code_blocks(&page, "sh").concat().replace("\\\n", "");
         let prompts = text.lines().filter_map(|line| line.strip_prefix("$ "));
         for line in scripts.lines().chain(prompts).chain(inline_code(&text)) {
-            let Some(args) = line.strip_prefix("oncegate ").or_else(|| line.strip_prefix("cargo run -- ")) else {
+            let Some(args) = line
+                .strip_prefix("oncegate ")
+                .or_else(|| line.strip_prefix("cargo run -- "))
+            else {
                 continue;
             };
-            let args: Vec<_> = args.split_whitespace().take_while(|arg| !["|", "#", "&&"].contains(arg)).collect();
+            let args: Vec<_> = args
+                .split_whitespace()
+                .take_while(|arg| !["|", "#", "&&"].contains(arg))
+                .collect();
             let is_name = |arg: &str| arg.starts_with(|first: char| first.is_ascii_lowercase());
             if !is_name(args[0]) || args[0] == "help" {
                 continue;
             }
             let mut help = run_cli(&[args[0], "--help"]);
-            if help.stdout.contains("\nCommands:\n") && args.get(1).is_some_and(|arg| is_name(arg)) {
+            if help.stdout.contains("\nCommands:\n") && args.get(1).is_some_and(|arg| is_name(arg))
+            {
                 help = run_cli(&[args[0], args[1], "--help"]);
             }
             assert_eq!(help.code, 0, "{page}: unknown command in `{line}`");
             for flag in args.iter().filter(|arg| arg.starts_with("--")) {
-                assert!(help.stdout.contains(flag.split('=').next().unwrap()), "{page}: unknown {flag} in `{line}`");
+                assert!(
+                    help.stdout.contains(flag.split('=').next().unwrap()),
+                    "{page}: unknown {flag} in `{line}`"
+                );
             }
             documented.insert(args[0].to_owned());
         }
     }
     for command in commands {
-        assert!(documented.contains(&command), "`oncegate {command}` is not documented");
+        assert!(
+            documented.contains(&command),
+            "`oncegate {command}` is not documented"
+        );
     }
 }
 
 /// Converts a Markdown heading to the anchor that GitHub generates for it.
 fn anchor(heading: &str) -> String {
-    let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
-    title.chars().filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_')).collect()
+    let title = heading
+        .trim_start_matches('#')
+        .trim()
+        .to_lowercase()
+        .replace(' ', "-");
+    title
+        .chars()
+        .filter(|c| c.is_alphanumeric() || matches!(c, '-' | '_'))
+        .collect()
 }
 
 #[test]
@@ -101,21 +146,35 @@ fn links_and_paths_resolve() {
     let mut broken = Vec::new();
     for page in pages() {
         let text = read_repo_file(&page);
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        let links = text
+            .split("](")
+            .skip(1)
+            .filter_map(|rest| rest.split(')').next());
         for link in links.filter(|link| !link.contains("://")) {
             let (path, fragment) = link.split_once('#').unwrap_or((link, ""));
             let mut target = repo_root().join(&page);
             if !path.is_empty() {
                 target.set_file_name(path);
             }
-            let has_heading = |text: String| text.lines().any(|line| line.starts_with('#') && anchor(line) == fragment);
-            if !(target.exists() && (fragment.is_empty() || fs::read_to_string(&target).is_ok_and(has_heading))) {
+            let has_heading = |text: String| {
+                text.lines()
+                    .any(|line| line.starts_with('#') && anchor(line) == fragment)
+            };
+            if !(target.exists()
+                && (fragment.is_empty() || fs::read_to_string(&target).is_ok_and(has_heading)))
+            {
                 broken.push(format!("{page}: {link}"));
             }
         }
-        let directories = ["benches/", "config/", "docker/", "docs/", "src/", "tests/", ".ci/"];
+        let directories = [
+            "benches/", "config/", "docker/", "docs/", "src/", "tests/", ".ci/",
+        ];
         for path in inline_code(&text).filter_map(|code| code.split_whitespace().next()) {
-            if directories.iter().any(|directory| path.starts_with(directory)) && !repo_root().join(path).exists() {
+            if directories
+                .iter()
+                .any(|directory| path.starts_with(directory))
+                && !repo_root().join(path).exists()
+            {
                 broken.push(format!("{page}: {path}"));
             }
         }
@@ -126,32 +185,66 @@ fn links_and_paths_resolve() {
 #[test]
 fn exit_code_table_matches_help() {
     let help = run_cli(&["--help"]).stdout;
-    let list = help.split("Exit codes:").nth(1).unwrap().split("Signals").next().unwrap();
-    let codes = list.lines().filter_map(|line| line.split_whitespace().next()?.parse::<u8>().ok());
-    assert_eq!(table_column(CLI_REFERENCE, "Exit codes", 0), codes.map(|code| code.to_string()).collect());
+    let list = help
+        .split("Exit codes:")
+        .nth(1)
+        .unwrap()
+        .split("Signals")
+        .next()
+        .unwrap();
+    let codes = list
+        .lines()
+        .filter_map(|line| line.split_whitespace().next()?.parse::<u8>().ok());
+    assert_eq!(
+        table_column(CLI_REFERENCE, "Exit codes", 0),
+        codes.map(|code| code.to_string()).collect()
+    );
 }
 
 #[test]
 fn problem_type_table_matches_source() {
     let source = read_repo_file("src/proxy/reply/problem/problem_type.rs");
-    let variants = source.split_once("enum ProblemType {").unwrap().1.split_once('}').unwrap().0;
-    let variants: BTreeSet<_> = variants.split_whitespace().map(|name| name.replace(',', "").to_lowercase()).collect();
+    let variants = source
+        .split_once("enum ProblemType {")
+        .unwrap()
+        .1
+        .split_once('}')
+        .unwrap()
+        .0;
+    let variants: BTreeSet<_> = variants
+        .split_whitespace()
+        .map(|name| name.replace(',', "").to_lowercase())
+        .collect();
     let documented = table_column(HTTP_REFERENCE, "Problem types", 1);
-    assert_eq!(variants, documented.iter().map(|name| name.replace('-', "")).collect());
+    assert_eq!(
+        variants,
+        documented
+            .iter()
+            .map(|name| name.replace('-', ""))
+            .collect()
+    );
 }
 
-/// Returns the text of each section of the troubleshooting page by its anchor, without its subsections.
+/// Returns the text of each section of the troubleshooting page by its anchor, without its
+/// subsections.
 fn troubleshooting_sections() -> BTreeMap<String, String> {
     let text = read_repo_file(TROUBLESHOOTING);
-    let sections = text.split("\n#").map(|section| section.split_once('\n').unwrap());
-    sections.map(|(heading, text)| (anchor(heading), text.to_owned())).collect()
+    let sections = text
+        .split("\n#")
+        .map(|section| section.split_once('\n').unwrap());
+    sections
+        .map(|(heading, text)| (anchor(heading), text.to_owned()))
+        .collect()
 }
 
 #[test]
 fn troubleshooting_has_a_section_for_each_problem_type() {
     let sections = troubleshooting_sections();
     for problem in table_column(HTTP_REFERENCE, "Problem types", 1) {
-        assert!(sections.contains_key(&problem), "{TROUBLESHOOTING}: no section for {problem}");
+        assert!(
+            sections.contains_key(&problem),
+            "{TROUBLESHOOTING}: no section for {problem}"
+        );
     }
 }
 
@@ -160,15 +253,32 @@ fn each_alert_links_to_the_troubleshooting_section_that_explains_it() {
     let sections = troubleshooting_sections();
     let rules: Value = serde_saphyr::from_str(&read_repo_file("docker/alerts.yaml")).unwrap();
     let mut alerts = BTreeSet::new();
-    for rule in rules["groups"].as_array().unwrap().iter().flat_map(|group| group["rules"].as_array().unwrap()) {
+    for rule in rules["groups"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .flat_map(|group| group["rules"].as_array().unwrap())
+    {
         let alert = rule["alert"].as_str().unwrap();
-        let link = rule["annotations"]["runbook"].as_str().unwrap_or_else(|| panic!("{alert} has no runbook"));
-        let section = link.strip_prefix(&format!("{TROUBLESHOOTING}#")).and_then(|anchor| sections.get(anchor));
-        assert!(section.is_some_and(|text| text.contains(&format!("`{alert}`"))), "{link} does not explain {alert}");
+        let link = rule["annotations"]["runbook"]
+            .as_str()
+            .unwrap_or_else(|| panic!("{alert} has no runbook"));
+        let section = link
+            .strip_prefix(&format!("{TROUBLESHOOTING}#"))
+            .and_then(|anchor| sections.get(anchor));
+        assert!(
+            section.is_some_and(|text| text.contains(&format!("`{alert}`"))),
+            "{link} does not explain {alert}"
+        );
         alerts.insert(alert);
     }
     let text = read_repo_file(TROUBLESHOOTING);
-    assert_eq!(inline_code(&text).filter(|code| code.starts_with("Oncegate")).collect::<BTreeSet<_>>(), alerts);
+    assert_eq!(
+        inline_code(&text)
+            .filter(|code| code.starts_with("Oncegate"))
+            .collect::<BTreeSet<_>>(),
+        alerts
+    );
 }
 
 fn enum_labels<T: strum::VariantNames>() -> BTreeSet<String> {
@@ -194,42 +304,78 @@ fn unknown_reason_table_matches_source() {
 /// Returns the output that the CLI reference shows for a command.
 fn documented_output(command: &str) -> String {
     let text = read_repo_file(CLI_REFERENCE).replace("\\\n", "");
-    let (_, rest) = text.split_once(&format!("\n$ {command}")).unwrap_or_else(|| panic!("no example of {command}"));
-    rest.split_once('\n').unwrap().1.split("```").next().unwrap().to_owned()
+    let (_, rest) = text
+        .split_once(&format!("\n$ {command}"))
+        .unwrap_or_else(|| panic!("no example of {command}"));
+    rest.split_once('\n')
+        .unwrap()
+        .1
+        .split("```")
+        .next()
+        .unwrap()
+        .to_owned()
 }
 
 fn non_empty_lines(text: &str) -> Vec<&str> {
-    text.lines().map(str::trim_end).filter(|line| !line.is_empty()).collect()
+    text.lines()
+        .map(str::trim_end)
+        .filter(|line| !line.is_empty())
+        .collect()
 }
 
 #[test]
 fn check_prints_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
-    let invalid = code_blocks("README.md", "toml")[0].replace("\"POST\"", "\"post\"").replace("retention", "retension");
+    let invalid = code_blocks("README.md", "toml")[0]
+        .replace("\"POST\"", "\"post\"")
+        .replace("retention", "retension");
     fs::write(dir.path().join("bad.toml"), invalid).unwrap();
     let check = run_cli_in(dir.path(), &["check", "bad.toml"]);
-    let [actual, documented] = [check.stderr + &check.stdout, documented_output("oncegate check bad.toml")]
-        .map(|output| output[output.find("error:").unwrap()..].to_owned());
+    let [actual, documented] = [
+        check.stderr + &check.stdout,
+        documented_output("oncegate check bad.toml"),
+    ]
+    .map(|output| output[output.find("error:").unwrap()..].to_owned());
     assert_eq!(non_empty_lines(&actual), non_empty_lines(&documented));
 }
 
 #[test]
 fn explain_prints_the_documented_output() {
     let dir = tempfile::tempdir().unwrap();
-    fs::write(dir.path().join("oncegate.toml"), &code_blocks("README.md", "toml")[0]).unwrap();
-    let mut args = vec!["explain", "--config", "oncegate.toml", "POST", "/api/payments", "-d", r#"{"amount": 4200}"#];
-    for header in ["Host: shop.example", "Authorization: Bearer alice", "Idempotency-Key: order-1"] {
+    fs::write(
+        dir.path().join("oncegate.toml"),
+        &code_blocks("README.md", "toml")[0],
+    )
+    .unwrap();
+    let mut args = vec![
+        "explain",
+        "--config",
+        "oncegate.toml",
+        "POST",
+        "/api/payments",
+        "-d",
+        r#"{"amount": 4200}"#,
+    ];
+    for header in [
+        "Host: shop.example",
+        "Authorization: Bearer alice",
+        "Idempotency-Key: order-1",
+    ] {
         args.extend(["-H", header]);
     }
     let explain = run_cli_in(dir.path(), &args);
-    assert_eq!(non_empty_lines(&explain.stdout), non_empty_lines(&documented_output("oncegate explain")));
+    assert_eq!(
+        non_empty_lines(&explain.stdout),
+        non_empty_lines(&documented_output("oncegate explain"))
+    );
 }
 
 #[test]
 fn demo_prints_the_documented_output() {
     let demo = run_cli(&["demo"]);
     assert_eq!(demo.code, 0, "{demo:?}");
-    // The Retry-After value depends on the machine's speed, and the column padding depends on that value.
+    // The Retry-After value depends on the machine's speed, and the column padding depends on that
+    // value.
     let variable = regex::Regex::new(r"after \d+| +").unwrap();
     let rows = |output: &str| -> Vec<String> {
         output
@@ -239,5 +385,8 @@ fn demo_prints_the_documented_output() {
             .collect()
     };
     assert!(rows(&demo.stdout).len() > 5, "{}", demo.stdout);
-    assert_eq!(rows(&demo.stdout), rows(&documented_output("oncegate demo")));
+    assert_eq!(
+        rows(&demo.stdout),
+        rows(&documented_output("oncegate demo"))
+    );
 }

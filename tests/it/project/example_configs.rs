@@ -9,7 +9,10 @@ fn example_files() -> Vec<PathBuf> {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .unwrap()
         .map(|entry| entry.unwrap().path())
-        .filter(|path| path.extension().is_some_and(|extension| extension == "toml"))
+        .filter(|path| {
+            path.extension()
+                .is_some_and(|extension| extension == "toml")
+        })
         .collect();
     files.sort();
     files
@@ -18,13 +21,36 @@ fn example_files() -> Vec<PathBuf> {
 #[test]
 fn example_configs_load_without_warnings() {
     let files = example_files();
-    let names: Vec<_> = files.iter().map(|path| path.file_name().unwrap().to_str().unwrap()).collect();
-    assert_eq!(names, ["minimal.toml", "oncegate.toml", "payments.toml", "sidecar.toml"]);
+    let names: Vec<_> = files
+        .iter()
+        .map(|path| path.file_name().unwrap().to_str().unwrap())
+        .collect();
+    assert_eq!(
+        names,
+        [
+            "minimal.toml",
+            "oncegate.toml",
+            "payments.toml",
+            "sidecar.toml"
+        ]
+    );
     for file in files {
-        let source = ConfigSource { file: Some(file), ..ConfigSource::default() };
-        let loaded = source.load().unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
-        let warnings: Vec<_> =
-            loaded.warnings.iter().filter(|diagnostic| diagnostic.severity != Severity::Note).collect();
-        assert!(warnings.is_empty(), "{}", config::render(&loaded.warnings, false));
+        let source = ConfigSource {
+            file: Some(file),
+            ..ConfigSource::default()
+        };
+        let loaded = source
+            .load()
+            .unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
+        let warnings: Vec<_> = loaded
+            .warnings
+            .iter()
+            .filter(|diagnostic| diagnostic.severity != Severity::Note)
+            .collect();
+        assert!(
+            warnings.is_empty(),
+            "{}",
+            config::render(&loaded.warnings, false)
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Checks that modules import only from lower layers, and that the pure modules have no side effects.
+//! Checks that modules import only from lower layers, and that the pure modules have no side
+//! effects.
 
 mod scan;
 
@@ -17,28 +18,57 @@ const LAYERS: &[(&str, &str)] = &[
     ("routes", "idempotency"),
     ("telemetry", "idempotency tls http_client"),
     ("jwt", "idempotency tls http_client telemetry"),
-    ("store", "idempotency runtime failpoint tls routes telemetry"),
+    (
+        "store",
+        "idempotency runtime failpoint tls routes telemetry",
+    ),
     ("upstream", "idempotency runtime failpoint tls telemetry"),
-    ("proxy", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
-    ("server", "idempotency runtime failpoint tls telemetry upstream proxy"),
-    ("admin", "idempotency runtime failpoint tls routes telemetry jwt store upstream"),
-    ("config", "idempotency tls routes telemetry jwt store upstream proxy server admin"),
-    ("app", "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin config"),
-    ("cli", "idempotency failpoint http_client routes jwt admin config app"),
+    (
+        "proxy",
+        "idempotency runtime failpoint tls routes telemetry jwt store upstream",
+    ),
+    (
+        "server",
+        "idempotency runtime failpoint tls telemetry upstream proxy",
+    ),
+    (
+        "admin",
+        "idempotency runtime failpoint tls routes telemetry jwt store upstream",
+    ),
+    (
+        "config",
+        "idempotency tls routes telemetry jwt store upstream proxy server admin",
+    ),
+    (
+        "app",
+        "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin \
+         config",
+    ),
+    (
+        "cli",
+        "idempotency failpoint http_client routes jwt admin config app",
+    ),
 ];
 
 /// Modules that must not use I/O, clocks, tasks, threads or randomness.
 const PURE: [&str; 2] = ["idempotency", "routes"];
 
-/// Returns the top-level module that contains `file`, or `None` for the files that are above all layers.
+/// Returns the top-level module that contains `file`, or `None` for the files that are above all
+/// layers.
 fn top_module(file: &str) -> Option<&str> {
-    let name = file.strip_prefix("src/")?.split('/').next()?.trim_end_matches(".rs");
+    let name = file
+        .strip_prefix("src/")?
+        .split('/')
+        .next()?
+        .trim_end_matches(".rs");
     (!["lib", "main", "internal"].contains(&name)).then_some(name)
 }
 
 /// Returns the imports in `text` that [`LAYERS`] does not allow for `file`.
 fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
-    let Some(module) = top_module(file) else { return BTreeSet::new() };
+    let Some(module) = top_module(file) else {
+        return BTreeSet::new();
+    };
     let Some((_, allowed)) = LAYERS.iter().find(|(name, ..)| *name == module) else {
         return BTreeSet::from([format!("{module} is missing from LAYERS")]);
     };
@@ -53,10 +83,17 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
         while segments.next_if_eq(&"super").is_some() {
             levels_up += 1;
         }
-        let from_root = levels_up >= depth || segments.next_if(|name| ["crate", "oncegate"].contains(name)).is_some();
-        let Some(target) = segments.next().filter(|_| from_root) else { continue };
+        let from_root = levels_up >= depth
+            || segments
+                .next_if(|name| ["crate", "oncegate"].contains(name))
+                .is_some();
+        let Some(target) = segments.next().filter(|_| from_root) else {
+            continue;
+        };
         let known = LAYERS.iter().any(|(name, ..)| *name == target);
-        if target == "*" || (known && target != module && !allowed.split(' ').any(|name| name == target)) {
+        if target == "*"
+            || (known && target != module && !allowed.split(' ').any(|name| name == target))
+        {
             forbidden.insert(path.clone());
         }
     }
@@ -65,36 +102,83 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
 
 /// Returns the keywords and paths in `text` that a pure module must not use.
 fn impurities(text: &str) -> BTreeSet<String> {
-    const WORDS: [&str; 10] =
-        ["async", "await", "tokio", "Instant", "SystemTime", "getrandom", "rand", "rustix", "hyper", "unsafe"];
-    const MODULES: [&str; 7] = ["std::net", "std::fs", "std::env", "std::thread", "std::process", "std::io", "std::os"];
+    const WORDS: [&str; 10] = [
+        "async",
+        "await",
+        "tokio",
+        "Instant",
+        "SystemTime",
+        "getrandom",
+        "rand",
+        "rustix",
+        "hyper",
+        "unsafe",
+    ];
+    const MODULES: [&str; 7] = [
+        "std::net",
+        "std::fs",
+        "std::env",
+        "std::thread",
+        "std::process",
+        "std::io",
+        "std::os",
+    ];
     let code = code(text);
     let paths = paths(&code);
-    let words = WORDS.into_iter().filter(|word| has_word(&code, word)).map(str::to_owned);
+    let words = WORDS
+        .into_iter()
+        .filter(|word| has_word(&code, word))
+        .map(str::to_owned);
     let roots = ["redis", "rusqlite", "tokio_postgres"]
         .into_iter()
-        .filter(|root| paths.iter().any(|path| path.split("::").next() == Some(*root)));
+        .filter(|root| {
+            paths
+                .iter()
+                .any(|path| path.split("::").next() == Some(*root))
+        });
     // IP address types perform no I/O.
-    let is_data = |path: &str| ["std::net::IpAddr", "std::net::Ipv4Addr", "std::net::Ipv6Addr"].contains(&path);
+    let is_data = |path: &str| {
+        [
+            "std::net::IpAddr",
+            "std::net::Ipv4Addr",
+            "std::net::Ipv6Addr",
+        ]
+        .contains(&path)
+    };
     let modules = MODULES.into_iter().filter(|module| {
         let inside = format!("{module}::");
-        paths.iter().any(|path| path == module || (path.starts_with(&inside) && !is_data(path)))
+        paths
+            .iter()
+            .any(|path| path == module || (path.starts_with(&inside) && !is_data(path)))
     });
-    words.chain(roots.chain(modules).map(str::to_owned)).collect()
+    words
+        .chain(roots.chain(modules).map(str::to_owned))
+        .collect()
 }
 
 #[test]
 fn modules_import_only_from_lower_layers() {
     for file in list_files("src", "rs") {
-        assert_eq!(forbidden_imports(&file, &read_repo_file(&file)), BTreeSet::new(), "{file}");
+        assert_eq!(
+            forbidden_imports(&file, &read_repo_file(&file)),
+            BTreeSet::new(),
+            "{file}"
+        );
     }
 }
 
 #[test]
 fn pure_modules_have_no_side_effects() {
     for module in PURE {
-        for file in list_files(&format!("src/{module}"), "rs").into_iter().chain([format!("src/{module}.rs")]) {
-            assert_eq!(impurities(&read_repo_file(&file)), BTreeSet::new(), "{file}");
+        for file in list_files(&format!("src/{module}"), "rs")
+            .into_iter()
+            .chain([format!("src/{module}.rs")])
+        {
+            assert_eq!(
+                impurities(&read_repo_file(&file)),
+                BTreeSet::new(),
+                "{file}"
+            );
         }
     }
 }
@@ -102,29 +186,75 @@ fn pure_modules_have_no_side_effects() {
 #[test]
 fn forbidden_imports_are_detected_in_any_syntax() {
     for (file, text, forbidden) in [
-        ("src/store/redis.rs", "use crate::proxy::Settings;", "crate::proxy::Settings"),
-        ("src/store/redis.rs", "use crate::{idempotency::Record, proxy::{Settings}};", "crate::proxy::Settings"),
-        ("src/store/redis.rs", "fn f() { crate::admin::run() }", "crate::admin::run"),
-        ("src/store/redis.rs", "use super::super::proxy::Settings;", "super::super::proxy::Settings"),
-        ("src/store.rs", "use super::proxy::Settings;", "super::proxy::Settings"),
-        ("src/idempotency/protocol/swap/tests.rs", "use crate::store::Store;", "crate::store::Store"),
-        ("src/store.rs", "mod tests { use super::super::proxy; }", "super::super::proxy"),
-        ("src/runtime.rs", "use crate::idempotency;", "crate::idempotency"),
+        (
+            "src/store/redis.rs",
+            "use crate::proxy::Settings;",
+            "crate::proxy::Settings",
+        ),
+        (
+            "src/store/redis.rs",
+            "use crate::{idempotency::Record, proxy::{Settings}};",
+            "crate::proxy::Settings",
+        ),
+        (
+            "src/store/redis.rs",
+            "fn f() { crate::admin::run() }",
+            "crate::admin::run",
+        ),
+        (
+            "src/store/redis.rs",
+            "use super::super::proxy::Settings;",
+            "super::super::proxy::Settings",
+        ),
+        (
+            "src/store.rs",
+            "use super::proxy::Settings;",
+            "super::proxy::Settings",
+        ),
+        (
+            "src/idempotency/protocol/swap/tests.rs",
+            "use crate::store::Store;",
+            "crate::store::Store",
+        ),
+        (
+            "src/store.rs",
+            "mod tests { use super::super::proxy; }",
+            "super::super::proxy",
+        ),
+        (
+            "src/runtime.rs",
+            "use crate::idempotency;",
+            "crate::idempotency",
+        ),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
         ("src/routes.rs", "use crate::*;", "crate::*"),
         ("src/unlisted.rs", "", "unlisted is missing from LAYERS"),
     ] {
-        assert_eq!(forbidden_imports(file, text), BTreeSet::from([forbidden.to_owned()]), "{file}: {text}");
+        assert_eq!(
+            forbidden_imports(file, text),
+            BTreeSet::from([forbidden.to_owned()]),
+            "{file}: {text}"
+        );
     }
     for (file, text) in [
-        ("src/store/redis.rs", "use crate::{idempotency::Record, store::Store, telemetry::log};"),
+        (
+            "src/store/redis.rs",
+            "use crate::{idempotency::Record, store::Store, telemetry::log};",
+        ),
         ("src/store/redis.rs", "use super::proxy;"),
-        ("src/store/redis.rs", "// crate::proxy\nlet x = \"crate::proxy\";"),
+        (
+            "src/store/redis.rs",
+            "// crate::proxy\nlet x = \"crate::proxy\";",
+        ),
         ("src/store.rs", "mod tests { use super::*; }"),
         ("src/app.rs", "use crate::{proxy, admin, config};"),
         ("src/main.rs", "use oncegate::cli::Cli;"),
     ] {
-        assert_eq!(forbidden_imports(file, text), BTreeSet::new(), "{file}: {text}");
+        assert_eq!(
+            forbidden_imports(file, text),
+            BTreeSet::new(),
+            "{file}: {text}"
+        );
     }
 }
 
@@ -142,10 +272,18 @@ fn impurities_are_detected_in_any_syntax() {
         ("redis::cmd(x)", "redis"),
         ("use std::thread;", "std::thread"),
     ] {
-        assert_eq!(impurities(text), BTreeSet::from([impure.to_owned()]), "{text}");
+        assert_eq!(
+            impurities(text),
+            BTreeSet::from([impure.to_owned()]),
+            "{text}"
+        );
     }
-    for text in ["// async is not here", "/// An `Instant` of tokio.", "let asynchronous = \"tokio::spawn\";", "redis"]
-    {
+    for text in [
+        "// async is not here",
+        "/// An `Instant` of tokio.",
+        "let asynchronous = \"tokio::spawn\";",
+        "redis",
+    ] {
         assert_eq!(impurities(text), BTreeSet::new(), "{text}");
     }
 }

@@ -1,5 +1,5 @@
-//! Release builds contain no failpoints: the default binary ignores their variables, and no shipped build command
-//! enables the feature.
+//! Release builds contain no failpoints: the default binary ignores their variables, and no shipped
+//! build command enables the feature.
 
 use toml::de::DeTable;
 
@@ -24,7 +24,9 @@ fn default_binary_ignores_failpoint_variables() {
         .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k1").auth("b")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth("b"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2, "one for each caller");
     assert_eq!(proxy.log_count("failpoint"), 0, "{}", proxy.log_text());
     let version = run_cli(&["--version"]).stdout;
@@ -34,9 +36,19 @@ fn default_binary_ignores_failpoint_variables() {
 #[test]
 fn default_binary_contains_no_failpoint_strings() {
     let bytes = std::fs::read(binary()).unwrap();
-    assert!(find(&bytes, b"ONCEGATE_CONFIG").is_some(), "the search should find a known variable name");
-    for token in VARIABLES.into_iter().chain(["unfenced-completion", "`failpoints` feature", "crashing at"]) {
-        assert!(find(&bytes, token.as_bytes()).is_none(), "{token} is in the binary");
+    assert!(
+        find(&bytes, b"ONCEGATE_CONFIG").is_some(),
+        "the search should find a known variable name"
+    );
+    for token in
+        VARIABLES
+            .into_iter()
+            .chain(["unfenced-completion", "`failpoints` feature", "crashing at"])
+    {
+        assert!(
+            find(&bytes, token.as_bytes()).is_none(),
+            "{token} is in the binary"
+        );
     }
 }
 
@@ -46,7 +58,11 @@ fn release_builds_do_not_enable_failpoints() {
     let manifest = DeTable::parse(&manifest).unwrap();
     for (feature, enables) in manifest.get_ref()["features"].get_ref().as_table().unwrap() {
         let enables = format!("{enables:?}");
-        assert!(!enables.contains("failpoints"), "the feature {} turns it on: {enables}", feature.get_ref());
+        assert!(
+            !enables.contains("failpoints"),
+            "the feature {} turns it on: {enables}",
+            feature.get_ref()
+        );
     }
     let mut files = vec![
         "Dockerfile".to_owned(),
@@ -56,18 +72,32 @@ fn release_builds_do_not_enable_failpoints() {
         "config/sidecar.toml".to_owned(),
     ];
     files.extend(["docker/layout", "docker/release", "docs/installation.md"].map(str::to_owned));
-    files.extend(["yaml", "toml", "service"].iter().flat_map(|extension| list_files("docker", extension)));
+    files.extend(
+        ["yaml", "toml", "service"]
+            .iter()
+            .flat_map(|extension| list_files("docker", extension)),
+    );
     let mut builds = 0;
     for file in files {
         for line in read_repo_file(&file).lines() {
-            assert!(!VARIABLES.iter().any(|name| line.contains(name)), "{file}: {line}");
-            let is_build = ["cargo build", "cargo install", "cargo run"].iter().any(|token| line.contains(token));
+            assert!(
+                !VARIABLES.iter().any(|name| line.contains(name)),
+                "{file}: {line}"
+            );
+            let is_build = ["cargo build", "cargo install", "cargo run"]
+                .iter()
+                .any(|token| line.contains(token));
             builds += usize::from(is_build);
             assert!(!is_build || enables_at_most_otlp(line), "{file}: {line}");
         }
     }
     assert!(builds >= 4, "found only {builds} build commands");
-    assert_eq!(read_repo_file("Dockerfile").matches("cargo build --release --locked --features otlp ").count(), 1);
+    assert_eq!(
+        read_repo_file("Dockerfile")
+            .matches("cargo build --release --locked --features otlp ")
+            .count(),
+        1
+    );
     let release = read_repo_file("docker/release");
     assert!(release.contains("options=(--release --locked --features otlp --bin oncegate)"));
     assert_eq!(release.matches("-features").count(), 1);
@@ -76,9 +106,16 @@ fn release_builds_do_not_enable_failpoints() {
 /// Returns whether a build command has no feature flag other than a single `--features otlp`.
 fn enables_at_most_otlp(line: &str) -> bool {
     let is_code = |c: char| c.is_alphanumeric() || "-_=,/:.".contains(c);
-    let words: Vec<_> = line.split(|c| !is_code(c)).map(|token| token.trim_end_matches([',', '.', ':'])).collect();
+    let words: Vec<_> = line
+        .split(|c| !is_code(c))
+        .map(|token| token.trim_end_matches([',', '.', ':']))
+        .collect();
     let feature_flags = words.iter().zip(words.iter().skip(1).chain([&""]));
-    let feature_flags: Vec<_> =
-        feature_flags.filter(|(token, _)| token.contains("features") || token.starts_with("-F")).collect();
-    feature_flags.iter().all(|(token, value)| (**token, **value) == ("--features", "otlp")) && feature_flags.len() <= 1
+    let feature_flags: Vec<_> = feature_flags
+        .filter(|(token, _)| token.contains("features") || token.starts_with("-F"))
+        .collect();
+    feature_flags
+        .iter()
+        .all(|(token, value)| (**token, **value) == ("--features", "otlp"))
+        && feature_flags.len() <= 1
 }

@@ -1,4 +1,5 @@
-//! Attempts to read or block another caller's records with crafted identities, guessed keys or forged tokens.
+//! Attempts to read or block another caller's records with crafted identities, guessed keys or
+//! forged tokens.
 
 use std::collections::BTreeSet;
 
@@ -11,8 +12,11 @@ use crate::support::{
 #[test]
 fn ambiguous_caller_and_key_combinations_do_not_collide() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("scope = [\"header:X-User\", \"header:X-Tenant\"]").start();
-    // (user, tenant, key) triples that would collide if they were concatenated, decoded or normalized.
+    let proxy = Proxy::builder(&upstream)
+        .defaults("scope = [\"header:X-User\", \"header:X-Tenant\"]")
+        .start();
+    // (user, tenant, key) triples that would collide if they were concatenated, decoded or
+    // normalized.
     let pairs = [
         ("a", "b", "c:d"),
         ("a", "b:c", "d"),
@@ -29,7 +33,10 @@ fn ambiguous_caller_and_key_combinations_do_not_collide() {
     ];
     let mut bodies = BTreeSet::new();
     for (index, (user, tenant, key)) in pairs.into_iter().enumerate() {
-        let request = Req::post("/pay").header("X-User", user).header("X-Tenant", tenant).key(key);
+        let request = Req::post("/pay")
+            .header("X-User", user)
+            .header("X-Tenant", tenant)
+            .key(key);
         let request = request.header("X-Pair", &index.to_string());
         let first = proxy.send(&request);
         first.expect(201, "", "executed");
@@ -43,12 +50,18 @@ fn ambiguous_caller_and_key_combinations_do_not_collide() {
 fn guessing_keys_does_not_reveal_other_callers_responses() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let owner = exchange.request.header("authorization").unwrap_or_default().to_owned();
+        let owner = exchange
+            .request
+            .header("authorization")
+            .unwrap_or_default()
+            .to_owned();
         exchange.respond(201, &[], owner.as_bytes());
     }));
     let proxy = Proxy::builder(&upstream).start();
     for key in 0..200 {
-        proxy.send(&Req::pay(&key.to_string()).auth("victim")).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&key.to_string()).auth("victim"))
+            .expect(201, "", "executed");
     }
     for key in 0..250 {
         let response = proxy.send(&Req::pay(&key.to_string()).auth("attacker"));
@@ -68,8 +81,14 @@ fn forged_token_for_same_subject_gets_no_replay() {
     use base64::{Engine as _, prelude::BASE64_URL_SAFE_NO_PAD};
     let part = |json: &str| BASE64_URL_SAFE_NO_PAD.encode(json);
     let claims = part(r#"{"iss":"idp","sub":"victim","aud":"api","exp":4000000000}"#);
-    let victim = format!("{}.{claims}.{}", part(r#"{"alg":"ES256"}"#), part("signature"));
-    proxy.send(&Req::pay("k1").auth(&victim)).expect(201, "", "executed");
+    let victim = format!(
+        "{}.{claims}.{}",
+        part(r#"{"alg":"ES256"}"#),
+        part("signature")
+    );
+    proxy
+        .send(&Req::pay("k1").auth(&victim))
+        .expect(201, "", "executed");
     let expired = part(r#"{"iss":"idp","sub":"victim","aud":"api","exp":1}"#);
     let audience = part(r#"{"iss":"idp","sub":"victim","aud":"other","exp":4000000000}"#);
     let head = part(r#"{"alg":"ES256"}"#);
@@ -77,13 +96,20 @@ fn forged_token_for_same_subject_gets_no_replay() {
         format!("{}.{claims}.", part(r#"{"alg":"none"}"#)),
         format!("{head}.{claims}."),
         format!("{head}.{claims}.{}", part("another signature")),
-        format!("{}.{claims}.{}", part(r#"{"alg":"HS256"}"#), part("signature")),
+        format!(
+            "{}.{claims}.{}",
+            part(r#"{"alg":"HS256"}"#),
+            part("signature")
+        ),
         format!("{head}.{expired}.{}", part("signature")),
         format!("{head}.{audience}.{}", part("signature")),
     ] {
         let response = proxy.send(&Req::pay("k1").auth(&forged));
         response.expect(409, "caller-changed", "not-executed");
-        assert!(!response.text().contains("victims") && !response.has_header("x-account"), "{response:?}");
+        assert!(
+            !response.text().contains("victims") && !response.has_header("x-account"),
+            "{response:?}"
+        );
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -100,9 +126,13 @@ fn rejected_credentials_do_not_reserve_the_key() {
     // With a shared scope, the attacker and the victim address the same record.
     let proxy = Proxy::builder(&upstream).defaults("scope = []").start();
     for _ in 0..3 {
-        proxy.send(&Req::pay("k1").auth("wrong")).expect(401, "", "released");
+        proxy
+            .send(&Req::pay("k1").auth("wrong"))
+            .expect(401, "", "released");
     }
-    proxy.send(&Req::pay("k1").auth("right")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").auth("right"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -110,12 +140,18 @@ fn rejected_credentials_do_not_reserve_the_key() {
 fn host_variations_never_execute_twice() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    proxy.send(&Req::pay("k1").host("api.test")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("k1").host("api.test"))
+        .expect(201, "", "executed");
     for same in ["API.test", "api.test:80", "api.test:443", "api.test:"] {
-        proxy.send(&Req::pay("k1").host(same)).expect(201, "", "replayed");
+        proxy
+            .send(&Req::pay("k1").host(same))
+            .expect(201, "", "replayed");
     }
     for other in ["api.test:8080", "api.test.", "evil.test"] {
-        proxy.send(&Req::pay("k1").host(other)).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&Req::pay("k1").host(other))
+            .expect(422, "key-reused", "mismatch");
     }
     assert_eq!(upstream.executions("k1"), 1);
 }

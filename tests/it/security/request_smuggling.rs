@@ -8,7 +8,8 @@ use crate::support::{
 };
 
 /// The request that the attacker hides in a body.
-const SMUGGLED: &str = "POST /evil HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer a\r\nIdempotency-Key: evil\r\nContent-Length: 0\r\n\r\n";
+const SMUGGLED: &str = "POST /evil HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer a\r\n\
+     Idempotency-Key: evil\r\nContent-Length: 0\r\n\r\n";
 
 /// Headers that some parsers treat as `Transfer-Encoding: chunked`.
 const CODINGS: [&str; 24] = [
@@ -66,29 +67,46 @@ const CHUNKINGS: [&str; 12] = [
 
 #[test]
 fn ambiguous_framing_never_yields_a_second_request() {
-    let upstream = Upstream::start(Script::on_request(|exchange| exchange.respond(200, &[], b"ok")));
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(200, &[], b"ok")
+    }));
     let proxy = Proxy::builder(&upstream).start();
     let mut corpus = Vec::new();
     for (index, coding) in CODINGS.iter().enumerate() {
         for length in LENGTHS {
             let body = format!("0\r\n\r\n{SMUGGLED}");
             let length = length.replace("ALL", &body.len().to_string());
-            let length = if length.is_empty() { length } else { format!("{length}\r\n") };
-            let headers =
-                if index % 2 == 0 { format!("{length}{coding}\r\n") } else { format!("{coding}\r\n{length}") };
+            let length = if length.is_empty() {
+                length
+            } else {
+                format!("{length}\r\n")
+            };
+            let headers = if index % 2 == 0 {
+                format!("{length}{coding}\r\n")
+            } else {
+                format!("{coding}\r\n{length}")
+            };
             // `Transfer_Encoding` is an ordinary header, so `Content-Length` applies.
             let unambiguous = length.is_empty() || coding.contains('_');
             corpus.push((headers, body, !unambiguous));
         }
     }
     for chunking in CHUNKINGS {
-        corpus.push(("Transfer-Encoding: chunked\r\n".to_owned(), format!("{chunking}{SMUGGLED}"), true));
+        corpus.push((
+            "Transfer-Encoding: chunked\r\n".to_owned(),
+            format!("{chunking}{SMUGGLED}"),
+            true,
+        ));
     }
     assert!(corpus.len() > 150, "{}", corpus.len());
-    for (key, head) in [("", ""), ("Authorization: Bearer a\r\n", "Idempotency-Key: front\r\n")] {
+    for (key, head) in [
+        ("", ""),
+        ("Authorization: Bearer a\r\n", "Idempotency-Key: front\r\n"),
+    ] {
         for (headers, body, contradictory) in &corpus {
             let before = upstream.requests().len();
-            let request = format!("POST /front HTTP/1.1\r\nHost: api.test\r\n{key}{head}{headers}\r\n{body}");
+            let request =
+                format!("POST /front HTTP/1.1\r\nHost: api.test\r\n{key}{head}{headers}\r\n{body}");
             let mut client = proxy.send_raw(&request);
             client.half_close();
             let first = client.try_response_to("POST");
@@ -109,12 +127,25 @@ fn ambiguous_framing_never_yields_a_second_request() {
                 assert!(forwarded.len() <= 1, "{request:?} became {forwarded:#?}");
             }
             let accepted = first.is_some_and(|response| response.status == 200);
-            assert!(forwarded.len() >= usize::from(accepted && key.is_empty()), "{request:?}");
+            assert!(
+                forwarded.len() >= usize::from(accepted && key.is_empty()),
+                "{request:?}"
+            );
             for request in forwarded {
-                let framing = [request.headers("content-length"), request.headers("transfer-encoding")].concat();
+                let framing = [
+                    request.headers("content-length"),
+                    request.headers("transfer-encoding"),
+                ]
+                .concat();
                 assert!(framing.len() == 1, "{request:#?}");
-                assert!(framing[0] == "chunked" || framing[0].bytes().all(|byte| byte.is_ascii_digit()), "{framing:?}");
-                assert_eq!(request.headers("transfer_encoding").len(), usize::from(headers.contains("Transfer_")));
+                assert!(
+                    framing[0] == "chunked" || framing[0].bytes().all(|byte| byte.is_ascii_digit()),
+                    "{framing:?}"
+                );
+                assert_eq!(
+                    request.headers("transfer_encoding").len(),
+                    usize::from(headers.contains("Transfer_"))
+                );
             }
         }
     }
@@ -126,23 +157,52 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
         .set("server", "idle_timeout = \"2s\"")
-        .route("name = \"pay\"\npath = \"/pay\"\nkey = { required = true, pattern = \"[a-z0-9]+\" }\nmax_request_body = \"2MiB\"")
+        .route(
+            "name = \"pay\"\npath = \"/pay\"\nkey = { required = true, pattern = \"[a-z0-9]+\" }\n\
+             max_request_body = \"2MiB\"",
+        )
         .route("name = \"small\"\npath = \"/small\"\nmax_request_body = \"1KiB\"")
         .start();
     proxy.send(&Req::pay("first")).expect(201, "", "executed");
-    let body: Vec<u8> = format!("\r\n\r\n{SMUGGLED}").bytes().cycle().take(1 << 20).collect();
+    let body: Vec<u8> = format!("\r\n\r\n{SMUGGLED}")
+        .bytes()
+        .cycle()
+        .take(1 << 20)
+        .collect();
     let stored_body: Vec<u8> = body.clone();
-    proxy.send(&Req::pay("stored").body(stored_body.clone())).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("stored").body(stored_body.clone()))
+        .expect(201, "", "executed");
     let anonymous = Req::post("/pay").key("k");
     let cases: [(&str, Req, u16); 10] = [
         ("a replay", Req::pay("stored").body(stored_body), 201),
         ("a reused key", Req::pay("first").body(body.clone()), 422),
-        ("no key", Req::post("/pay").auth("a").body(body.clone()), 400),
+        (
+            "no key",
+            Req::post("/pay").auth("a").body(body.clone()),
+            400,
+        ),
         ("an invalid key", Req::pay("NO").body(body.clone()), 400),
         ("an anonymous caller", anonymous.body(body.clone()), 400),
-        ("too large", Req::post("/small").auth("a").key("k").body(body.clone()), 413),
-        ("the key listed in Connection", Req::pay("k").header("Connection", "idempotency-key").body(body.clone()), 400),
-        ("two callers", Req::pay("k").header("Authorization", "Bearer b").body(body.clone()), 400),
+        (
+            "too large",
+            Req::post("/small").auth("a").key("k").body(body.clone()),
+            413,
+        ),
+        (
+            "the key listed in Connection",
+            Req::pay("k")
+                .header("Connection", "idempotency-key")
+                .body(body.clone()),
+            400,
+        ),
+        (
+            "two callers",
+            Req::pay("k")
+                .header("Authorization", "Bearer b")
+                .body(body.clone()),
+            400,
+        ),
         (
             "an override",
             Req::get("/pay")
@@ -153,30 +213,50 @@ fn body_left_by_early_response_is_never_parsed_as_a_request() {
         ),
         (
             "no such method",
-            Req::new("TRACE", "/pay").header("Content-Length", &body.len().to_string()).body(body.clone()),
+            Req::new("TRACE", "/pay")
+                .header("Content-Length", &body.len().to_string())
+                .body(body.clone()),
             405,
         ),
     ];
     for (name, request, status) in cases {
         let mut client = proxy.send_raw(request.bytes());
         let response = client.try_response_to("POST");
-        assert_eq!(response.map(|response| response.status), Some(status), "{name}");
+        assert_eq!(
+            response.map(|response| response.status),
+            Some(status),
+            "{name}"
+        );
         client.send(&Req::get("/next").bytes());
         // The connection must either serve `/next` or be closed.
         if let Some(Response { status, body, .. }) = client.try_response_to("GET") {
             let body = String::from_utf8_lossy(&body).into_owned();
-            assert!(status == 201 && body.starts_with("{\"paid\":"), "{name}: {status} {body}");
+            assert!(
+                status == 201 && body.starts_with("{\"paid\":"),
+                "{name}: {status} {body}"
+            );
         }
         assert_eq!(upstream.executions("evil"), 0, "{name}");
-        assert!(upstream.requests().iter().all(|request| request.target != "/evil"), "{name}");
+        assert!(
+            upstream
+                .requests()
+                .iter()
+                .all(|request| request.target != "/evil"),
+            "{name}"
+        );
     }
-    assert_eq!(upstream.executions("first") + upstream.executions("stored"), 2);
+    assert_eq!(
+        upstream.executions("first") + upstream.executions("stored"),
+        2
+    );
 }
 
 #[test]
 fn connection_header_cannot_strip_significant_headers() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).defaults("fingerprint = { headers = [\"X-Api-Version\"] }").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("fingerprint = { headers = [\"X-Api-Version\"] }")
+        .start();
     let significant = [
         "Idempotency-Key",
         "idempotency-key",
@@ -196,7 +276,13 @@ fn connection_header_cannot_strip_significant_headers() {
         response.expect(400, "request-invalid", "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
-    proxy.send(&Req::pay("k1").header("Connection", "X-Other").header("X-Other", "1")).expect(201, "", "executed");
+    proxy
+        .send(
+            &Req::pay("k1")
+                .header("Connection", "X-Other")
+                .header("X-Other", "1"),
+        )
+        .expect(201, "", "executed");
     assert_eq!(upstream.last_request().headers("x-other").len(), 0);
 }
 
@@ -207,14 +293,35 @@ fn url_override_headers_do_not_affect_routing() {
         .route("name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }")
         .start();
     for name in ["X-Original-URL", "X-Rewrite-URL", "X-Original-Method"] {
-        assert_eq!(proxy.send(&Req::post("/health").header(name, "/pay")).status, 201);
-        assert_eq!(upstream.last_request().headers(name), ["/pay"], "{name} should be forwarded unchanged");
+        assert_eq!(
+            proxy
+                .send(&Req::post("/health").header(name, "/pay"))
+                .status,
+            201
+        );
+        assert_eq!(
+            upstream.last_request().headers(name),
+            ["/pay"],
+            "{name} should be forwarded unchanged"
+        );
         // The header cannot exempt a request from its route.
-        proxy.send(&Req::post("/pay").header(name, "/health")).expect(400, "key-missing", "not-executed");
+        proxy
+            .send(&Req::post("/pay").header(name, "/health"))
+            .expect(400, "key-missing", "not-executed");
     }
     // `X-Forwarded-*` headers from an untrusted peer are removed.
-    for name in ["X-Forwarded-Path", "X-Forwarded-Prefix", "X-Forwarded-URI", "X_Forwarded_Path"] {
-        assert_eq!(proxy.send(&Req::post("/health").header(name, "/pay")).status, 201);
+    for name in [
+        "X-Forwarded-Path",
+        "X-Forwarded-Prefix",
+        "X-Forwarded-URI",
+        "X_Forwarded_Path",
+    ] {
+        assert_eq!(
+            proxy
+                .send(&Req::post("/health").header(name, "/pay"))
+                .status,
+            201
+        );
         assert!(upstream.last_request().headers(name).is_empty(), "{name}");
     }
     assert!(find(&upstream.bytes(), b"POST /pay ").is_none());

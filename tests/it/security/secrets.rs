@@ -1,4 +1,5 @@
-//! Command output must not reveal the encryption key, and requests must not be able to forge log lines.
+//! Command output must not reveal the encryption key, and requests must not be able to forge log
+//! lines.
 
 use std::{fs, process::Command};
 
@@ -22,19 +23,39 @@ fn check_and_explain_never_print_the_encryption_key() {
         let output = Command::new(binary()).args(arguments).output().unwrap();
         [output.stdout, output.stderr].concat()
     };
-    for value in [format!("{KEY:?}"), "\"${file:the.key}\"".to_owned(), format!("[{KEY:?}, {:?}]", &KEY[4..])] {
-        let builder = builder.clone().set("store", &format!("encryption_key = {value}"));
+    for value in [
+        format!("{KEY:?}"),
+        "\"${file:the.key}\"".to_owned(),
+        format!("[{KEY:?}, {:?}]", &KEY[4..]),
+    ] {
+        let builder = builder
+            .clone()
+            .set("store", &format!("encryption_key = {value}"));
         let builder = builder.set("store", &format!("hash_key = {value}"));
         builder.write();
         let config = builder.file().display().to_string();
         for arguments in [
             &["check", &config][..],
             &["check", &config, "--format", "json"],
-            &["explain", "--config", &config, "POST", "/pay", "-H", "Idempotency-Key: k", "-H", "Authorization: a"],
+            &[
+                "explain",
+                "--config",
+                &config,
+                "POST",
+                "/pay",
+                "-H",
+                "Idempotency-Key: k",
+                "-H",
+                "Authorization: a",
+            ],
         ] {
             let output = run(arguments);
             assert!(!output.is_empty(), "{arguments:?}");
-            assert!(find(&output, &KEY.as_bytes()[4..40]).is_none(), "{}", String::from_utf8_lossy(&output));
+            assert!(
+                find(&output, &KEY.as_bytes()[4..40]).is_none(),
+                "{}",
+                String::from_utf8_lossy(&output)
+            );
         }
     }
 }
@@ -42,9 +63,13 @@ fn check_and_explain_never_print_the_encryption_key() {
 #[test]
 fn requests_cannot_forge_log_lines() {
     let upstream = Upstream::payments();
-    let mut proxy = Proxy::builder(&upstream).set("log", "level = \"debug\"").start();
+    let mut proxy = Proxy::builder(&upstream)
+        .set("log", "level = \"debug\"")
+        .start();
     let hostile = [
-        Req::post("/pay/%0d%0a{\"level\":\"ERROR\",\"message\":\"forged\"}").auth("a").key("k1"),
+        Req::post("/pay/%0d%0a{\"level\":\"ERROR\",\"message\":\"forged\"}")
+            .auth("a")
+            .key("k1"),
         Req::post("/pay\u{1b}[31m").auth("a").key("k2"),
         Req::post("/pay\"},{\"x\":\"").auth("a").key("k3"),
         Req::pay("k4").header("X-Forged", "\t\"\\\u{9b}31m\u{85}"),
@@ -63,8 +88,12 @@ fn requests_cannot_forge_log_lines() {
     assert_eq!(proxy.wait_exit(DEADLINE), 0);
     let log = proxy.log_text();
     for line in log.lines() {
-        let event: serde_json::Value = serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
+        let event: serde_json::Value =
+            serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {line}"));
         assert!(event.is_object(), "{line}");
-        assert!(!line.contains("forged") && !line.contains('\u{1b}') && !line.contains('\u{9b}'), "{line}");
+        assert!(
+            !line.contains("forged") && !line.contains('\u{1b}') && !line.contains('\u{9b}'),
+            "{line}"
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Tests the embedded store's files: durability across restarts, locking, and errors for missing or damaged files.
+//! Tests the embedded store's files: durability across restarts, locking, and errors for missing or
+//! damaged files.
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
@@ -18,18 +19,43 @@ async fn records_survive_clean_shutdown() {
     for mine in [&paid, &running, &unknown] {
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     }
-    expect_applied(store.swap(&paid.id, Expect::HeldBy(paid.token), &complete(&paid, "paid")).await);
-    expect_applied(store.swap(&unknown.id, Expect::HeldBy(unknown.token), &mark_unknown(&unknown)).await);
+    expect_applied(
+        store
+            .swap(
+                &paid.id,
+                Expect::HeldBy(paid.token),
+                &complete(&paid, "paid"),
+            )
+            .await,
+    );
+    expect_applied(
+        store
+            .swap(
+                &unknown.id,
+                Expect::HeldBy(unknown.token),
+                &mark_unknown(&unknown),
+            )
+            .await,
+    );
     drop(store);
 
     let store = open(Location::File(store_path(&dir))).await.unwrap();
     let state = async |claim: &Claim| store.read(&claim.id).await.unwrap().unwrap().record;
-    assert_eq!(state(&paid).await, paid.record(State::Completed(stored_response("paid"))));
+    assert_eq!(
+        state(&paid).await,
+        paid.record(State::Completed(stored_response("paid")))
+    );
     // The claim's process has exited, so its outcome is unknown.
-    assert_eq!(state(&running).await, running.record(State::Claimed).with_lease_expired());
+    assert_eq!(
+        state(&running).await,
+        running.record(State::Claimed).with_lease_expired()
+    );
     assert_eq!(
         state(&unknown).await,
-        unknown.record(State::Unknown { reason: UnknownReason::ResponseLost, response: None })
+        unknown.record(State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None
+        })
     );
 }
 
@@ -43,7 +69,13 @@ async fn copy_of_open_store_contains_all_acknowledged_writes() {
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         if number % 2 == 0 {
             expect_applied(
-                store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, number.to_string())).await,
+                store
+                    .swap(
+                        &mine.id,
+                        Expect::HeldBy(mine.token),
+                        &complete(&mine, number.to_string()),
+                    )
+                    .await,
             );
         }
         if number % 10 != 9 {
@@ -60,7 +92,11 @@ async fn copy_of_open_store_contains_all_acknowledged_writes() {
             } else {
                 mine.record(State::Claimed).with_lease_expired()
             };
-            assert_eq!(copy.read(&mine.id).await.unwrap().unwrap().record, expected, "record {number}");
+            assert_eq!(
+                copy.read(&mine.id).await.unwrap().unwrap().record,
+                expected,
+                "record {number}"
+            );
         }
     }
 }
@@ -73,7 +109,8 @@ async fn both_files_are_required_unless_closed_cleanly() {
     let store = open(Location::File(store_path(&dir))).await.unwrap();
     expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
     let open_error = async || {
-        let Err(error @ OpenError::File { .. }) = open(Location::File(store_path(&snapshot))).await else {
+        let Err(error @ OpenError::File { .. }) = open(Location::File(store_path(&snapshot))).await
+        else {
             panic!("opened")
         };
         error.to_string()
@@ -114,28 +151,49 @@ async fn wal_is_created_next_to_the_symlink_target() {
 async fn second_open_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let first = open(Location::File(store_path(&dir))).await.unwrap();
-    let Err(error @ OpenError::InUse(_)) = open(Location::File(store_path(&dir))).await else { panic!("opened twice") };
+    let Err(error @ OpenError::InUse(_)) = open(Location::File(store_path(&dir))).await else {
+        panic!("opened twice")
+    };
     let message = error.to_string();
-    assert!(message.contains(&*store_path(&dir).to_string_lossy()), "{message}");
+    assert!(
+        message.contains(&*store_path(&dir).to_string_lossy()),
+        "{message}"
+    );
     assert!(message.contains("stop the other process"), "{message}");
     // The failed attempt closed a descriptor of the file, which must not release the lock.
-    assert!(matches!(fs::File::open(store_path(&dir)).unwrap().try_lock(), Err(fs::TryLockError::WouldBlock)));
+    assert!(matches!(
+        fs::File::open(store_path(&dir)).unwrap().try_lock(),
+        Err(fs::TryLockError::WouldBlock)
+    ));
     first.ping().await.unwrap();
     drop(first);
-    open(Location::File(store_path(&dir))).await.unwrap().ping().await.unwrap();
+    open(Location::File(store_path(&dir)))
+        .await
+        .unwrap()
+        .ping()
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
 async fn unrelated_file_is_rejected_and_not_modified() {
     let dir = tempfile::tempdir().unwrap();
-    for content in [b"#!/bin/sh\necho hello\n".to_vec(), vec![0; 5], vec![0; 1 << 20], vec![0xFF; 100_000]] {
+    for content in [
+        b"#!/bin/sh\necho hello\n".to_vec(),
+        vec![0; 5],
+        vec![0; 1 << 20],
+        vec![0xFF; 100_000],
+    ] {
         fs::write(store_path(&dir), &content).unwrap();
         let opened = open(Location::File(store_path(&dir))).await;
         let Err(error @ OpenError::File { .. }) = opened else {
             panic!("opened an unrelated file of {} bytes", content.len())
         };
         assert!(error.to_string().contains("store.db"), "{error}");
-        assert!(fs::read(store_path(&dir)).unwrap() == content, "the file was modified");
+        assert!(
+            fs::read(store_path(&dir)).unwrap() == content,
+            "the file was modified"
+        );
     }
 }
 
@@ -146,11 +204,26 @@ async fn damaged_store_does_not_panic() {
     for number in 0..50 {
         let mine = claim(number, 1);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
-        expect_applied(store.swap(&mine.id, Expect::HeldBy(mine.token), &complete(&mine, vec![7; 3000])).await);
+        expect_applied(
+            store
+                .swap(
+                    &mine.id,
+                    Expect::HeldBy(mine.token),
+                    &complete(&mine, vec![7; 3000]),
+                )
+                .await,
+        );
     }
     drop(store);
     let good = fs::read(store_path(&dir)).unwrap();
-    for (from, length) in [(0, 64), (64, 200), (320, 64), (4096, 4096), (8192, 512), (good.len() - 4096, 4096)] {
+    for (from, length) in [
+        (0, 64),
+        (64, 200),
+        (320, 64),
+        (4096, 4096),
+        (8192, 512),
+        (good.len() - 4096, 4096),
+    ] {
         let mut bad = good.clone();
         bad[from..from + length].fill(0xA5);
         fs::write(store_path(&dir), &bad).unwrap();
@@ -158,9 +231,14 @@ async fn damaged_store_does_not_panic() {
             for number in 0..50 {
                 let mine = claim(number, 1);
                 // Damage may cause errors or lose records, but must not cause a panic or a hang.
-                match store.swap(&mine.id, Expect::Absent, &claim(number, 2).acquire()).await {
+                match store
+                    .swap(&mine.id, Expect::Absent, &claim(number, 2).acquire())
+                    .await
+                {
                     Ok(SwapResult::Conflict { .. }) | Err(_) => {}
-                    Ok(won) => println!("{from}+{length}: record {number} was on the damaged page: {won:?}"),
+                    Ok(won) => println!(
+                        "{from}+{length}: record {number} was on the damaged page: {won:?}"
+                    ),
                 }
             }
         }
@@ -174,7 +252,10 @@ async fn damaged_store_does_not_panic() {
 async fn unusable_path_is_rejected_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     for (path, reason) in [
-        (dir.path().join("missing/store.db"), "the directory does not exist"),
+        (
+            dir.path().join("missing/store.db"),
+            "the directory does not exist",
+        ),
         (dir.path().to_owned(), "the path is a directory"),
         (PathBuf::from("/dev/null"), "the path is not a regular file"),
     ] {
@@ -190,6 +271,9 @@ async fn files_are_readable_only_by_their_owner() {
     let dir = tempfile::tempdir().unwrap();
     let _store = open(Location::File(store_path(&dir))).await.unwrap();
     for path in [store_path(&dir), wal_path(&dir)] {
-        assert_eq!(fs::metadata(path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(
+            fs::metadata(path).unwrap().permissions().mode() & 0o777,
+            0o600
+        );
     }
 }

@@ -29,7 +29,8 @@ fn connection_closed_on_accept_has_consistent_outcome() {
     assert!(upstream.connections() <= 2, "one retry at most");
     upstream.set_script(Script::pay());
     let retry = proxy.send(&Req::pay("closed"));
-    // The outcome depends on whether any bytes were written before the close. The retry must be consistent with it.
+    // The outcome depends on whether any bytes were written before the close. The retry must be
+    // consistent with it.
     match first.idempotency_status() {
         "not-executed" => retry.expect(201, "", "executed"),
         "unknown" => retry.expect(409, "outcome-unknown", "unknown"),
@@ -40,29 +41,48 @@ fn connection_closed_on_accept_has_consistent_outcome() {
 #[test]
 fn unprotected_request_errors_have_no_idempotency_status() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"200ms\"")
+        .start();
     upstream.set_script(Script::on_request(|exchange| exchange.read_to_end()));
-    proxy.send(&Req::get("/slow")).expect(504, "upstream-timeout", "");
+    proxy
+        .send(&Req::get("/slow"))
+        .expect(504, "upstream-timeout", "");
     // The timeout cancels an unprotected request.
     upstream.wait_closed(0);
     upstream.stop();
-    proxy.send(&Req::get("/refused")).expect(502, "upstream-unreachable", "");
-    proxy.send(&Req::post("/refused")).expect(502, "upstream-unreachable", "");
+    proxy
+        .send(&Req::get("/refused"))
+        .expect(502, "upstream-unreachable", "");
+    proxy
+        .send(&Req::post("/refused"))
+        .expect(502, "upstream-unreachable", "");
 }
 
 #[test]
 fn route_can_lengthen_the_response_timeout() {
     let (upstream, latch) = Upstream::with_latch();
-    let route = "name = 'report'\npath = '/report'\nmethods = ['GET', 'POST']\nresponse_timeout = '50s'";
+    let route =
+        "name = 'report'\npath = '/report'\nmethods = ['GET', 'POST']\nresponse_timeout = '50s'";
     let builder = Proxy::builder(&upstream).set("upstream", "response_timeout = \"200ms\"");
-    let proxy = builder.set("server", "idle_timeout = \"1s\"").route(route).start();
+    let proxy = builder
+        .set("server", "idle_timeout = \"1s\"")
+        .route(route)
+        .start();
     let keyed = Req::post("/report").auth("a").key("k");
-    let mut clients =
-        [&keyed, &Req::post("/report"), &Req::get("/report")].map(|request| request.begin(proxy.address()));
+    let mut clients = [&keyed, &Req::post("/report"), &Req::get("/report")]
+        .map(|request| request.begin(proxy.address()));
     upstream.wait_requests(3);
-    proxy.send(&Req::get("/other")).expect(504, "upstream-timeout", "");
-    proxy.send(&Req::pay("other")).expect(504, "outcome-unknown", "in-progress");
-    assert!(clients[0].is_silent_for(Duration::from_millis(1200)), "`idle_timeout` must not end the wait");
+    proxy
+        .send(&Req::get("/other"))
+        .expect(504, "upstream-timeout", "");
+    proxy
+        .send(&Req::pay("other"))
+        .expect(504, "outcome-unknown", "in-progress");
+    assert!(
+        clients[0].is_silent_for(Duration::from_millis(1200)),
+        "`idle_timeout` must not end the wait"
+    );
     latch.open();
     for (client, status) in clients.iter_mut().zip(["executed", "", ""]) {
         client.response().expect(201, "", status);
@@ -74,12 +94,23 @@ fn route_can_lengthen_the_response_timeout() {
 #[test]
 fn route_can_shorten_the_response_timeout() {
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = Proxy::builder(&upstream).route("name = 'all'\npath = '/{*rest}'\nresponse_timeout = '1s'").start();
-    proxy.send(&Req::post("/unkeyed")).expect(504, "upstream-timeout", "");
+    let proxy = Proxy::builder(&upstream)
+        .route("name = 'all'\npath = '/{*rest}'\nresponse_timeout = '1s'")
+        .start();
+    proxy
+        .send(&Req::post("/unkeyed"))
+        .expect(504, "upstream-timeout", "");
     let response = proxy.send(&Req::pay("k"));
-    assert_eq!(response.expect(504, "outcome-unknown", "in-progress").header("retry-after"), Some("1"));
+    assert_eq!(
+        response
+            .expect(504, "outcome-unknown", "in-progress")
+            .header("retry-after"),
+        Some("1")
+    );
     latch.open();
-    proxy.send_until_settled(&Req::pay("k")).expect(201, "", "replayed");
+    proxy
+        .send_until_settled(&Req::pay("k"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -90,7 +121,10 @@ fn stalled_response_body_counts_as_truncated() {
         exchange.send(b"HTTP/1.1 201 Created\r\nContent-Length: 10\r\n\r\nhalf");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).buffer_responses().set("upstream", "response_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .buffer_responses()
+        .set("upstream", "response_timeout = \"1s\"")
+        .start();
     assert_attempt_and_retry(
         &proxy,
         &upstream,
@@ -110,9 +144,16 @@ fn recorded_stream_outlives_max_execution() {
         .start();
     let mut client = Req::pay("long").begin(proxy.address());
     client.read_until(b"data: 1\n\n");
-    assert!(client.is_silent_for(Duration::from_millis(1500)), "max_execution must not close the stream");
-    proxy.send_until_not(&Req::pay("long"), "in-progress").expect(409, "response-not-stored", "executed");
-    proxy.wait_until("the recording is freed", || crate::all_stores::limits::body_memory(&proxy) == 0.0);
+    assert!(
+        client.is_silent_for(Duration::from_millis(1500)),
+        "max_execution must not close the stream"
+    );
+    proxy
+        .send_until_not(&Req::pay("long"), "in-progress")
+        .expect(409, "response-not-stored", "executed");
+    proxy.wait_until("the recording is freed", || {
+        crate::all_stores::limits::body_memory(&proxy) == 0.0
+    });
     latch.open();
     client.read_until(b"data: 2\n\n");
 }
@@ -151,8 +192,12 @@ fn responses_over_memory_limit_are_streamed_unstored() {
         script_latch.wait();
         exchange.respond(201, &[], &vec![b'x'; 700_000]);
     }));
-    let proxy = Proxy::builder(&upstream).set("limits", "body_memory = \"1MiB\"").start();
-    let mut clients: Vec<_> = (0..6).map(|index| Req::pay(&format!("k{index}")).begin(proxy.address())).collect();
+    let proxy = Proxy::builder(&upstream)
+        .set("limits", "body_memory = \"1MiB\"")
+        .start();
+    let mut clients: Vec<_> = (0..6)
+        .map(|index| Req::pay(&format!("k{index}")).begin(proxy.address()))
+        .collect();
     upstream.wait_requests(6);
     latch.open();
     for client in &mut clients {
@@ -183,11 +228,15 @@ fn partially_written_head_is_an_unknown_outcome() {
     });
     let dir = tempfile::tempdir().unwrap();
     let upstream = Upstream::start_unix(dir.path().join("api.sock"), lenient);
-    let proxy = Proxy::builder(&upstream).set("server", "max_header_bytes = \"4MiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "max_header_bytes = \"4MiB\"")
+        .start();
     // Larger than the socket buffers.
     let request = Req::pay("k1").header("X-Large", &"a".repeat(2 << 20));
     for expected in [LOST, HELD] {
-        proxy.send(&request).expect(expected.0, expected.1, expected.2);
+        proxy
+            .send(&request)
+            .expect(expected.0, expected.1, expected.2);
     }
     assert_eq!(upstream.executions_total(), 1);
 }
@@ -203,17 +252,24 @@ fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
         .set("upstream", "response_timeout = \"1s\"")
         .set("upstream", "max_execution = \"1s\"")
         .start();
-    // The server responds without reading, so the buffer of a reused connection fills up. A Unix socket accepts a write
-    // of this size completely or not at all.
-    let (mut streams, mut unread, mut key) = (Vec::<UnixStream>::new(), vec![0; 4 << 20], String::new());
+    // The server responds without reading, so the buffer of a reused connection fills up. A Unix
+    // socket accepts a write of this size completely or not at all.
+    let (mut streams, mut unread, mut key) =
+        (Vec::<UnixStream>::new(), vec![0; 4 << 20], String::new());
     let mut keys = (0..).map(|index| format!("key-{index}-end"));
     proxy.wait_until("a request is not written", || {
         key = keys.next().unwrap();
-        let mut client = Req::pay(&key).body(vec![b'x'; 16 << 10]).begin(proxy.address());
+        let mut client = Req::pay(&key)
+            .body(vec![b'x'; 16 << 10])
+            .begin(proxy.address());
         while client.is_silent_for(Duration::from_millis(1)) {
             streams.extend(listener.accept().map(|(stream, _)| stream));
             let receiver = streams.iter_mut().rev().find(|stream| {
-                let peeked = rustix::net::recv(stream, &mut unread[..], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+                let peeked = rustix::net::recv(
+                    stream,
+                    &mut unread[..],
+                    RecvFlags::PEEK | RecvFlags::DONTWAIT,
+                );
                 peeked.is_ok_and(|(length, _)| find(&unread[..length], key.as_bytes()).is_some())
             });
             if let Some(stream) = receiver {
@@ -222,7 +278,12 @@ fn request_that_times_out_before_its_first_byte_is_written_is_not_executed() {
                 break;
             }
         }
-        client.response().summary() == (502, "upstream-unreachable".to_owned(), "not-executed".to_owned())
+        client.response().summary()
+            == (
+                502,
+                "upstream-unreachable".to_owned(),
+                "not-executed".to_owned(),
+            )
     });
     drop(proxy);
     for mut stream in streams {

@@ -11,15 +11,25 @@ use crate::support::{
 const PAUSED: &str = "pausing connection reuse";
 const LOST: &str = "a request was lost on a reused connection";
 
-/// Sends a request with a key and one without, and asserts that each executes once, on a new connection.
+/// Sends a request with a key and one without, and asserts that each executes once, on a new
+/// connection.
 #[track_caller]
 fn pay_on_new_connections(proxy: &Proxy, upstream: &Upstream, name: &str) {
     let target = format!("/{name}");
     proxy.send(&Req::pay(name)).expect(201, "", "executed");
     proxy.send(&Req::post(&target)).expect(201, "", "");
     for operation in [name, &target] {
-        let received = upstream.requests().into_iter().filter(|request| request.operation() == operation);
-        assert_eq!(received.map(|request| request.is_reused).collect::<Vec<_>>(), [false], "{operation}");
+        let received = upstream
+            .requests()
+            .into_iter()
+            .filter(|request| request.operation() == operation);
+        assert_eq!(
+            received
+                .map(|request| request.is_reused)
+                .collect::<Vec<_>>(),
+            [false],
+            "{operation}"
+        );
         assert_eq!(upstream.executions(operation), 1, "{operation}");
     }
 }
@@ -33,26 +43,45 @@ fn upstream_that_closes_after_each_response_without_notice_loses_nothing() {
             thread::sleep(Duration::from_millis(delay));
             exchange.close();
         }));
-        let proxy = Proxy::builder(&upstream).set("upstream", "idle_reuse = '3s'").start();
-        parallel(8, |client| pay_on_new_connections(&proxy, &upstream, &format!("before-{client}")));
+        let proxy = Proxy::builder(&upstream)
+            .set("upstream", "idle_reuse = '3s'")
+            .start();
+        parallel(8, |client| {
+            pay_on_new_connections(&proxy, &upstream, &format!("before-{client}"))
+        });
         proxy.wait_log_text(PAUSED);
-        parallel(8, |client| pay_on_new_connections(&proxy, &upstream, &format!("after-{client}")));
-        assert_eq!((upstream.connections(), proxy.log_count(PAUSED), proxy.log_count(LOST)), (32, 1, 0));
+        parallel(8, |client| {
+            pay_on_new_connections(&proxy, &upstream, &format!("after-{client}"))
+        });
+        assert_eq!(
+            (
+                upstream.connections(),
+                proxy.log_count(PAUSED),
+                proxy.log_count(LOST)
+            ),
+            (32, 1, 0)
+        );
     }
 }
 
 #[test]
 fn only_one_connection_stays_open_until_there_is_evidence() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("upstream", "idle_reuse = '60s'").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "idle_reuse = '60s'")
+        .start();
     (0..3).for_each(|number| pay_on_new_connections(&proxy, &upstream, &format!("k{number}")));
-    proxy.wait_until("one connection is open", || (0..6).filter(|index| !upstream.is_closed(*index)).count() == 1);
+    proxy.wait_until("one connection is open", || {
+        (0..6).filter(|index| !upstream.is_closed(*index)).count() == 1
+    });
 }
 
 #[test]
 fn zero_closes_every_connection() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("upstream", "idle_reuse = '0s'").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "idle_reuse = '0s'")
+        .start();
     parallel(8, |client| {
         for number in 0..10 {
             pay_on_new_connections(&proxy, &upstream, &format!("k{client}-{number}"));
@@ -65,12 +94,17 @@ fn zero_closes_every_connection() {
 
 #[test]
 fn connection_is_reused_only_within_half_of_idle_reuse_or_of_the_announced_time() {
-    for (header, idle_reuse, idle) in [(None, "1s", 550), (Some(("Keep-Alive", "timeout=1")), "30s", 300)] {
+    for (header, idle_reuse, idle) in [
+        (None, "1s", 550),
+        (Some(("Keep-Alive", "timeout=1")), "30s", 300),
+    ] {
         let upstream = Upstream::start(Script::on_request(move |exchange| {
             exchange.execute();
             exchange.respond(201, header.as_slice(), b"{}");
         }));
-        let proxy = Proxy::builder(&upstream).set("upstream", &format!("idle_reuse = {idle_reuse:?}")).start();
+        let proxy = Proxy::builder(&upstream)
+            .set("upstream", &format!("idle_reuse = {idle_reuse:?}"))
+            .start();
         proxy.send_until_reused(&upstream, Req::pay);
         assert!(proxy.connect().is_silent_for(Duration::from_millis(idle)));
         proxy.send(&Req::pay("late")).expect(201, "", "executed");
@@ -82,11 +116,23 @@ fn connection_is_reused_only_within_half_of_idle_reuse_or_of_the_announced_time(
 
 #[test]
 fn request_lost_on_a_reused_connection_is_logged_and_pauses_reuse() {
-    for (has_key, problem, status) in [(true, "outcome-unknown", "unknown"), (false, "upstream-unreachable", "")] {
+    for (has_key, problem, status) in [
+        (true, "outcome-unknown", "unknown"),
+        (false, "upstream-unreachable", ""),
+    ] {
         let upstream = Upstream::start(Script::on_reused(|exchange| exchange.close()));
         let proxy = Proxy::builder(&upstream).start();
-        let request = |key: &str| if has_key { Req::pay(key) } else { Req::post("/pay") };
-        proxy.send_until_reused(&upstream, request).1.expect(502, problem, status);
+        let request = |key: &str| {
+            if has_key {
+                Req::pay(key)
+            } else {
+                Req::post("/pay")
+            }
+        };
+        proxy
+            .send_until_reused(&upstream, request)
+            .1
+            .expect(502, problem, status);
         proxy.wait_log_text(r#"upstream.idle_reuse = \"0s\""#);
         for number in 0..3 {
             pay_on_new_connections(&proxy, &upstream, &format!("after-{number}"));
@@ -104,8 +150,14 @@ fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
     let responses = [
-        ("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n", 200),
-        ("HTTP/1.1 200 OK\r\nKeep-Alive: timeout=0\r\nContent-Length: 0\r\n\r\n", 200),
+        (
+            "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n",
+            200,
+        ),
+        (
+            "HTTP/1.1 200 OK\r\nKeep-Alive: timeout=0\r\nContent-Length: 0\r\n\r\n",
+            200,
+        ),
         ("HTTP/1.1 200 OK\r\n\r\nends with the connection", 200),
         ("HTTP/1.1 200 OK\r\nnot a header\r\n\r\n", 502),
     ];
@@ -114,13 +166,20 @@ fn announced_closes_and_failures_of_other_kinds_do_not_pause_reuse() {
             exchange.send(response.as_bytes());
             exchange.close();
         }));
-        assert_eq!(proxy.send_until_reused(&upstream, |_| Req::post("/pay")).1.status, status);
+        assert_eq!(
+            proxy
+                .send_until_reused(&upstream, |_| Req::post("/pay"))
+                .1
+                .status,
+            status
+        );
     }
     upstream.set_script(Script::on_head(|exchange| exchange.read_to_end()));
     proxy.wait_until("an upload breaks on a reused connection", || {
         proxy.wait_for_reuse();
         let before = upstream.requests().len();
-        let mut client = proxy.send_raw("PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n");
+        let mut client = proxy
+            .send_raw("PUT / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n");
         upstream.wait_requests(before + 1);
         client.send(b"nonsense\r\n");
         assert_eq!(client.response().status, 400);

@@ -13,8 +13,10 @@ use crate::support::{
 fn tls_upstream(require_client_cert: bool) -> (TestCa, Upstream) {
     let authority = TestCa::new();
     authority.issue("server", "127.0.0.1");
-    let upstream =
-        Upstream::start_tls(authority.server_config("server", &["http/1.1"], require_client_cert), Script::pay());
+    let upstream = Upstream::start_tls(
+        authority.server_config("server", &["http/1.1"], require_client_cert),
+        Script::pay(),
+    );
     (authority, upstream)
 }
 
@@ -32,7 +34,9 @@ fn assert_unreachable(builder: &ProxyBuilder, upstream: &Upstream, message: &str
     let before = upstream.executions_total();
     let proxy = builder.start();
     for _ in 0..3 {
-        proxy.send(&Req::pay("k1")).expect(502, "upstream-unreachable", "not-executed");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(502, "upstream-unreachable", "not-executed");
     }
     proxy.wait_log_text(message);
     assert_eq!(upstream.executions_total(), before);
@@ -48,18 +52,35 @@ fn upstream_certificate_must_be_trusted() {
         trusted.send(&request).expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions_total(), 3);
-    trusted.send_until_reused(&upstream, Req::pay).1.expect(201, "", "executed");
+    trusted
+        .send_until_reused(&upstream, Req::pay)
+        .1
+        .expect(201, "", "executed");
     let large = Req::pay("large").body(vec![b'x'; 900_000]);
     trusted.send(&large).expect(201, "", "executed");
     assert_eq!(upstream.last_request().body.bytes.len(), 900_000);
     assert_eq!(upstream.last_request().header("host"), Some(HOST));
-    assert_unreachable(&proxy_builder(&upstream, ""), &upstream, "set upstream.tls.ca");
-    assert_unreachable(&proxy_builder(&upstream, &ca_setting(&TestCa::new())), &upstream, "set upstream.tls.ca");
-    let upstream_host =
-        proxy_builder(&upstream, &ca_setting(&authority)).set("upstream", "host = \"upstream\"").start();
-    upstream_host.send(&Req::pay("own")).expect(201, "", "executed");
+    assert_unreachable(
+        &proxy_builder(&upstream, ""),
+        &upstream,
+        "set upstream.tls.ca",
+    );
+    assert_unreachable(
+        &proxy_builder(&upstream, &ca_setting(&TestCa::new())),
+        &upstream,
+        "set upstream.tls.ca",
+    );
+    let upstream_host = proxy_builder(&upstream, &ca_setting(&authority))
+        .set("upstream", "host = \"upstream\"")
+        .start();
+    upstream_host
+        .send(&Req::pay("own"))
+        .expect(201, "", "executed");
     let address = upstream.address().to_string();
-    assert_eq!(upstream.last_request().header("host"), Some(address.as_str()));
+    assert_eq!(
+        upstream.last_request().header("host"),
+        Some(address.as_str())
+    );
 }
 
 #[test]
@@ -70,21 +91,39 @@ fn wrong_name_or_expired_certificate_is_rejected() {
         params.not_before = date_time_ymd(2020, 1, 1);
         params.not_after = date_time_ymd(2021, 1, 1);
     });
-    let upstream = |file: &str| Upstream::start_tls(authority.server_config(file, &[], false), Script::pay());
+    let upstream =
+        |file: &str| Upstream::start_tls(authority.server_config(file, &[], false), Script::pay());
     let (named, expired) = (upstream("named"), upstream("expired"));
     let ca = ca_setting(&authority);
-    assert_unreachable(&proxy_builder(&named, &ca), &named, "set upstream.tls.server_name");
-    let with_server_name = proxy_builder(&named, &format!("{ca}, server_name = \"api.internal\"")).start();
-    with_server_name.send(&Req::pay("k1")).expect(201, "", "executed");
-    assert_unreachable(&proxy_builder(&expired, &ca), &expired, "check its validity period");
+    assert_unreachable(
+        &proxy_builder(&named, &ca),
+        &named,
+        "set upstream.tls.server_name",
+    );
+    let with_server_name =
+        proxy_builder(&named, &format!("{ca}, server_name = \"api.internal\"")).start();
+    with_server_name
+        .send(&Req::pay("k1"))
+        .expect(201, "", "executed");
+    assert_unreachable(
+        &proxy_builder(&expired, &ca),
+        &expired,
+        "check its validity period",
+    );
     // `verify = false` is allowed, with a warning.
     let unverified = proxy_builder(&expired, "verify = false");
     let output = {
         unverified.write();
         run_cli(&["check", unverified.file().to_str().unwrap()])
     };
-    assert!(output.code == 0 && output.stderr.contains("impersonate the upstream"), "{output:?}");
-    unverified.start().send(&Req::pay("k1")).expect(201, "", "executed");
+    assert!(
+        output.code == 0 && output.stderr.contains("impersonate the upstream"),
+        "{output:?}"
+    );
+    unverified
+        .start()
+        .send(&Req::pay("k1"))
+        .expect(201, "", "executed");
     let both = proxy_builder(&expired, &format!("{ca}, verify = false"));
     assert_eq!(both.start_expecting_exit().0, 78);
 }
@@ -100,10 +139,22 @@ fn missing_or_untrusted_client_certificate_is_not_executed() {
     other_ca.issue_with("proxy", "proxy.internal", client);
     let ca = ca_setting(&authority);
     let client_cert_settings = |authority: &TestCa| {
-        format!("{ca}, cert = {:?}, key = {:?}", authority.path("proxy.crt"), authority.path("proxy.key"))
+        format!(
+            "{ca}, cert = {:?}, key = {:?}",
+            authority.path("proxy.crt"),
+            authority.path("proxy.key")
+        )
     };
-    assert_unreachable(&proxy_builder(&upstream, &ca), &upstream, "upstream.tls.cert");
-    assert_unreachable(&proxy_builder(&upstream, &client_cert_settings(&other_ca)), &upstream, "upstream.tls.cert");
+    assert_unreachable(
+        &proxy_builder(&upstream, &ca),
+        &upstream,
+        "upstream.tls.cert",
+    );
+    assert_unreachable(
+        &proxy_builder(&upstream, &client_cert_settings(&other_ca)),
+        &upstream,
+        "upstream.tls.cert",
+    );
     let trusted = proxy_builder(&upstream, &client_cert_settings(&authority)).start();
     trusted.send(&Req::pay("k1")).expect(201, "", "executed");
     trusted.send(&Req::pay("k1")).expect(201, "", "replayed");
@@ -124,7 +175,10 @@ fn non_tls_upstream_receives_no_request() {
     );
     let silent = Upstream::start(Script::on_accept(|exchange| exchange.read_to_end()));
     let url = silent.url().replace("http:", "https:");
-    let proxy = ProxyBuilder::new(&url).set("upstream", "tls = { verify = false }\nconnect_timeout = \"300ms\"");
+    let proxy = ProxyBuilder::new(&url).set(
+        "upstream",
+        "tls = { verify = false }\nconnect_timeout = \"300ms\"",
+    );
     assert_unreachable(&proxy, &silent, "timed out connecting to the upstream");
 }
 
@@ -136,23 +190,45 @@ fn close_delimited_response_requires_close_notify() {
         Script::on_request(move |exchange| {
             exchange.execute();
             exchange.send(b"HTTP/1.1 200 OK\r\n\r\nall of it");
-            if close_notify { exchange.close_with_notify() } else { exchange.close() }
+            if close_notify {
+                exchange.close_with_notify()
+            } else {
+                exchange.close()
+            }
         })
     };
     upstream.set_script(close_delimited(true));
-    assert_eq!(proxy.send(&Req::pay("whole")).expect(200, "", "executed").text(), "all of it");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("whole"))
+            .expect(200, "", "executed")
+            .text(),
+        "all of it"
+    );
     proxy.send(&Req::pay("whole")).expect(200, "", "replayed");
     upstream.set_script(close_delimited(false));
-    proxy.send(&Req::pay("cut")).expect(502, "response-not-stored", "executed");
-    proxy.send(&Req::pay("cut")).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&Req::pay("cut"))
+        .expect(502, "response-not-stored", "executed");
+    proxy
+        .send(&Req::pay("cut"))
+        .expect(409, "response-not-stored", "executed");
     // Without a response, the outcome is unknown however the connection closes.
     for (key, close_notify) in [("end", true), ("reset", false)] {
         upstream.set_script(Script::on_request(move |exchange| {
             exchange.execute();
-            if close_notify { exchange.close_with_notify() } else { exchange.reset() }
+            if close_notify {
+                exchange.close_with_notify()
+            } else {
+                exchange.reset()
+            }
         }));
-        proxy.send(&Req::pay(key)).expect(502, "outcome-unknown", "unknown");
-        proxy.send(&Req::pay(key)).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(502, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay(key))
+            .expect(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1);
     }
     // A pooled connection that closed while idle is replaced.
@@ -171,12 +247,17 @@ fn websocket_uses_http_1_even_if_upstream_prefers_h2() {
         authority.server_config("server", &["h2", "http/1.1"], false),
         Script::on_request(|exchange| {
             assert_eq!(exchange.request.header("upgrade"), Some("websocket"));
-            exchange.send(b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n");
+            exchange.send(
+                b"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n\
+                 Upgrade: websocket\r\n\r\n",
+            );
             exchange.echo();
         }),
     );
     let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
-    let upgrade = Req::get("/chat").header("Connection", "Upgrade").header("Upgrade", "websocket");
+    let upgrade = Req::get("/chat")
+        .header("Connection", "Upgrade")
+        .header("Upgrade", "websocket");
     let mut client = upgrade.begin(proxy.address());
     assert!(client.next_head().unwrap().start_line.contains(" 101 "));
     client.send(b"hello");
@@ -189,7 +270,9 @@ fn reload_rereads_upstream_ca() {
     let builder = proxy_builder(&upstream, "ca = \"ca.crt\"");
     std::fs::copy(TestCa::new().path("ca.crt"), builder.dir().join("ca.crt")).unwrap();
     let proxy = builder.start();
-    proxy.send(&Req::pay("k1")).expect(502, "upstream-unreachable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "upstream-unreachable", "not-executed");
     std::fs::copy(authority.path("ca.crt"), proxy.config.dir().join("ca.crt")).unwrap();
     proxy.sighup();
     proxy.wait_event("reloaded");

@@ -1,4 +1,5 @@
-//! Compares what clients received with what the upstream executed, and reports violations of the guarantee.
+//! Compares what clients received with what the upstream executed, and reports violations of the
+//! guarantee.
 //!
 //! The checker is a pure function of the history. `tests/soak/checker_tests.rs` tests each rule.
 
@@ -9,17 +10,18 @@ use std::{
 };
 
 use super::history::{
-    Attempt, AttemptResult, IdempotencyStatus, Operation, OutcomeClass, ResponseSummary, Timestamp, UpstreamRequest,
+    Attempt, AttemptResult, IdempotencyStatus, Operation, OutcomeClass, ResponseSummary, Timestamp,
+    UpstreamRequest,
 };
 
 /// The guarantees that apply to a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Expectations {
-    /// True with `unknown = "hold"`. With `"retry"`, a second execution is allowed, and an unrecorded response may
-    /// differ from the stored one.
+    /// True with `unknown = "hold"`. With `"retry"`, a second execution is allowed, and an
+    /// unrecorded response may differ from the stored one.
     pub(crate) at_most_once: bool,
-    /// Whether a replay proves that the record is durable. False with failover: a primary can serve a record that its
-    /// replicas do not have yet, before any client has received `executed`.
+    /// Whether a replay proves that the record is durable. False with failover: a primary can serve
+    /// a record that its replicas do not have yet, before any client has received `executed`.
     pub(crate) replays_are_durable: bool,
     /// When all faults had been cleared.
     pub(crate) recovered_at: Timestamp,
@@ -38,7 +40,8 @@ pub(crate) enum Rule {
     ForeignResponse,
     /// An attempt was executed, but its response states that it was not.
     FalseNotExecuted,
-    /// A response has no matching execution, or the upstream received a request that no client sent.
+    /// A response has no matching execution, or the upstream received a request that no client
+    /// sent.
     PhantomExecution,
     /// A response contradicts an outcome that was stored earlier.
     LostRecord,
@@ -98,42 +101,72 @@ pub(crate) fn classify(response: &ResponseSummary) -> Option<ResponseKind> {
     if response.replayed != (response.idempotency_status == IdempotencyStatus::Replayed) {
         return None;
     }
-    Some(match (response.problem_type.as_str(), response.status, response.idempotency_status) {
-        ("", _, IdempotencyStatus::Executed) => ResponseKind::Executed,
-        ("", _, IdempotencyStatus::Replayed) => ResponseKind::Replayed,
-        ("", _, IdempotencyStatus::Unrecorded) => ResponseKind::Unrecorded,
-        ("", _, IdempotencyStatus::Released) => ResponseKind::Released,
-        ("", _, IdempotencyStatus::Unknown) => ResponseKind::ForwardedUnknown,
-        ("response-not-stored", 409 | 502, IdempotencyStatus::Executed) => ResponseKind::NotStored,
-        (
-            "response-not-stored",
-            502,
-            IdempotencyStatus::Unrecorded | IdempotencyStatus::Unknown | IdempotencyStatus::Released,
-        ) => ResponseKind::Truncated,
-        ("outcome-unknown", 409 | 502 | 504, IdempotencyStatus::Unknown) => ResponseKind::Unknown,
-        ("outcome-unknown", 504, IdempotencyStatus::InProgress)
-        | ("in-progress", 409, IdempotencyStatus::InProgress) => ResponseKind::InProgress,
-        ("key-reused", 422, IdempotencyStatus::Mismatch) => ResponseKind::Mismatch,
-        ("store-unavailable" | "overloaded" | "draining", 503, IdempotencyStatus::NotExecuted) => {
-            ResponseKind::Unavailable
-        }
-        ("upstream-unreachable", 502, IdempotencyStatus::NotExecuted) => ResponseKind::Unreachable,
-        _ => return None,
-    })
+    Some(
+        match (
+            response.problem_type.as_str(),
+            response.status,
+            response.idempotency_status,
+        ) {
+            ("", _, IdempotencyStatus::Executed) => ResponseKind::Executed,
+            ("", _, IdempotencyStatus::Replayed) => ResponseKind::Replayed,
+            ("", _, IdempotencyStatus::Unrecorded) => ResponseKind::Unrecorded,
+            ("", _, IdempotencyStatus::Released) => ResponseKind::Released,
+            ("", _, IdempotencyStatus::Unknown) => ResponseKind::ForwardedUnknown,
+            ("response-not-stored", 409 | 502, IdempotencyStatus::Executed) => {
+                ResponseKind::NotStored
+            }
+            (
+                "response-not-stored",
+                502,
+                IdempotencyStatus::Unrecorded
+                | IdempotencyStatus::Unknown
+                | IdempotencyStatus::Released,
+            ) => ResponseKind::Truncated,
+            ("outcome-unknown", 409 | 502 | 504, IdempotencyStatus::Unknown) => {
+                ResponseKind::Unknown
+            }
+            ("outcome-unknown", 504, IdempotencyStatus::InProgress)
+            | ("in-progress", 409, IdempotencyStatus::InProgress) => ResponseKind::InProgress,
+            ("key-reused", 422, IdempotencyStatus::Mismatch) => ResponseKind::Mismatch,
+            (
+                "store-unavailable" | "overloaded" | "draining",
+                503,
+                IdempotencyStatus::NotExecuted,
+            ) => ResponseKind::Unavailable,
+            ("upstream-unreachable", 502, IdempotencyStatus::NotExecuted) => {
+                ResponseKind::Unreachable
+            }
+            _ => return None,
+        },
+    )
 }
 
 /// Returns all violations in the clients' `attempts` and the upstream's `requests`.
-pub(crate) fn check(expectations: &Expectations, attempts: &[Attempt], requests: &[UpstreamRequest]) -> Vec<Violation> {
+pub(crate) fn check(
+    expectations: &Expectations,
+    attempts: &[Attempt],
+    requests: &[UpstreamRequest],
+) -> Vec<Violation> {
     let upstream = UpstreamIndex::new(requests);
     let mut by_operation: BTreeMap<Operation, Vec<&Attempt>> = BTreeMap::new();
     for attempt in attempts {
-        by_operation.entry(attempt.operation).or_default().push(attempt);
+        by_operation
+            .entry(attempt.operation)
+            .or_default()
+            .push(attempt);
     }
     let mut violations = Vec::new();
     for (&operation, attempts) in &mut by_operation {
         attempts.sort_by_key(|attempt| attempt.sent);
-        let mut sink = ViolationSink { operation, violations: &mut violations };
-        let history = OperationHistory { expectations, attempts, upstream: &upstream };
+        let mut sink = ViolationSink {
+            operation,
+            violations: &mut violations,
+        };
+        let history = OperationHistory {
+            expectations,
+            attempts,
+            upstream: &upstream,
+        };
         history.check_at_most_once(&mut sink);
         for attempt in attempts.iter() {
             history.check_attempt(attempt, &mut sink);
@@ -142,9 +175,18 @@ pub(crate) fn check(expectations: &Expectations, attempts: &[Attempt], requests:
         history.check_record_persists(&mut sink);
         history.check_settled(&mut sink);
     }
-    for request in requests.iter().filter(|request| !by_operation.contains_key(&request.operation)) {
-        let mut sink = ViolationSink { operation: request.operation, violations: &mut violations };
-        sink.add(Rule::PhantomExecution, format!("no client sent upstream request {}", request.serial));
+    for request in requests
+        .iter()
+        .filter(|request| !by_operation.contains_key(&request.operation))
+    {
+        let mut sink = ViolationSink {
+            operation: request.operation,
+            violations: &mut violations,
+        };
+        sink.add(
+            Rule::PhantomExecution,
+            format!("no client sent upstream request {}", request.serial),
+        );
     }
     violations
 }
@@ -157,21 +199,41 @@ struct UpstreamIndex<'a> {
 
 impl<'a> UpstreamIndex<'a> {
     fn new(requests: &'a [UpstreamRequest]) -> Self {
-        let mut upstream = Self { by_serial: HashMap::new(), by_attempt: HashMap::new(), by_operation: HashMap::new() };
+        let mut upstream = Self {
+            by_serial: HashMap::new(),
+            by_attempt: HashMap::new(),
+            by_operation: HashMap::new(),
+        };
         for request in requests {
             upstream.by_serial.insert(request.serial, request);
-            upstream.by_attempt.entry(request.attempt_id).or_default().push(request);
-            upstream.by_operation.entry(request.operation).or_default().push(request);
+            upstream
+                .by_attempt
+                .entry(request.attempt_id)
+                .or_default()
+                .push(request);
+            upstream
+                .by_operation
+                .entry(request.operation)
+                .or_default()
+                .push(request);
         }
         upstream
     }
 
     fn executions_of(&self, operation: Operation) -> impl Iterator<Item = &&'a UpstreamRequest> {
-        self.by_operation.get(&operation).into_iter().flatten().filter(|request| request.executed)
+        self.by_operation
+            .get(&operation)
+            .into_iter()
+            .flatten()
+            .filter(|request| request.executed)
     }
 
     fn executed_by(&self, id: u64) -> bool {
-        self.by_attempt.get(&id).into_iter().flatten().any(|request| request.executed)
+        self.by_attempt
+            .get(&id)
+            .into_iter()
+            .flatten()
+            .any(|request| request.executed)
     }
 }
 
@@ -182,7 +244,11 @@ struct ViolationSink<'a> {
 
 impl ViolationSink<'_> {
     fn add(&mut self, rule: Rule, detail: String) {
-        self.violations.push(Violation { rule, operation: self.operation, detail });
+        self.violations.push(Violation {
+            rule,
+            operation: self.operation,
+            detail,
+        });
     }
 }
 
@@ -195,21 +261,32 @@ struct OperationHistory<'a> {
 
 impl OperationHistory<'_> {
     fn check_at_most_once(&self, sink: &mut ViolationSink<'_>) {
-        let attempt_ids: Vec<u64> =
-            self.upstream.executions_of(sink.operation).map(|request| request.attempt_id).collect();
+        let attempt_ids: Vec<u64> = self
+            .upstream
+            .executions_of(sink.operation)
+            .map(|request| request.attempt_id)
+            .collect();
         if self.expectations.at_most_once && attempt_ids.len() > 1 {
             sink.add(
                 Rule::DuplicateExecution,
-                format!("executed {} times, by attempts {attempt_ids:?}", attempt_ids.len()),
+                format!(
+                    "executed {} times, by attempts {attempt_ids:?}",
+                    attempt_ids.len()
+                ),
             );
         }
     }
 
     /// Checks one response against the upstream's log.
     fn check_attempt(&self, attempt: &Attempt, sink: &mut ViolationSink<'_>) {
-        let AttemptResult::Response(response) = &attempt.result else { return };
+        let AttemptResult::Response(response) = &attempt.result else {
+            return;
+        };
         let Some(kind) = classify(response) else {
-            return sink.add(Rule::InvalidResponse, format!("attempt {} got {response:?}", attempt.id));
+            return sink.add(
+                Rule::InvalidResponse,
+                format!("attempt {} got {response:?}", attempt.id),
+            );
         };
         let denies_execution = match kind {
             ResponseKind::Unavailable
@@ -218,27 +295,42 @@ impl OperationHistory<'_> {
             | ResponseKind::Replayed
             | ResponseKind::Released => true,
             // A 409 describes an earlier attempt. Other statuses describe this one.
-            ResponseKind::InProgress | ResponseKind::Unknown | ResponseKind::NotStored => response.status == 409,
+            ResponseKind::InProgress | ResponseKind::Unknown | ResponseKind::NotStored => {
+                response.status == 409
+            }
             ResponseKind::Executed
             | ResponseKind::Unrecorded
             | ResponseKind::ForwardedUnknown
             | ResponseKind::Truncated => false,
         };
         if denies_execution && self.upstream.executed_by(attempt.id) {
-            sink.add(Rule::FalseNotExecuted, format!("attempt {} was executed but got {kind:?}", attempt.id));
+            sink.add(
+                Rule::FalseNotExecuted,
+                format!("attempt {} was executed but got {kind:?}", attempt.id),
+            );
         }
         match kind {
-            ResponseKind::NotStored if self.upstream.executions_of(sink.operation).next().is_none() => {
+            ResponseKind::NotStored
+                if self.upstream.executions_of(sink.operation).next().is_none() =>
+            {
                 sink.add(
                     Rule::PhantomExecution,
-                    format!("attempt {} got {kind:?}, but nothing was executed", attempt.id),
+                    format!(
+                        "attempt {} got {kind:?}, but nothing was executed",
+                        attempt.id
+                    ),
                 );
             }
             ResponseKind::Mismatch => {
-                let other =
-                    self.attempts.iter().any(|other| other.variant != attempt.variant && other.sent < attempt.ended);
+                let other = self
+                    .attempts
+                    .iter()
+                    .any(|other| other.variant != attempt.variant && other.sent < attempt.ended);
                 if !other {
-                    sink.add(Rule::FalseMismatch, format!("attempt {} has no conflicting request", attempt.id));
+                    sink.add(
+                        Rule::FalseMismatch,
+                        format!("attempt {} has no conflicting request", attempt.id),
+                    );
                 }
             }
             ResponseKind::Executed
@@ -267,18 +359,28 @@ impl OperationHistory<'_> {
     ) {
         let id = attempt.id;
         let Some(receipt) = response.receipt else {
-            return sink.add(Rule::InvalidResponse, format!("attempt {id} got {response:?} without a receipt"));
+            return sink.add(
+                Rule::InvalidResponse,
+                format!("attempt {id} got {response:?} without a receipt"),
+            );
         };
         if receipt.operation != attempt.operation || receipt.variant != attempt.variant {
-            return sink
-                .add(Rule::ForeignResponse, format!("attempt {id} (variant {}) got {receipt:?}", attempt.variant));
+            return sink.add(
+                Rule::ForeignResponse,
+                format!("attempt {id} (variant {}) got {receipt:?}", attempt.variant),
+            );
         }
         let Some(request) = self.upstream.by_serial.get(&receipt.serial) else {
-            return sink
-                .add(Rule::PhantomExecution, format!("attempt {id} got {receipt:?}, which the upstream never issued"));
+            return sink.add(
+                Rule::PhantomExecution,
+                format!("attempt {id} got {receipt:?}, which the upstream never issued"),
+            );
         };
         if request.operation != attempt.operation || request.variant != attempt.variant {
-            return sink.add(Rule::ForeignResponse, format!("attempt {id} got the response to {request:?}"));
+            return sink.add(
+                Rule::ForeignResponse,
+                format!("attempt {id} got the response to {request:?}"),
+            );
         }
         let Some(reply) = request.response else {
             return sink.add(
@@ -297,9 +399,15 @@ impl OperationHistory<'_> {
                 reply.class == OutcomeClass::Store && request.executed && request.attempt_id == id
             }
             ResponseKind::Replayed => reply.class == OutcomeClass::Store && request.executed,
-            ResponseKind::Released => reply.class == OutcomeClass::Release && request.attempt_id == id,
-            ResponseKind::ForwardedUnknown => reply.class == OutcomeClass::Unknown && request.attempt_id == id,
-            ResponseKind::Unrecorded => reply.class != OutcomeClass::Unknown && request.attempt_id == id,
+            ResponseKind::Released => {
+                reply.class == OutcomeClass::Release && request.attempt_id == id
+            }
+            ResponseKind::ForwardedUnknown => {
+                reply.class == OutcomeClass::Unknown && request.attempt_id == id
+            }
+            ResponseKind::Unrecorded => {
+                reply.class != OutcomeClass::Unknown && request.attempt_id == id
+            }
             ResponseKind::NotStored
             | ResponseKind::Truncated
             | ResponseKind::Unknown
@@ -309,7 +417,10 @@ impl OperationHistory<'_> {
             | ResponseKind::Unreachable => true,
         };
         if !is_consistent {
-            sink.add(Rule::PhantomExecution, format!("attempt {id} got {kind:?} for {request:?}"));
+            sink.add(
+                Rule::PhantomExecution,
+                format!("attempt {id} got {kind:?} for {request:?}"),
+            );
         }
     }
 
@@ -317,9 +428,18 @@ impl OperationHistory<'_> {
     fn check_responses_equal(&self, sink: &mut ViolationSink<'_>) {
         let mut first: Option<(&Attempt, u64)> = None;
         for attempt in self.attempts {
-            let AttemptResult::Response(response) = &attempt.result else { continue };
-            let (Some(kind), Some(receipt)) = (classify(response), response.receipt) else { continue };
-            let executed = || self.upstream.by_serial.get(&receipt.serial).is_some_and(|request| request.executed);
+            let AttemptResult::Response(response) = &attempt.result else {
+                continue;
+            };
+            let (Some(kind), Some(receipt)) = (classify(response), response.receipt) else {
+                continue;
+            };
+            let executed = || {
+                self.upstream
+                    .by_serial
+                    .get(&receipt.serial)
+                    .is_some_and(|request| request.executed)
+            };
             let counts = match kind {
                 ResponseKind::Executed | ResponseKind::Replayed => true,
                 ResponseKind::Unrecorded => self.expectations.at_most_once && executed(),
@@ -342,32 +462,51 @@ impl OperationHistory<'_> {
                 Some((other, _)) => {
                     sink.add(
                         Rule::DifferentResponse,
-                        format!("attempts {} and {} got different responses", other.id, attempt.id),
+                        format!(
+                            "attempts {} and {} got different responses",
+                            other.id, attempt.id
+                        ),
                     );
                 }
             }
         }
     }
 
-    /// Checks that once a response shows the outcome to be stored, all later attempts are consistent with it.
+    /// Checks that once a response shows the outcome to be stored, all later attempts are
+    /// consistent with it.
     fn check_record_persists(&self, sink: &mut ViolationSink<'_>) {
         let proofs = self.attempts.iter().filter_map(|attempt| {
-            let AttemptResult::Response(response) = &attempt.result else { return None };
+            let AttemptResult::Response(response) = &attempt.result else {
+                return None;
+            };
             // `NotStored` has status 502 for the original request and 409 for a retry.
             let is_original = matches!(classify(response)?, ResponseKind::Executed)
                 || (response.status == 502 && classify(response)? == ResponseKind::NotStored);
             let is_replay = self.expectations.replays_are_durable
-                && matches!(classify(response)?, ResponseKind::Replayed | ResponseKind::NotStored);
+                && matches!(
+                    classify(response)?,
+                    ResponseKind::Replayed | ResponseKind::NotStored
+                );
             (is_original || is_replay).then_some(*attempt)
         });
-        let Some(proof) = proofs.min_by_key(|attempt| attempt.ended) else { return };
+        let Some(proof) = proofs.min_by_key(|attempt| attempt.ended) else {
+            return;
+        };
         let storable = self
             .upstream
             .executions_of(sink.operation)
             .all(|request| request.response.is_some_and(|reply| reply.storable));
-        for attempt in self.attempts.iter().filter(|attempt| attempt.sent > proof.ended) {
-            let AttemptResult::Response(response) = &attempt.result else { continue };
-            let Some(kind) = classify(response) else { continue };
+        for attempt in self
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.sent > proof.ended)
+        {
+            let AttemptResult::Response(response) = &attempt.result else {
+                continue;
+            };
+            let Some(kind) = classify(response) else {
+                continue;
+            };
             let is_consistent = match kind {
                 ResponseKind::Unavailable => true,
                 ResponseKind::Replayed => storable && attempt.variant == proof.variant,
@@ -384,7 +523,8 @@ impl OperationHistory<'_> {
             };
             if !is_consistent {
                 let detail = format!(
-                    "attempt {} saw a stored outcome (storable: {storable}), but attempt {} got {kind:?}",
+                    "attempt {} saw a stored outcome (storable: {storable}), but attempt {} got \
+                     {kind:?}",
                     proof.id, attempt.id
                 );
                 sink.add(Rule::LostRecord, detail);
@@ -392,8 +532,8 @@ impl OperationHistory<'_> {
         }
     }
 
-    /// Checks that the key gets a final response in time after recovery. A 503 restarts the deadline, because a stall
-    /// of the test machine also stalls the store.
+    /// Checks that the key gets a final response in time after recovery. A 503 restarts the
+    /// deadline, because a stall of the test machine also stalls the store.
     fn check_settled(&self, sink: &mut ViolationSink<'_>) {
         let kind_of = |attempt: &Attempt| match &attempt.result {
             AttemptResult::Failed(_) => None,
@@ -402,7 +542,11 @@ impl OperationHistory<'_> {
         let is_settled = |attempt: &Attempt| {
             let unsettled = matches!(
                 kind_of(attempt),
-                Some(ResponseKind::InProgress | ResponseKind::Unavailable | ResponseKind::Unreachable)
+                Some(
+                    ResponseKind::InProgress
+                        | ResponseKind::Unavailable
+                        | ResponseKind::Unreachable
+                )
             );
             matches!(attempt.result, AttemptResult::Response(_)) && !unsettled
         };
@@ -414,14 +558,21 @@ impl OperationHistory<'_> {
         };
         let last = self.attempts.iter().map(|attempt| attempt.sent).max();
         for attempt in self.attempts.iter().filter(|attempt| !is_settled(attempt)) {
-            // Only an earlier 503 extends the deadline, and never for the last attempt. Otherwise a permanent outage
-            // would pass.
-            let last_outage = outages().filter(|&at| at <= attempt.sent && Some(attempt.sent) != last).max();
-            let since = last_outage.unwrap_or_default().max(self.expectations.recovered_at);
+            // Only an earlier 503 extends the deadline, and never for the last attempt. Otherwise a
+            // permanent outage would pass.
+            let last_outage = outages()
+                .filter(|&at| at <= attempt.sent && Some(attempt.sent) != last)
+                .max();
+            let since = last_outage
+                .unwrap_or_default()
+                .max(self.expectations.recovered_at);
             if attempt.sent > since + self.expectations.settle_within {
                 sink.add(
                     Rule::Unsettled,
-                    format!("attempt {} at {:?} ended in {:?}", attempt.id, attempt.sent, attempt.result),
+                    format!(
+                        "attempt {} at {:?} ended in {:?}",
+                        attempt.id, attempt.sent, attempt.result
+                    ),
                 );
             }
         }

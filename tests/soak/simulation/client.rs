@@ -1,5 +1,5 @@
-//! Simulated clients. They retry each operation across instances, send concurrent duplicates, disconnect early and
-//! reuse keys with other bodies or callers. Every attempt is recorded.
+//! Simulated clients. They retry each operation across instances, send concurrent duplicates,
+//! disconnect early and reuse keys with other bodies or callers. Every attempt is recorded.
 
 use std::{
     io::Write,
@@ -11,7 +11,10 @@ use std::{
 
 use super::{
     deployment::Deployment,
-    history::{Attempt, AttemptResult, Failure, IdempotencyStatus, Operation, Receipt, ResponseSummary, digest},
+    history::{
+        Attempt, AttemptResult, Failure, IdempotencyStatus, Operation, Receipt, ResponseSummary,
+        digest,
+    },
     pacer::{Pacer, Step},
     plan::Plan,
     random::Random,
@@ -33,7 +36,12 @@ const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) fn run_workload(plan: &Plan, deployment: &Deployment, pacer: &Pacer) -> Vec<Attempt> {
     let ids = AtomicU64::new(0);
     let per_worker = parallel(plan.workers, |number| {
-        let mut worker = Worker::new(plan, deployment, &ids, Random::new(plan.seed, &[1, number as u64]));
+        let mut worker = Worker::new(
+            plan,
+            deployment,
+            &ids,
+            Random::new(plan.seed, &[1, number as u64]),
+        );
         loop {
             match pacer.next() {
                 Step::Operation(number) => worker.run_operation(number),
@@ -46,7 +54,8 @@ pub(crate) fn run_workload(plan: &Plan, deployment: &Deployment, pacer: &Pacer) 
     per_worker.into_iter().flatten().collect()
 }
 
-/// Retries every operation in `attempts` until it has a final response. Call this after clearing all faults.
+/// Retries every operation in `attempts` until it has a final response. Call this after clearing
+/// all faults.
 pub(crate) fn retry_all(
     plan: &Plan,
     deployment: &Deployment,
@@ -56,11 +65,22 @@ pub(crate) fn retry_all(
     let mut operations: Vec<Operation> = attempts.iter().map(|attempt| attempt.operation).collect();
     operations.sort_unstable();
     operations.dedup();
-    let ids = AtomicU64::new(attempts.iter().map(|attempt| attempt.id + 1).max().unwrap_or(0));
+    let ids = AtomicU64::new(
+        attempts
+            .iter()
+            .map(|attempt| attempt.id + 1)
+            .max()
+            .unwrap_or(0),
+    );
     let next = AtomicUsize::new(0);
     let deadline = recovered_at + plan.settle_within() + Duration::from_secs(1);
     let per_worker = parallel(plan.workers, |number| {
-        let mut worker = Worker::new(plan, deployment, &ids, Random::new(plan.seed, &[2, number as u64]));
+        let mut worker = Worker::new(
+            plan,
+            deployment,
+            &ids,
+            Random::new(plan.seed, &[2, number as u64]),
+        );
         while let Some(&operation) = operations.get(next.fetch_add(1, Ordering::SeqCst)) {
             worker.retry_until_settled(operation, deadline);
         }
@@ -91,9 +111,21 @@ pub(crate) struct PendingAttempt {
 }
 
 impl<'a> Worker<'a> {
-    pub(crate) fn new(plan: &'a Plan, deployment: &'a Deployment, ids: &'a AtomicU64, random: Random) -> Self {
+    pub(crate) fn new(
+        plan: &'a Plan,
+        deployment: &'a Deployment,
+        ids: &'a AtomicU64,
+        random: Random,
+    ) -> Self {
         let connections = (0..plan.proxies).map(|_| None).collect();
-        Self { plan, deployment, ids, random, connections, attempts: Vec::new() }
+        Self {
+            plan,
+            deployment,
+            ids,
+            random,
+            connections,
+            attempts: Vec::new(),
+        }
     }
 
     /// Makes at least three attempts at an operation, each in a randomly chosen way.
@@ -115,15 +147,21 @@ impl<'a> Worker<'a> {
                 85..93 => self.send_and_disconnect(operation, proxy, random.per_mille(300)),
                 93..96 if made > 0 => self.send_and_wait(operation, 1, proxy),
                 96..99 => {
-                    let other_caller =
-                        Operation { caller: operation.caller + u32::try_from(CALLERS).unwrap(), ..operation };
+                    let other_caller = Operation {
+                        caller: operation.caller + u32::try_from(CALLERS).unwrap(),
+                        ..operation
+                    };
                     self.send_and_wait(other_caller, 0, proxy);
                     // This belongs to a different operation, so it is not counted.
                     continue;
                 }
                 _ => {
                     // Retry an old operation.
-                    self.send_and_wait(nth_operation(number.saturating_sub(1 + random.next() % 500)), 0, proxy);
+                    self.send_and_wait(
+                        nth_operation(number.saturating_sub(1 + random.next() % 500)),
+                        0,
+                        proxy,
+                    );
                     continue;
                 }
             }
@@ -135,8 +173,8 @@ impl<'a> Worker<'a> {
         }
     }
 
-    /// Maintains load while the fault injector catches up. Usually retries a recent operation, and sometimes starts an
-    /// extra one so that the upstream stays busy.
+    /// Maintains load while the fault injector catches up. Usually retries a recent operation, and
+    /// sometimes starts an extra one so that the upstream stays busy.
     fn generate_extra_load(&mut self, started_count: u64) {
         const UNPLANNED: u64 = 1 << 40;
         if self.random.per_mille(100) {
@@ -150,7 +188,11 @@ impl<'a> Worker<'a> {
 
     /// Returns the range of the delay before a retry: long if `roll` is 0, otherwise short.
     fn pause(&self, roll: usize) -> Range<Duration> {
-        if roll == 0 { Duration::ZERO..self.plan.longest_pause } else { Duration::ZERO..self.plan.longest_pause / 20 }
+        if roll == 0 {
+            Duration::ZERO..self.plan.longest_pause
+        } else {
+            Duration::ZERO..self.plan.longest_pause / 20
+        }
     }
 
     fn send_and_wait(&mut self, operation: Operation, variant: u8, proxy: usize) {
@@ -215,19 +257,42 @@ impl<'a> Worker<'a> {
         let reused = self.connections[proxy].take();
         let client = match reused {
             Some(client) => Ok(client),
-            None => self.deployment.address(proxy).connect().map(Client::from_socket).map_err(|_| Failure::Refused),
+            None => self
+                .deployment
+                .address(proxy)
+                .connect()
+                .map(Client::from_socket)
+                .map_err(|_| Failure::Refused),
         };
         let client = client.and_then(|mut client| {
             let socket: &mut Socket = client.raw_socket().1;
             socket.set_read_timeout(Some(timeout));
-            // A reused connection may have been closed at any time, so the request may or may not have been delivered.
-            socket.write_all(&request).map(|()| client).map_err(|_| Failure::ConnectionLost)
+            // A reused connection may have been closed at any time, so the request may or may not
+            // have been delivered.
+            socket
+                .write_all(&request)
+                .map(|()| client)
+                .map_err(|_| Failure::ConnectionLost)
         });
-        PendingAttempt { id, operation, variant, proxy, sent, client }
+        PendingAttempt {
+            id,
+            operation,
+            variant,
+            proxy,
+            sent,
+            client,
+        }
     }
 
     pub(crate) fn finish(&mut self, pending: PendingAttempt) {
-        let PendingAttempt { id, operation, variant, proxy, sent, client } = pending;
+        let PendingAttempt {
+            id,
+            operation,
+            variant,
+            proxy,
+            sent,
+            client,
+        } = pending;
         let started = Instant::now();
         let result = match client {
             Err(failure) => AttemptResult::Failed(failure),
@@ -237,7 +302,9 @@ impl<'a> Worker<'a> {
                         self.connections[proxy] = Some(client);
                     }
                     let summary = summarize(&response);
-                    if summary.idempotency_status == IdempotencyStatus::Executed && summary.problem_type.is_empty() {
+                    if summary.idempotency_status == IdempotencyStatus::Executed
+                        && summary.problem_type.is_empty()
+                    {
                         self.deployment.record_served(sent);
                     }
                     AttemptResult::Response(summary)
@@ -248,19 +315,31 @@ impl<'a> Worker<'a> {
                 _ => AttemptResult::Failed(Failure::ConnectionLost),
             },
         };
-        self.attempts.push(Attempt { id, operation, variant, proxy, sent, ended: self.deployment.now(), result });
+        self.attempts.push(Attempt {
+            id,
+            operation,
+            variant,
+            proxy,
+            sent,
+            ended: self.deployment.now(),
+            result,
+        });
     }
 }
 
 fn nth_operation(number: u64) -> Operation {
-    Operation { caller: u32::try_from(number % CALLERS).unwrap(), key: number }
+    Operation {
+        caller: u32::try_from(number % CALLERS).unwrap(),
+        key: number,
+    }
 }
 
 fn request(id: u64, operation: Operation, variant: u8, proxy: usize) -> Vec<u8> {
     let body = request_body(operation, variant);
     format!(
-        "POST /orders HTTP/1.1\r\nHost: {HOST}\r\nAuthorization: Bearer caller-{}\r\nIdempotency-Key: \"soak-{}\"\r\n\
-         {ATTEMPT_HEADER}: {id} {proxy} {variant}\r\nContent-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
+        "POST /orders HTTP/1.1\r\nHost: {HOST}\r\nAuthorization: Bearer caller-{}\r\n\
+         Idempotency-Key: \"soak-{}\"\r\n{ATTEMPT_HEADER}: {id} {proxy} {variant}\r\n\
+         Content-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
         operation.caller,
         operation.key,
         body.len()
@@ -269,7 +348,11 @@ fn request(id: u64, operation: Operation, variant: u8, proxy: usize) -> Vec<u8> 
 }
 
 fn summarize(response: &Response) -> ResponseSummary {
-    let headers = response.head.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
+    let headers = response
+        .head
+        .headers
+        .iter()
+        .map(|(name, value)| (name.as_str(), value.as_str()));
     ResponseSummary {
         status: response.status,
         idempotency_status: IdempotencyStatus::parse(response.idempotency_status()),
@@ -286,7 +369,10 @@ fn parse_receipt(body: &[u8]) -> Option<Receipt> {
     let mut number = || words.next()?.parse::<u64>().ok();
     Some(Receipt {
         serial: number()?,
-        operation: Operation { caller: u32::try_from(number()?).ok()?, key: number()? },
+        operation: Operation {
+            caller: u32::try_from(number()?).ok()?,
+            key: number()?,
+        },
         variant: u8::try_from(number()?).ok()?,
     })
 }

@@ -1,4 +1,5 @@
-//! The system under test: oncegate instances, their store, the network between them, and the upstream.
+//! The system under test: oncegate instances, their store, the network between them, and the
+//! upstream.
 
 use std::{
     path::Path,
@@ -36,19 +37,32 @@ pub(crate) struct Deployment {
 }
 
 fn reported_losses(proxy: &Proxy) -> Vec<String> {
-    proxy.log_lines().into_iter().filter(|line| line.contains("data loss")).take(3).collect()
+    proxy
+        .log_lines()
+        .into_iter()
+        .filter(|line| line.contains("data loss"))
+        .take(3)
+        .collect()
 }
 
 impl Deployment {
     pub(crate) fn start(plan: &Plan) -> Self {
         let clock = Instant::now();
-        let upstream = RecordingUpstream::start(plan.seed, clock, plan.behaviors.clone(), plan.proxies);
+        let upstream =
+            RecordingUpstream::start(plan.seed, clock, plan.behaviors.clone(), plan.proxies);
         let store = StoreServers::start(plan.store);
         let networks = store.networks(plan.proxies);
         let proxies: Vec<Proxy> = (0..plan.proxies)
-            .map(|proxy| configure(plan, &upstream).store(&store.url(networks.get(proxy))).start())
+            .map(|proxy| {
+                configure(plan, &upstream)
+                    .store(&store.url(networks.get(proxy)))
+                    .start()
+            })
             .collect();
-        let addresses = proxies.iter().map(|proxy| RwLock::new(proxy.address().clone())).collect();
+        let addresses = proxies
+            .iter()
+            .map(|proxy| RwLock::new(proxy.address().clone()))
+            .collect();
         let proxies = proxies.into_iter().map(Mutex::new).collect();
         Self {
             clock,
@@ -79,7 +93,10 @@ impl Deployment {
     /// Restarts an instance that has exited and waits until it is ready.
     pub(crate) fn restart(&self, number: usize) {
         let mut proxy = self.proxy(number);
-        self.earlier_losses.lock().unwrap().extend(reported_losses(&proxy));
+        self.earlier_losses
+            .lock()
+            .unwrap()
+            .extend(reported_losses(&proxy));
         proxy.restart();
         *self.addresses[number].write().unwrap() = proxy.address().clone();
     }
@@ -91,7 +108,8 @@ impl Deployment {
 
     /// Waits until a request sent after `since` gets an `executed` response.
     pub(crate) fn wait_served(&self, since: Duration, timeout: Duration) {
-        self.served.wait_for(timeout, |latest| (*latest >= since).then_some(()));
+        self.served
+            .wait_for(timeout, |latest| (*latest >= since).then_some(()));
     }
 
     pub(crate) fn store(&self) -> MutexGuard<'_, StoreServers> {
@@ -106,14 +124,22 @@ impl Deployment {
     pub(crate) fn save_logs(&self, dir: &Path) {
         std::fs::create_dir_all(dir).unwrap();
         for (number, proxy) in self.proxies.iter().enumerate() {
-            std::fs::write(dir.join(format!("proxy-{number}.log")), proxy.lock().unwrap().log_text()).unwrap();
+            std::fs::write(
+                dir.join(format!("proxy-{number}.log")),
+                proxy.lock().unwrap().log_text(),
+            )
+            .unwrap();
         }
     }
 
     /// Returns the log lines in which any instance has reported data loss.
     pub(crate) fn reported_losses(&self) -> Vec<String> {
         let earlier = self.earlier_losses.lock().unwrap().clone();
-        self.proxies.iter().flat_map(|proxy| reported_losses(&proxy.lock().unwrap())).chain(earlier).collect()
+        self.proxies
+            .iter()
+            .flat_map(|proxy| reported_losses(&proxy.lock().unwrap()))
+            .chain(earlier)
+            .collect()
     }
 
     pub(crate) fn wait_ready(&self) {
@@ -128,8 +154,14 @@ fn configure(plan: &Plan, upstream: &RecordingUpstream) -> ProxyBuilder {
     let millis = |time: Duration| format!("\"{}ms\"", time.as_millis());
     let mut builder = ProxyBuilder::new(&upstream.url())
         .set("server", "shutdown_grace = \"2s\"")
-        .set("upstream", &format!("response_timeout = {}", millis(RESPONSE_TIMEOUT)))
-        .set("upstream", &format!("max_execution = {}", millis(MAX_EXECUTION)))
+        .set(
+            "upstream",
+            &format!("response_timeout = {}", millis(RESPONSE_TIMEOUT)),
+        )
+        .set(
+            "upstream",
+            &format!("max_execution = {}", millis(MAX_EXECUTION)),
+        )
         .set("store", &format!("timeout = {}", millis(plan.lease / 4)))
         .defaults(&format!("lease = {}", millis(plan.lease)))
         .defaults(&format!("max_response_body = \"{MAX_RESPONSE_BODY}B\""));

@@ -1,5 +1,5 @@
-//! Injects faults into the proxies, store, network and upstream, one or two at a time, and clears them again. The seed
-//! determines the schedule.
+//! Injects faults into the proxies, store, network and upstream, one or two at a time, and clears
+//! them again. The seed determines the schedule.
 
 use std::{thread, time::Duration};
 
@@ -141,7 +141,9 @@ impl Fault {
             | Self::TerminateSessions
             | Self::Failover
             | Self::MoveSlots => Component::Store,
-            Self::RefuseUpstream | Self::DisconnectUpstream | Self::DegradeUpstream => Component::Upstream,
+            Self::RefuseUpstream | Self::DisconnectUpstream | Self::DegradeUpstream => {
+                Component::Upstream
+            }
         }
     }
 }
@@ -179,7 +181,8 @@ impl PlannedFault {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct InjectedFault {
     pub(crate) fault: Fault,
-    /// The number of upstream requests in progress from the affected instances when the fault began.
+    /// The number of upstream requests in progress from the affected instances when the fault
+    /// began.
     pub(crate) in_flight: usize,
     pub(crate) started: Duration,
     /// When a primary was available again, if the fault removed one.
@@ -187,13 +190,17 @@ pub(crate) struct InjectedFault {
     pub(crate) ended: Duration,
 }
 
-/// Returns the schedule as steps of one or two simultaneous faults. Each kind occurs once per round, in random order.
+/// Returns the schedule as steps of one or two simultaneous faults. Each kind occurs once per
+/// round, in random order.
 pub(crate) fn schedule(plan: &Plan) -> Vec<Vec<PlannedFault>> {
     let mut random = Random::new(plan.seed, &[4]);
     let mut planned: Vec<PlannedFault> = Vec::new();
     while planned.len() < plan.fault_count {
         let mut round = plan.faults.clone();
-        assert!(!round.is_empty(), "the plan has a fault count but no fault kinds");
+        assert!(
+            !round.is_empty(),
+            "the plan has a fault count but no fault kinds"
+        );
         random.shuffle(&mut round);
         planned.extend(round.into_iter().map(|fault| PlannedFault {
             fault,
@@ -206,7 +213,9 @@ pub(crate) fn schedule(plan: &Plan) -> Vec<Vec<PlannedFault>> {
     for next in planned {
         match steps.last_mut() {
             Some(step)
-                if step.len() == 1 && step[0].fault.component() != next.fault.component() && random.per_mille(300) =>
+                if step.len() == 1
+                    && step[0].fault.component() != next.fault.component()
+                    && random.per_mille(300) =>
             {
                 step.push(next);
             }
@@ -217,14 +226,20 @@ pub(crate) fn schedule(plan: &Plan) -> Vec<Vec<PlannedFault>> {
 }
 
 /// Injects the scheduled faults in step with the workload.
-pub(crate) fn run_schedule(plan: &Plan, deployment: &Deployment, pacer: &Pacer) -> Vec<InjectedFault> {
+pub(crate) fn run_schedule(
+    plan: &Plan,
+    deployment: &Deployment,
+    pacer: &Pacer,
+) -> Vec<InjectedFault> {
     let mut injected = Vec::new();
     for step in schedule(plan) {
         if !pacer.wait_due() {
             break;
         }
         let targets: Vec<Option<usize>> = step.iter().map(PlannedFault::target).collect();
-        let in_flight = deployment.upstream.wait_in_flight(&targets, Duration::from_secs(20));
+        let in_flight = deployment
+            .upstream
+            .wait_in_flight(&targets, Duration::from_secs(20));
         thread::scope(|scope| {
             let due = step.into_iter().zip(in_flight);
             let faults: Vec<_> = due
@@ -258,7 +273,11 @@ pub(crate) fn run_schedule(plan: &Plan, deployment: &Deployment, pacer: &Pacer) 
 
 /// Injects a fault and clears it. If it removed a primary, returns when one was available again.
 fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option<Duration> {
-    let PlannedFault { fault, proxy, duration } = planned;
+    let PlannedFault {
+        fault,
+        proxy,
+        duration,
+    } = planned;
     match fault {
         Fault::KillProxy => {
             deployment.proxy(proxy).kill_9();
@@ -275,8 +294,20 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
             deployment.proxy(proxy).wait_exit(Duration::from_secs(20));
             deployment.restart(proxy);
         }
-        Fault::KillStore => return Some(deployment.store().kill(proxy, duration, || deployment.now())),
-        Fault::SuspendStore => return Some(deployment.store().suspend(proxy, duration, || deployment.now())),
+        Fault::KillStore => {
+            return Some(
+                deployment
+                    .store()
+                    .kill(proxy, duration, || deployment.now()),
+            );
+        }
+        Fault::SuspendStore => {
+            return Some(
+                deployment
+                    .store()
+                    .suspend(proxy, duration, || deployment.now()),
+            );
+        }
         Fault::Failover => return Some(deployment.store().fail_over(proxy, || deployment.now())),
         Fault::MoveSlots => deployment.store().move_slots(proxy, duration),
         Fault::FlushScripts => deployment.store().flush_scripts(),
@@ -299,14 +330,24 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
             deployment.network(proxy).cut();
         }
         Fault::LoseClaimReply | Fault::LoseScriptReply if plan.store == StoreKind::Postgres => {
-            let write = if fault == Fault::LoseClaimReply { postgres::CLAIM } else { postgres::OUTCOME };
-            deployment.network(proxy).lose_next_reply_to(write, duration);
+            let write = if fault == Fault::LoseClaimReply {
+                postgres::CLAIM
+            } else {
+                postgres::OUTCOME
+            };
+            deployment
+                .network(proxy)
+                .lose_next_reply_to(write, duration);
         }
         Fault::LoseClaimReply => {
-            deployment.network(proxy).lose_next_reply_to(b"SET", duration);
+            deployment
+                .network(proxy)
+                .lose_next_reply_to(b"SET", duration);
         }
         Fault::LoseScriptReply => {
-            deployment.network(proxy).lose_next_reply_to(crate::support::fault_relay::SWAP_SCRIPT, duration);
+            deployment
+                .network(proxy)
+                .lose_next_reply_to(crate::support::fault_relay::SWAP_SCRIPT, duration);
         }
         Fault::RefuseUpstream => {
             deployment.upstream.stop();
@@ -328,6 +369,20 @@ fn inject(plan: &Plan, deployment: &Deployment, planned: PlannedFault) -> Option
 
 fn degraded_behaviors() -> BehaviorMix {
     use Behavior::*;
-    let weights = [Slow, Late, TruncateBody, Close, Reset, TruncateHead, Garbage, GatewayError, Reject, Busy];
-    BehaviorMix { weights: weights.map(|behavior| (behavior, 50)).to_vec(), ..BehaviorMix::unreliable() }
+    let weights = [
+        Slow,
+        Late,
+        TruncateBody,
+        Close,
+        Reset,
+        TruncateHead,
+        Garbage,
+        GatewayError,
+        Reject,
+        Busy,
+    ];
+    BehaviorMix {
+        weights: weights.map(|behavior| (behavior, 50)).to_vec(),
+        ..BehaviorMix::unreliable()
+    }
 }

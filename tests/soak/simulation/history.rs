@@ -29,7 +29,8 @@ pub(crate) struct Attempt {
     /// Unique within a run. Sent to the upstream in a header that is not fingerprinted.
     pub(crate) id: u64,
     pub(crate) operation: Operation,
-    /// Selects the request body. 0 is the original, and other values reuse the key with a different body.
+    /// Selects the request body. 0 is the original, and other values reuse the key with a different
+    /// body.
     pub(crate) variant: u8,
     pub(crate) proxy: usize,
     /// Taken before the first byte is written.
@@ -141,7 +142,8 @@ pub(crate) struct UpstreamResponse {
     pub(crate) digest: u64,
 }
 
-/// How the proxy should treat the status code: store the response, release the key, or record an unknown outcome.
+/// How the proxy should treat the status code: store the response, release the key, or record an
+/// unknown outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OutcomeClass {
     Store,
@@ -149,8 +151,13 @@ pub(crate) enum OutcomeClass {
     Unknown,
 }
 
-/// Hashes the parts of a response that a replay must reproduce: the status, `REPLAYED_HEADERS` and the body.
-pub(crate) fn digest<'a>(status: u16, headers: impl Iterator<Item = (&'a str, &'a str)>, body: &[u8]) -> u64 {
+/// Hashes the parts of a response that a replay must reproduce: the status, `REPLAYED_HEADERS` and
+/// the body.
+pub(crate) fn digest<'a>(
+    status: u16,
+    headers: impl Iterator<Item = (&'a str, &'a str)>,
+    body: &[u8],
+) -> u64 {
     let mut hasher = DefaultHasher::new();
     status.hash(&mut hasher);
     for (name, value) in headers {

@@ -1,9 +1,11 @@
 //! Runs real oncegate processes under load and random faults, and checks the resulting history.
 //!
-//! Clients retry operations while a fault injector disrupts the proxies, store, network and upstream. The upstream logs
-//! each execution, and the checker compares that log with the clients' responses.
+//! Clients retry operations while a fault injector disrupts the proxies, store, network and
+//! upstream. The upstream logs each execution, and the checker compares that log with the clients'
+//! responses.
 //!
-//! [`run`] executes a [`Plan`] and returns a [`Report`]. The soak and crash tests share this module.
+//! [`run`] executes a [`Plan`] and returns a [`Report`]. The soak and crash tests share this
+//! module.
 
 pub(crate) mod checker;
 pub(crate) mod client;
@@ -51,12 +53,16 @@ pub(crate) fn run(plan: &Plan) -> Report {
     recover_and_check(plan, &deployment, attempts, faults)
 }
 
-/// Waits until each planned upstream behaviour has occurred twice. Timing decides which operations reach the upstream
-/// during faults, so a short run may need extra operations.
+/// Waits until each planned upstream behaviour has occurred twice. Timing decides which operations
+/// reach the upstream during faults, so a short run may need extra operations.
 fn wait_for_behaviors(plan: &Plan, deployment: &Deployment) {
     let deadline = deployment.now() + Duration::from_secs(180);
     for (behavior, _) in &plan.behaviors.weights {
-        while deployment.upstream.behavior_counts().get(behavior).is_none_or(|&times| times < 2)
+        while deployment
+            .upstream
+            .behavior_counts()
+            .get(behavior)
+            .is_none_or(|&times| times < 2)
             && deployment.now() < deadline
         {
             thread::sleep(Duration::from_millis(50));
@@ -101,5 +107,7 @@ pub(crate) fn recover_and_check(
 }
 
 fn seed(default: u64) -> u64 {
-    std::env::var("ONCEGATE_SOAK_SEED").map_or(default, |seed| seed.parse().expect("ONCEGATE_SOAK_SEED is a number"))
+    std::env::var("ONCEGATE_SOAK_SEED").map_or(default, |seed| {
+        seed.parse().expect("ONCEGATE_SOAK_SEED is a number")
+    })
 }

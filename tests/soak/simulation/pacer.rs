@@ -1,5 +1,5 @@
-//! Spreads faults evenly over the workload, regardless of machine speed. Each fault waits for its share of operations,
-//! and new operations wait for overdue faults.
+//! Spreads faults evenly over the workload, regardless of machine speed. Each fault waits for its
+//! share of operations, and new operations wait for overdue faults.
 
 use std::time::Duration;
 
@@ -35,7 +35,11 @@ struct Progress {
 
 impl Pacer {
     pub(crate) fn new(operations: usize, faults: usize) -> Self {
-        Self { operations: operations as u64, faults: faults as u64, progress: Watched::default() }
+        Self {
+            operations: operations as u64,
+            faults: faults as u64,
+            progress: Watched::default(),
+        }
     }
 
     /// Returns the number of operations between two faults.
@@ -52,7 +56,8 @@ impl Pacer {
                 return progress.injector_stopped.then_some(Step::Done);
             }
             let no_more_faults = progress.faults_done >= self.faults || progress.injector_stopped;
-            let can_start = no_more_faults || progress.started < (progress.faults_done + 2) * self.stride();
+            let can_start =
+                no_more_faults || progress.started < (progress.faults_done + 2) * self.stride();
             can_start.then(|| {
                 progress.started += 1;
                 Step::Operation(progress.started - 1)
@@ -71,7 +76,8 @@ impl Pacer {
     /// Waits until the next fault is due. Returns false if the workload has stalled.
     pub(crate) fn wait_due(&self) -> bool {
         let due = self.progress.wait_for(STALL_TIMEOUT, |progress| {
-            (progress.started >= ((progress.faults_done + 1) * self.stride()).min(self.operations)).then_some(())
+            (progress.started >= ((progress.faults_done + 1) * self.stride()).min(self.operations))
+                .then_some(())
         });
         due.is_some()
     }
@@ -82,6 +88,7 @@ impl Pacer {
 
     /// Lets the workload finish without waiting for further faults.
     pub(crate) fn stop_faults(&self) {
-        self.progress.update(|progress| progress.injector_stopped = true);
+        self.progress
+            .update(|progress| progress.injector_stopped = true);
     }
 }

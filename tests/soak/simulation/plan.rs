@@ -139,7 +139,8 @@ impl Plan {
             store: StoreKind::Cluster,
             faults: Fault::FOR_CLUSTER.to_vec(),
             fault_count: 2 * Fault::FOR_CLUSTER.len(),
-            // Nine processes share the cores, so the store timeout must be longer. A node outage still outlasts this.
+            // Nine processes share the cores, so the store timeout must be longer. A node outage
+            // still outlasts this.
             lease: Duration::from_secs(3),
             config: vec![("store".to_owned(), "wait_replicas = 1".to_owned())],
             ..Self::redis()
@@ -148,7 +149,12 @@ impl Plan {
 
     /// Removes all faults and sets the upstream's behaviour.
     pub(crate) fn without_faults(self, behaviors: BehaviorMix) -> Self {
-        Self { faults: Vec::new(), fault_count: 0, behaviors, ..self }
+        Self {
+            faults: Vec::new(),
+            fault_count: 0,
+            behaviors,
+            ..self
+        }
     }
 
     pub(crate) fn seed(self, seed: u64) -> Self {

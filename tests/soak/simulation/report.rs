@@ -44,30 +44,45 @@ pub(crate) struct MinimumCoverage {
 impl Report {
     /// Returns the number of distinct caller and key pairs.
     pub(crate) fn operations(&self) -> usize {
-        self.attempts.iter().map(|attempt| attempt.operation).collect::<BTreeSet<Operation>>().len()
+        self.attempts
+            .iter()
+            .map(|attempt| attempt.operation)
+            .collect::<BTreeSet<Operation>>()
+            .len()
     }
 
-    /// Returns how many operations were ever reported as unknown, and how many were still unknown at the end.
+    /// Returns how many operations were ever reported as unknown, and how many were still unknown
+    /// at the end.
     pub(crate) fn unknown(&self) -> (usize, usize) {
         let mut last: BTreeMap<Operation, (Duration, bool, bool)> = BTreeMap::new();
         for attempt in self.attempts.iter().filter(|attempt| attempt.variant == 0) {
-            let AttemptResult::Response(response) = &attempt.result else { continue };
-            let unknown = matches!(classify(response), Some(ResponseKind::Unknown | ResponseKind::ForwardedUnknown))
-                || (classify(response) == Some(ResponseKind::Truncated)
-                    && response.idempotency_status == IdempotencyStatus::Unknown);
+            let AttemptResult::Response(response) = &attempt.result else {
+                continue;
+            };
+            let unknown = matches!(
+                classify(response),
+                Some(ResponseKind::Unknown | ResponseKind::ForwardedUnknown)
+            ) || (classify(response) == Some(ResponseKind::Truncated)
+                && response.idempotency_status == IdempotencyStatus::Unknown);
             let entry = last.entry(attempt.operation).or_default();
             entry.2 |= unknown;
             if attempt.sent >= entry.0 {
                 (entry.0, entry.1) = (attempt.sent, unknown);
             }
         }
-        let ever_unknown = last.values().filter(|(_, _, ever_unknown)| *ever_unknown).count();
-        let still_unknown = last.values().filter(|(_, still_unknown, _)| *still_unknown).count();
+        let ever_unknown = last
+            .values()
+            .filter(|(_, _, ever_unknown)| *ever_unknown)
+            .count();
+        let still_unknown = last
+            .values()
+            .filter(|(_, still_unknown, _)| *still_unknown)
+            .count();
         (ever_unknown, still_unknown)
     }
 
-    /// Returns, for each occurrence of `fault`, the time from store recovery until a new request was executed. Sorted
-    /// ascending.
+    /// Returns, for each occurrence of `fault`, the time from store recovery until a new request
+    /// was executed. Sorted ascending.
     pub(crate) fn recovery_times(&self, fault: Fault) -> Vec<Duration> {
         let executed = |attempt: &&Attempt| matches!(&attempt.result, AttemptResult::Response(response) if classify(response) == Some(ResponseKind::Executed));
         let mut recovery_times: Vec<Duration> = self
@@ -90,7 +105,10 @@ impl Report {
     }
 
     pub(crate) fn violation_count(&self, rule: Rule) -> usize {
-        self.violations.iter().filter(|violation| violation.rule == rule).count()
+        self.violations
+            .iter()
+            .filter(|violation| violation.rule == rule)
+            .count()
     }
 
     fn response_counts(&self) -> BTreeMap<ResponseKind, usize> {
@@ -106,7 +124,10 @@ impl Report {
     }
 
     fn failure_count(&self, failure: Failure) -> usize {
-        self.attempts.iter().filter(|attempt| attempt.result == AttemptResult::Failed(failure)).count()
+        self.attempts
+            .iter()
+            .filter(|attempt| attempt.result == AttemptResult::Failed(failure))
+            .count()
     }
 
     fn fault_counts(&self) -> BTreeMap<Fault, usize> {
@@ -118,7 +139,11 @@ impl Report {
     }
 
     /// Lists the ways in which the run falls short of `minimum`.
-    pub(crate) fn coverage_shortfalls(&self, minimum: &MinimumCoverage, planned: &[Fault]) -> Vec<String> {
+    pub(crate) fn coverage_shortfalls(
+        &self,
+        minimum: &MinimumCoverage,
+        planned: &[Fault],
+    ) -> Vec<String> {
         let mut shortfalls = Vec::new();
         let mut at_least = |label: &str, actual: usize, needed: usize| {
             if actual < needed {
@@ -130,19 +155,36 @@ impl Report {
         at_least("faults", self.injected.len(), minimum.faults);
         let kinds = self.fault_counts();
         for fault in planned {
-            at_least(&format!("{fault:?}"), kinds.get(fault).copied().unwrap_or(0), minimum.each_fault);
+            at_least(
+                &format!("{fault:?}"),
+                kinds.get(fault).copied().unwrap_or(0),
+                minimum.each_fault,
+            );
         }
-        let idle = self.injected.iter().filter(|injected| injected.in_flight == 0).count();
-        at_least("faults with a keyed request in flight", self.injected.len() - idle, self.injected.len());
+        let idle = self
+            .injected
+            .iter()
+            .filter(|injected| injected.in_flight == 0)
+            .count();
+        at_least(
+            "faults with a keyed request in flight",
+            self.injected.len() - idle,
+            self.injected.len(),
+        );
         at_least("attempts", self.attempts.len(), 3 * operations);
-        at_least("operations of unknown outcome", self.unknown().0, operations * minimum.unknown_per_mille / 1000);
+        at_least(
+            "operations of unknown outcome",
+            self.unknown().0,
+            operations * minimum.unknown_per_mille / 1000,
+        );
         shortfalls
     }
 
     /// The header of the Markdown table for [`Self::row`].
-    pub(crate) const TABLE_HEADER: &'static str = "\
-| run | seed | operations | requests | faults | executed | outcome unknown | duplicates | changed responses | foreign responses \
-| false `not-executed` | lost records | not settled | other | time |\n|---|---|---|---|---|---|---|---|---|---|---|---|---|---|---|";
+    pub(crate) const TABLE_HEADER: &'static str = "| run | seed | operations | requests | faults | \
+         executed | outcome unknown | duplicates | changed responses | foreign responses | false \
+         `not-executed` | lost records | not settled | other | time |\n\
+         |---|---|---|---|---|---|---|---|---|---|---|---|---|---|---|";
 
     /// Formats the run as a Markdown table row.
     pub(crate) fn row(&self) -> String {
@@ -152,7 +194,11 @@ impl Report {
             &self.operations(),
             &self.attempts.len(),
             &self.injected.len(),
-            &self.upstream_requests.iter().filter(|request| request.executed).count(),
+            &self
+                .upstream_requests
+                .iter()
+                .filter(|request| request.executed)
+                .count(),
             &self.unknown().0,
             &self.violation_count(Rule::DuplicateExecution),
             &self.violation_count(Rule::DifferentResponse),
@@ -160,10 +206,14 @@ impl Report {
             &self.violation_count(Rule::FalseNotExecuted),
             &self.violation_count(Rule::LostRecord),
             &self.violation_count(Rule::Unsettled),
-            &[Rule::PhantomExecution, Rule::FalseMismatch, Rule::InvalidResponse]
-                .map(|rule| self.violation_count(rule))
-                .iter()
-                .sum::<usize>(),
+            &[
+                Rule::PhantomExecution,
+                Rule::FalseMismatch,
+                Rule::InvalidResponse,
+            ]
+            .map(|rule| self.violation_count(rule))
+            .iter()
+            .sum::<usize>(),
             &format!("{} s", self.elapsed.as_secs()),
         ];
         columns.iter().fold(String::from("|"), |mut row, column| {
@@ -175,35 +225,65 @@ impl Report {
     /// Formats the attempts, upstream requests and faults of one operation in time order.
     pub(crate) fn timeline(&self, operation: Operation) -> String {
         let mut events: Vec<(Duration, String)> = Vec::new();
-        for attempt in self.attempts.iter().filter(|attempt| attempt.operation == operation) {
-            let Attempt { id, variant, proxy, result, .. } = attempt;
-            events.push((attempt.sent, format!("attempt {id} (variant {variant}) sent to instance {proxy}")));
+        for attempt in self
+            .attempts
+            .iter()
+            .filter(|attempt| attempt.operation == operation)
+        {
+            let Attempt {
+                id,
+                variant,
+                proxy,
+                result,
+                ..
+            } = attempt;
+            events.push((
+                attempt.sent,
+                format!("attempt {id} (variant {variant}) sent to instance {proxy}"),
+            ));
             events.push((attempt.ended, format!("attempt {id} ended: {result:?}")));
         }
-        for request in self.upstream_requests.iter().filter(|request| request.operation == operation) {
+        for request in self
+            .upstream_requests
+            .iter()
+            .filter(|request| request.operation == operation)
+        {
             events.push((request.at, format!("upstream: {request:?}")));
         }
-        let (from, to) = (events.iter().map(|(at, _)| *at).min(), events.iter().map(|(at, _)| *at).max());
+        let (from, to) = (
+            events.iter().map(|(at, _)| *at).min(),
+            events.iter().map(|(at, _)| *at).max(),
+        );
         for injected in &self.injected {
             if Some(injected.ended) >= from && Some(injected.started) <= to {
-                events.push((injected.started, format!("{:?} until {:?}", injected.fault, injected.ended)));
+                events.push((
+                    injected.started,
+                    format!("{:?} until {:?}", injected.fault, injected.ended),
+                ));
             }
         }
         events.sort();
-        events.iter().fold(format!("{operation}:\n"), |mut timeline, (at, event)| {
-            let _ = writeln!(timeline, "  {:9.3} {event}", at.as_secs_f64());
-            timeline
-        })
+        events
+            .iter()
+            .fold(format!("{operation}:\n"), |mut timeline, (at, event)| {
+                let _ = writeln!(timeline, "  {:9.3} {event}", at.as_secs_f64());
+                timeline
+            })
     }
 
-    /// Asserts that there are no violations and that coverage is sufficient. On failure, prints the timelines of the
-    /// first violations.
+    /// Asserts that there are no violations and that coverage is sufficient. On failure, prints the
+    /// timelines of the first violations.
     #[track_caller]
     pub(crate) fn assert_passed(&self, minimum: &MinimumCoverage, planned: &[Fault]) {
-        let mut errors: Vec<String> = [&self.unexpected_requests[..], &self.false_quarantines].concat();
+        let mut errors: Vec<String> =
+            [&self.unexpected_requests[..], &self.false_quarantines].concat();
         errors.extend(self.violations.iter().take(40).map(ToString::to_string));
-        let operations: BTreeSet<Operation> =
-            self.violations.iter().take(5).map(|violation| violation.operation).collect();
+        let operations: BTreeSet<Operation> = self
+            .violations
+            .iter()
+            .take(5)
+            .map(|violation| violation.operation)
+            .collect();
         errors.extend(operations.iter().map(|operation| self.timeline(*operation)));
         errors.extend(
             self.coverage_shortfalls(minimum, planned)
@@ -211,36 +291,102 @@ impl Report {
                 .map(|reason| format!("insufficient coverage: {reason}")),
         );
         let seed = self.seed;
-        assert!(errors.is_empty(), "{self}\nseed {seed}: {} violations\n{}", self.violations.len(), errors.join("\n"));
+        assert!(
+            errors.is_empty(),
+            "{self}\nseed {seed}: {} violations\n{}",
+            self.violations.len(),
+            errors.join("\n")
+        );
     }
 }
 
 impl Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (ever_unknown, still_unknown) = self.unknown();
-        writeln!(f, "{}, ONCEGATE_SOAK_SEED={}, {:.1} s", self.name, self.seed, self.elapsed.as_secs_f64())?;
+        writeln!(
+            f,
+            "{}, ONCEGATE_SOAK_SEED={}, {:.1} s",
+            self.name,
+            self.seed,
+            self.elapsed.as_secs_f64()
+        )?;
         let requests = self.attempts.len();
-        writeln!(f, "  operations {} (different caller and key), requests {requests}", self.operations())?;
-        let executed = self.upstream_requests.iter().filter(|request| request.executed).count();
-        writeln!(f, "  at the upstream: {} requests, {executed} executions", self.upstream_requests.len())?;
-        writeln!(f, "  outcome unknown: {ever_unknown} operations, {still_unknown} still unknown at the end")?;
-        let responses: Vec<String> = self.response_counts().iter().map(|(kind, n)| format!("{kind:?} {n}")).collect();
-        let failure_kinds = [Failure::Refused, Failure::ConnectionLost, Failure::Abandoned, Failure::TimedOut];
-        let failures: Vec<String> =
-            failure_kinds.iter().map(|&reason| format!("{reason:?} {}", self.failure_count(reason))).collect();
-        writeln!(f, "  responses: {}; failures: {}", responses.join(", "), failures.join(", "))?;
-        let least = self.injected.iter().map(|injected| injected.in_flight).min().unwrap_or(0);
-        let kinds: Vec<String> = self.fault_counts().iter().map(|(fault, n)| format!("{fault:?} {n}")).collect();
-        writeln!(f, "  faults {} (in flight at each: {least} or more): {}", self.injected.len(), kinds.join(", "))?;
+        writeln!(
+            f,
+            "  operations {} (different caller and key), requests {requests}",
+            self.operations()
+        )?;
+        let executed = self
+            .upstream_requests
+            .iter()
+            .filter(|request| request.executed)
+            .count();
+        writeln!(
+            f,
+            "  at the upstream: {} requests, {executed} executions",
+            self.upstream_requests.len()
+        )?;
+        writeln!(
+            f,
+            "  outcome unknown: {ever_unknown} operations, {still_unknown} still unknown at the end"
+        )?;
+        let responses: Vec<String> = self
+            .response_counts()
+            .iter()
+            .map(|(kind, n)| format!("{kind:?} {n}"))
+            .collect();
+        let failure_kinds = [
+            Failure::Refused,
+            Failure::ConnectionLost,
+            Failure::Abandoned,
+            Failure::TimedOut,
+        ];
+        let failures: Vec<String> = failure_kinds
+            .iter()
+            .map(|&reason| format!("{reason:?} {}", self.failure_count(reason)))
+            .collect();
+        writeln!(
+            f,
+            "  responses: {}; failures: {}",
+            responses.join(", "),
+            failures.join(", ")
+        )?;
+        let least = self
+            .injected
+            .iter()
+            .map(|injected| injected.in_flight)
+            .min()
+            .unwrap_or(0);
+        let kinds: Vec<String> = self
+            .fault_counts()
+            .iter()
+            .map(|(fault, n)| format!("{fault:?} {n}"))
+            .collect();
+        writeln!(
+            f,
+            "  faults {} (in flight at each: {least} or more): {}",
+            self.injected.len(),
+            kinds.join(", ")
+        )?;
         for fault in [Fault::Failover, Fault::KillStore, Fault::SuspendStore] {
-            let recovery_times: Vec<String> =
-                self.recovery_times(fault).iter().map(|time| format!("{:.2}", time.as_secs_f64())).collect();
+            let recovery_times: Vec<String> = self
+                .recovery_times(fault)
+                .iter()
+                .map(|time| format!("{:.2}", time.as_secs_f64()))
+                .collect();
             if !recovery_times.is_empty() {
-                writeln!(f, "  {fault:?}: executing again after {} s", recovery_times.join(", "))?;
+                writeln!(
+                    f,
+                    "  {fault:?}: executing again after {} s",
+                    recovery_times.join(", ")
+                )?;
             }
         }
-        let mut behavior_counts: Vec<_> =
-            self.behavior_counts.iter().map(|(behavior, n)| format!("{behavior:?} {n}")).collect();
+        let mut behavior_counts: Vec<_> = self
+            .behavior_counts
+            .iter()
+            .map(|(behavior, n)| format!("{behavior:?} {n}"))
+            .collect();
         behavior_counts.sort();
         writeln!(f, "  upstream: {}", behavior_counts.join(", "))?;
         let mut by_rule: BTreeMap<Rule, usize> = BTreeMap::new();

@@ -31,9 +31,12 @@ impl StoreServers {
                 let standby = primary.start_standby();
                 Self::PostgresPair([primary, standby])
             }
-            StoreKind::Redis => {
-                Self::Redis(RedisServer::start_with(&["--appendonly", "yes", "--appendfsync", "always"]))
-            }
+            StoreKind::Redis => Self::Redis(RedisServer::start_with(&[
+                "--appendonly",
+                "yes",
+                "--appendfsync",
+                "always",
+            ])),
             StoreKind::Sentinel => Self::Sentinels(Sentinels::start(1)),
             StoreKind::Cluster => Self::Cluster(RedisCluster::start(3, 1)),
         }
@@ -42,10 +45,16 @@ impl StoreServers {
     /// Starts a fault-injecting TCP relay between each instance and a single server.
     pub(crate) fn networks(&self, proxies: usize) -> Vec<FaultRelay> {
         match self {
-            Self::Redis(server) => (0..proxies).map(|_| FaultRelay::start(server.address())).collect(),
-            Self::Postgres(server) => (0..proxies).map(|_| FaultRelay::start(server.address())).collect(),
+            Self::Redis(server) => (0..proxies)
+                .map(|_| FaultRelay::start(server.address()))
+                .collect(),
+            Self::Postgres(server) => (0..proxies)
+                .map(|_| FaultRelay::start(server.address()))
+                .collect(),
             // Sentinel and Cluster nodes advertise their own addresses, which would bypass a relay.
-            Self::Embedded | Self::PostgresPair(_) | Self::Sentinels(_) | Self::Cluster(_) => Vec::new(),
+            Self::Embedded | Self::PostgresPair(_) | Self::Sentinels(_) | Self::Cluster(_) => {
+                Vec::new()
+            }
         }
     }
 
@@ -55,7 +64,9 @@ impl StoreServers {
             (Self::Embedded, _) => "file:records.db".to_owned(),
             (Self::Postgres(_), Some(network)) => postgres::url(&[network.address().port()]),
             (Self::Postgres(server), None) => server.url(),
-            (Self::PostgresPair(servers), _) => postgres::url(&servers.each_ref().map(PostgresServer::port)),
+            (Self::PostgresPair(servers), _) => {
+                postgres::url(&servers.each_ref().map(PostgresServer::port))
+            }
             (Self::Redis(_), Some(network)) => format!("redis://{}/0", network.address()),
             (Self::Redis(server), None) => server.url(),
             (Self::Sentinels(sentinels), _) => sentinels.url(),
@@ -74,7 +85,10 @@ impl StoreServers {
             Self::Cluster(cluster) => {
                 let primaries = cluster.primaries();
                 let nodes = cluster.nodes.iter_mut().enumerate();
-                nodes.filter(|(index, _)| primaries.contains(index)).map(|(_, node)| node).collect()
+                nodes
+                    .filter(|(index, _)| primaries.contains(index))
+                    .map(|(_, node)| node)
+                    .collect()
             }
         }
     }
@@ -93,9 +107,14 @@ impl StoreServers {
         }
     }
 
-    /// Kills a primary, waits for failover if it has a replica, and restarts it after `duration`. Returns the time at
-    /// which a primary was available again.
-    pub(crate) fn kill(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+    /// Kills a primary, waits for failover if it has a replica, and restarts it after `duration`.
+    /// Returns the time at which a primary was available again.
+    pub(crate) fn kill(
+        &mut self,
+        choice: usize,
+        duration: Duration,
+        now: impl Fn() -> Duration,
+    ) -> Duration {
         if let Self::Postgres(primary) | Self::PostgresPair([primary, _]) = self {
             primary.kill();
             thread::sleep(duration);
@@ -105,18 +124,35 @@ impl StoreServers {
             }
             return self.fail_over(choice, now);
         }
-        self.interrupt_primary(choice, duration, now, RedisServer::kill, RedisServer::restart)
+        self.interrupt_primary(
+            choice,
+            duration,
+            now,
+            RedisServer::kill,
+            RedisServer::restart,
+        )
     }
 
     /// Like `kill`, but with SIGSTOP and SIGCONT, so the server resumes still acting as a primary.
-    pub(crate) fn suspend(&mut self, choice: usize, duration: Duration, now: impl Fn() -> Duration) -> Duration {
+    pub(crate) fn suspend(
+        &mut self,
+        choice: usize,
+        duration: Duration,
+        now: impl Fn() -> Duration,
+    ) -> Duration {
         if let Self::Postgres(primary) | Self::PostgresPair([primary, _]) = self {
             primary.pause();
             thread::sleep(duration);
             primary.resume();
             return now();
         }
-        self.interrupt_primary(choice, duration, now, |server| server.pause(), |server| server.resume())
+        self.interrupt_primary(
+            choice,
+            duration,
+            now,
+            |server| server.pause(),
+            |server| server.resume(),
+        )
     }
 
     fn interrupt_primary(
@@ -180,7 +216,9 @@ impl StoreServers {
             }
             Self::Cluster(cluster) => {
                 let primaries = cluster.primaries();
-                let replicas: Vec<usize> = (0..cluster.nodes.len()).filter(|node| !primaries.contains(node)).collect();
+                let replicas: Vec<usize> = (0..cluster.nodes.len())
+                    .filter(|node| !primaries.contains(node))
+                    .collect();
                 cluster.failover(replicas[choice % replicas.len()]);
                 let switched = now();
                 cluster.wait_replicated();
@@ -193,16 +231,26 @@ impl StoreServers {
     pub(crate) fn move_slots(&mut self, first: usize, duration: Duration) {
         const MOVED: usize = 16;
         let Self::Cluster(cluster) = self else { return };
-        for slot in cluster.partition_slots().into_iter().skip(first % 4).step_by(4) {
+        for slot in cluster
+            .partition_slots()
+            .into_iter()
+            .skip(first % 4)
+            .step_by(4)
+        {
             let from = cluster.owner(slot);
             let primaries = cluster.primaries();
-            let to = primaries.iter().copied().find(|primary| *primary > from).unwrap_or(primaries[0]);
+            let to = primaries
+                .iter()
+                .copied()
+                .find(|primary| *primary > from)
+                .unwrap_or(primaries[0]);
             cluster.begin_slot_migration(slot, to);
             thread::sleep(duration / MOVED as u32);
             cluster.finish_slot_migration(slot, to);
         }
         cluster.wait_healthy();
-        // A failure counts as an interruption until each of the three instances has seen the migrations end.
+        // A failure counts as an interruption until each of the three instances has seen the
+        // migrations end.
         cluster.wait_migration_checks(cluster.primaries()[0], 12);
     }
 }

@@ -1,8 +1,8 @@
-//! The simulated upstream: an HTTP server that logs every request and execution before responding, and misbehaves
-//! according to a [`BehaviorMix`].
+//! The simulated upstream: an HTTP server that logs every request and execution before responding,
+//! and misbehaves according to a [`BehaviorMix`].
 //!
-//! The log holds the caller, key and body variant as received. A header that is not fingerprinted identifies the client
-//! attempt.
+//! The log holds the caller, key and body variant as received. A header that is not fingerprinted
+//! identifies the client attempt.
 
 use std::{
     collections::HashMap,
@@ -68,7 +68,11 @@ impl RecordingUpstream {
             accepted: AtomicUsize::new(0),
             closing: AtomicBool::new(false),
         });
-        let upstream = Self { shared, port, acceptor: Mutex::default() };
+        let upstream = Self {
+            shared,
+            port,
+            acceptor: Mutex::default(),
+        };
         upstream.accept(listener);
         upstream
     }
@@ -96,11 +100,17 @@ impl RecordingUpstream {
         self.shared.log.lock().unwrap().behavior_counts.clone()
     }
 
-    /// Waits until a request from each of `proxies` is in progress (`None` matches any instance), or until `timeout`.
-    /// Returns the count for each entry.
-    pub(crate) fn wait_in_flight(&self, proxies: &[Option<usize>], timeout: Duration) -> Vec<usize> {
+    /// Waits until a request from each of `proxies` is in progress (`None` matches any instance),
+    /// or until `timeout`. Returns the count for each entry.
+    pub(crate) fn wait_in_flight(
+        &self,
+        proxies: &[Option<usize>],
+        timeout: Duration,
+    ) -> Vec<usize> {
         let count_all = |in_flight: &[usize]| -> Vec<usize> {
-            let count = |proxy: &Option<usize>| proxy.map_or_else(|| in_flight.iter().sum(), |proxy| in_flight[proxy]);
+            let count = |proxy: &Option<usize>| {
+                proxy.map_or_else(|| in_flight.iter().sum(), |proxy| in_flight[proxy])
+            };
             proxies.iter().map(count).collect()
         };
         let counts = self.shared.in_flight.wait_for(timeout, |in_flight| {
@@ -143,10 +153,18 @@ impl RecordingUpstream {
                 stream.set_nodelay(true).unwrap();
                 let socket = Socket::Tcp(stream);
                 let number = shared.accepted.fetch_add(1, Ordering::SeqCst);
-                shared.connections.lock().unwrap().insert(number, socket.try_clone());
+                shared
+                    .connections
+                    .lock()
+                    .unwrap()
+                    .insert(number, socket.try_clone());
                 let shared = Arc::clone(&shared);
                 thread::spawn(move || {
-                    Connection { shared: &shared, reader: MessageReader::new(socket) }.run(number);
+                    Connection {
+                        shared: &shared,
+                        reader: MessageReader::new(socket),
+                    }
+                    .run(number);
                     shared.connections.lock().unwrap().remove(&number);
                 });
             }
@@ -192,7 +210,9 @@ impl Connection<'_> {
             match self.serve(&head) {
                 Next::KeepAlive(None) => {}
                 Next::KeepAlive(Some(idle)) => {
-                    self.reader.socket().set_read_timeout(Some(idle.max(Duration::from_micros(1))));
+                    self.reader
+                        .socket()
+                        .set_read_timeout(Some(idle.max(Duration::from_micros(1))));
                     if !self.reader.fill() {
                         break;
                     }
@@ -200,7 +220,8 @@ impl Connection<'_> {
                 }
                 Next::Close => break,
                 Next::Reset => {
-                    // Drop the cloned handle first, because the reset is sent only when the last handle closes.
+                    // Drop the cloned handle first, because the reset is sent only when the last
+                    // handle closes.
                     self.shared.connections.lock().unwrap().remove(&number);
                     self.reader.socket().reset_on_close();
                     return;
@@ -213,10 +234,16 @@ impl Connection<'_> {
     fn serve(&mut self, head: &Head) -> Next {
         let info = match parse_request_info(head) {
             Ok(info) if info.proxy < self.shared.in_flight.lock().len() => info,
-            _ => return self.shared.report_unexpected(format!("request was not sent by any client: {head:?}")),
+            _ => {
+                return self
+                    .shared
+                    .report_unexpected(format!("request was not sent by any client: {head:?}"));
+            }
         };
         let proxy = info.proxy;
-        self.shared.in_flight.update(|in_flight| in_flight[proxy] += 1);
+        self.shared
+            .in_flight
+            .update(|in_flight| in_flight[proxy] += 1);
         let _guard = InFlightGuard(self.shared, proxy);
         let reaction = self.choose_reaction(info);
         if reaction.behavior == Behavior::Busy {
@@ -224,15 +251,22 @@ impl Connection<'_> {
             self.write(&message);
             return Next::Close;
         }
-        let Some(length) = head.value("content-length").and_then(|length| length.parse().ok()) else {
-            return self.shared.report_unexpected(format!("request has no Content-Length: {head:?}"));
+        let Some(length) = head
+            .value("content-length")
+            .and_then(|length| length.parse().ok())
+        else {
+            return self
+                .shared
+                .report_unexpected(format!("request has no Content-Length: {head:?}"));
         };
         let body = self.reader.body(Framing::Length(length));
         if !body.complete {
             return Next::Close;
         }
         if body.bytes != request_body(info.operation, info.variant).as_bytes() {
-            return self.shared.report_unexpected(format!("request was modified in transit: {head:?}, {body:?}"));
+            return self.shared.report_unexpected(format!(
+                "request was modified in transit: {head:?}, {body:?}"
+            ));
         }
         thread::sleep(reaction.delays[0]);
         let (response, message) = self.shared.record(info, &reaction);
@@ -242,16 +276,28 @@ impl Connection<'_> {
 
     fn choose_reaction(&self, info: RequestInfo) -> Reaction {
         let mut log = self.shared.log.lock().unwrap();
-        let nth = log.request_counts.entry((info.operation, info.variant)).or_default();
+        let nth = log
+            .request_counts
+            .entry((info.operation, info.variant))
+            .or_default();
         *nth += 1;
         let nth = *nth;
-        let reaction =
-            self.shared.behaviors.lock().unwrap().reaction(self.shared.seed, info.operation, info.variant, nth);
+        let reaction = self.shared.behaviors.lock().unwrap().reaction(
+            self.shared.seed,
+            info.operation,
+            info.variant,
+            nth,
+        );
         *log.behavior_counts.entry(reaction.behavior).or_default() += 1;
         reaction
     }
 
-    fn respond(&mut self, reaction: &Reaction, response: Option<UpstreamResponse>, message: &[u8]) -> Next {
+    fn respond(
+        &mut self,
+        reaction: &Reaction,
+        response: Option<UpstreamResponse>,
+        message: &[u8],
+    ) -> Next {
         match reaction.behavior {
             Behavior::Succeed
             | Behavior::Slow
@@ -261,7 +307,11 @@ impl Connection<'_> {
             | Behavior::GatewayError
             | Behavior::Reject => {
                 assert!(response.is_some());
-                if self.write(message) { Next::KeepAlive(None) } else { Next::Close }
+                if self.write(message) {
+                    Next::KeepAlive(None)
+                } else {
+                    Next::Close
+                }
             }
             Behavior::CloseIdle => {
                 if self.write(message) {
@@ -271,7 +321,11 @@ impl Connection<'_> {
                 }
             }
             Behavior::TruncateBody | Behavior::TruncateHead => {
-                let cutoff = if reaction.behavior == Behavior::TruncateBody { message.len() - 7 } else { 14 };
+                let cutoff = if reaction.behavior == Behavior::TruncateBody {
+                    message.len() - 7
+                } else {
+                    14
+                };
                 self.write(&message[..cutoff]);
                 Next::Close
             }
@@ -304,15 +358,26 @@ impl Shared {
     }
 
     /// Logs the request and builds its response.
-    fn record(&self, info: RequestInfo, reaction: &Reaction) -> (Option<UpstreamResponse>, Vec<u8>) {
+    fn record(
+        &self,
+        info: RequestInfo,
+        reaction: &Reaction,
+    ) -> (Option<UpstreamResponse>, Vec<u8>) {
         let mut log = self.log.lock().unwrap();
         let serial = log.requests.len() as u64;
         let (digest, message) = build_response(serial, info, reaction);
         let response = match reaction.behavior {
-            Behavior::Hang | Behavior::Close | Behavior::Reset | Behavior::TruncateHead | Behavior::Garbage => None,
-            Behavior::TruncateBody | Behavior::Large => {
-                Some(UpstreamResponse { status: reaction.status, class: reaction.class, storable: false, digest })
-            }
+            Behavior::Hang
+            | Behavior::Close
+            | Behavior::Reset
+            | Behavior::TruncateHead
+            | Behavior::Garbage => None,
+            Behavior::TruncateBody | Behavior::Large => Some(UpstreamResponse {
+                status: reaction.status,
+                class: reaction.class,
+                storable: false,
+                digest,
+            }),
             Behavior::Succeed
             | Behavior::Slow
             | Behavior::Late
@@ -320,12 +385,20 @@ impl Shared {
             | Behavior::CloseIdle
             | Behavior::GatewayError
             | Behavior::Reject
-            | Behavior::Busy => {
-                Some(UpstreamResponse { status: reaction.status, class: reaction.class, storable: true, digest })
-            }
+            | Behavior::Busy => Some(UpstreamResponse {
+                status: reaction.status,
+                class: reaction.class,
+                storable: true,
+                digest,
+            }),
         };
         let at = self.clock.elapsed();
-        let RequestInfo { attempt_id, operation, variant, .. } = info;
+        let RequestInfo {
+            attempt_id,
+            operation,
+            variant,
+            ..
+        } = info;
         log.requests.push(UpstreamRequest {
             serial,
             attempt_id,
@@ -341,9 +414,18 @@ impl Shared {
 
 /// Builds a unique response. Returns its digest and its bytes.
 fn build_response(serial: u64, info: RequestInfo, reaction: &Reaction) -> (u64, Vec<u8>) {
-    let RequestInfo { operation, variant, .. } = info;
-    let status = if reaction.status == 0 { 201 } else { reaction.status };
-    let mut body = format!("receipt {serial} {} {} {variant} ", operation.caller, operation.key);
+    let RequestInfo {
+        operation, variant, ..
+    } = info;
+    let status = if reaction.status == 0 {
+        201
+    } else {
+        reaction.status
+    };
+    let mut body = format!(
+        "receipt {serial} {} {} {variant} ",
+        operation.caller, operation.key
+    );
     if reaction.behavior == Behavior::Large {
         body += &"x".repeat(MAX_RESPONSE_BODY);
     }
@@ -388,16 +470,26 @@ pub(crate) const ATTEMPT_HEADER: &str = "X-Attempt";
 fn parse_request_info(head: &Head) -> Result<RequestInfo, &'static str> {
     let number = |name: &str, prefix: &str| -> Result<u64, &'static str> {
         let value = head.value(name).unwrap_or_default().trim_matches('"');
-        value.strip_prefix(prefix).and_then(|number| number.parse().ok()).ok_or("header has no valid number")
+        value
+            .strip_prefix(prefix)
+            .and_then(|number| number.parse().ok())
+            .ok_or("header has no valid number")
     };
-    let numbers: Vec<u64> =
-        head.value(ATTEMPT_HEADER).unwrap_or_default().split(' ').filter_map(|number| number.parse().ok()).collect();
-    let [attempt_id, proxy, variant] = numbers[..] else { return Err("invalid attempt header") };
+    let numbers: Vec<u64> = head
+        .value(ATTEMPT_HEADER)
+        .unwrap_or_default()
+        .split(' ')
+        .filter_map(|number| number.parse().ok())
+        .collect();
+    let [attempt_id, proxy, variant] = numbers[..] else {
+        return Err("invalid attempt header");
+    };
     Ok(RequestInfo {
         attempt_id,
         proxy: usize::try_from(proxy).map_err(|_| "invalid instance index")?,
         operation: Operation {
-            caller: u32::try_from(number("authorization", "Bearer caller-")?).map_err(|_| "no caller")?,
+            caller: u32::try_from(number("authorization", "Bearer caller-")?)
+                .map_err(|_| "no caller")?,
             key: number("idempotency-key", "soak-")?,
         },
         variant: u8::try_from(variant).map_err(|_| "no variant")?,

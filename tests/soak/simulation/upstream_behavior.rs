@@ -1,5 +1,5 @@
-//! Chooses how the upstream handles each request. The choice depends only on the seed and the request, so thread
-//! scheduling does not affect it.
+//! Chooses how the upstream handles each request. The choice depends only on the seed and the
+//! request, so thread scheduling does not affect it.
 
 use std::time::Duration;
 
@@ -69,7 +69,11 @@ pub(crate) struct BehaviorMix {
 impl BehaviorMix {
     /// Every request succeeds immediately.
     pub(crate) fn healthy() -> Self {
-        Self { weights: Vec::new(), max_delay: Duration::ZERO, max_idle: Duration::ZERO }
+        Self {
+            weights: Vec::new(),
+            max_delay: Duration::ZERO,
+            max_idle: Duration::ZERO,
+        }
     }
 
     /// Most requests succeed quickly, and every other behaviour occurs occasionally.
@@ -91,7 +95,11 @@ impl BehaviorMix {
             (Reject, 15),
             (Busy, 10),
         ];
-        Self { weights, max_delay: Duration::from_millis(8), max_idle: Duration::from_millis(60) }
+        Self {
+            weights,
+            max_delay: Duration::from_millis(8),
+            max_idle: Duration::from_millis(60),
+        }
     }
 
     /// Every request succeeds, but idle connections are closed at random.
@@ -104,8 +112,22 @@ impl BehaviorMix {
     }
 
     /// Returns the reaction to the `nth` request for an operation.
-    pub(crate) fn reaction(&self, seed: u64, operation: Operation, variant: u8, nth: u64) -> Reaction {
-        let mut random = Random::new(seed, &[u64::from(operation.caller), operation.key, u64::from(variant), nth]);
+    pub(crate) fn reaction(
+        &self,
+        seed: u64,
+        operation: Operation,
+        variant: u8,
+        nth: u64,
+    ) -> Reaction {
+        let mut random = Random::new(
+            seed,
+            &[
+                u64::from(operation.caller),
+                operation.key,
+                u64::from(variant),
+                nth,
+            ],
+        );
         let mut point = random.next() % 1000;
         let mut behavior = Behavior::Succeed;
         for &(candidate, weight) in &self.weights {
@@ -148,12 +170,27 @@ impl BehaviorMix {
             Behavior::Close | Behavior::Reset | Behavior::TruncateHead | Behavior::Garbage => {
                 (coin, 0, OutcomeClass::Unknown)
             }
-            Behavior::GatewayError => (coin, [502, 503, 504][random.below(3)], OutcomeClass::Unknown),
-            Behavior::Reject => (false, [429, 409, 401][random.below(3)], OutcomeClass::Release),
+            Behavior::GatewayError => (
+                coin,
+                [502, 503, 504][random.below(3)],
+                OutcomeClass::Unknown,
+            ),
+            Behavior::Reject => (
+                false,
+                [429, 409, 401][random.below(3)],
+                OutcomeClass::Release,
+            ),
             Behavior::Busy => (false, 503, OutcomeClass::Release),
         };
         let idle = random.duration(&(Duration::ZERO..self.max_idle));
-        Reaction { behavior, delays: [before, after], executes, status, class, idle }
+        Reaction {
+            behavior,
+            delays: [before, after],
+            executes,
+            status,
+            class,
+            idle,
+        }
     }
 }
 

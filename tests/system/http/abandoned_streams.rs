@@ -28,11 +28,19 @@ fn abandoned_event_stream_is_closed_and_does_not_block_the_pool() {
             .set("upstream", "response_timeout = \"3s\"")
             .set("upstream", "max_execution = \"3s\"")
             .start();
-        let mut client = Req::post("/events").key("k1").auth("alice").body("{}").begin(proxy.address());
+        let mut client = Req::post("/events")
+            .key("k1")
+            .auth("alice")
+            .body("{}")
+            .begin(proxy.address());
         client.read_until(b"hello");
         proxy.send(&Req::pay("k2")).expect(201, "", "executed");
-        assert!(!upstream.is_closed(0), "{disconnect}: closed while the client was still connected");
-        // The proxy leaves this pipelined byte unread during the response, but must still detect the disconnect.
+        assert!(
+            !upstream.is_closed(0),
+            "{disconnect}: closed while the client was still connected"
+        );
+        // The proxy leaves this pipelined byte unread during the response, but must still detect
+        // the disconnect.
         assert!(!disconnect.contains("byte") || client.send(b"G"));
         if disconnect.contains("reset") {
             client.reset()
@@ -65,8 +73,12 @@ fn abandoned_large_response_is_drained() {
         .set("upstream", "max_execution = \"1s\"")
         .defaults("max_response_body = \"1KiB\"")
         .start();
-    let mut clients: Vec<_> = ["k1", "k2", "k3"].map(|key| Req::pay(key).begin(proxy.address())).into();
-    clients.iter_mut().for_each(|client| drop(client.read_until(b"xxx")));
+    let mut clients: Vec<_> = ["k1", "k2", "k3"]
+        .map(|key| Req::pay(key).begin(proxy.address()))
+        .into();
+    clients
+        .iter_mut()
+        .for_each(|client| drop(client.read_until(b"xxx")));
     // The outcomes are already recorded, so `max_execution` no longer applies.
     thread::sleep(Duration::from_millis(1100));
     clients.into_iter().for_each(Client::reset);

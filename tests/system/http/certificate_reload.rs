@@ -17,8 +17,18 @@ fn certificate_reload_under_load_fails_no_request() {
     let upstream = Upstream::payments();
     let proxy = tls_proxy(&ca, &upstream, "").start();
     let client = TlsClient::trusting(&ca);
-    let (stop, failed, served) = (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
-    let record_result = |ok: bool| if ok { served.fetch_add(1, SeqCst) } else { failed.fetch_add(1, SeqCst) };
+    let (stop, failed, served) = (
+        AtomicBool::new(false),
+        AtomicUsize::new(0),
+        AtomicUsize::new(0),
+    );
+    let record_result = |ok: bool| {
+        if ok {
+            served.fetch_add(1, SeqCst)
+        } else {
+            failed.fetch_add(1, SeqCst)
+        }
+    };
     std::thread::scope(|scope| {
         for worker in 0..4 {
             let (client, proxy, stop, record_result) = (&client, &proxy, &stop, &record_result);
@@ -30,11 +40,17 @@ fn certificate_reload_under_load_fails_no_request() {
                     }
                     let request = Req::pay(&format!("w{worker}-{index}"));
                     connection.send(&request.bytes());
-                    record_result(connection.try_response_to("POST").is_some_and(|response| response.status == 201));
+                    record_result(
+                        connection
+                            .try_response_to("POST")
+                            .is_some_and(|response| response.status == 201),
+                    );
                     let fresh = client.try_connect(proxy.address()).map(Client::from_socket);
                     record_result(fresh.is_ok_and(|mut fresh| {
                         fresh.send(&request.bytes());
-                        fresh.try_response_to("POST").is_some_and(|response| response.is_replay())
+                        fresh
+                            .try_response_to("POST")
+                            .is_some_and(|response| response.is_replay())
                     }));
                 }
             });
@@ -48,11 +64,18 @@ fn certificate_reload_under_load_fails_no_request() {
             if round % 2 == 1 {
                 proxy.sighup();
             }
-            proxy.wait_until("the new certificate is served", || client.server_cert(proxy.address()) != before);
+            proxy.wait_until("the new certificate is served", || {
+                client.server_cert(proxy.address()) != before
+            });
         }
         stop.store(true, SeqCst);
     });
-    assert_eq!(failed.load(SeqCst), 0, "requests failed ({} succeeded)", served.load(SeqCst));
+    assert_eq!(
+        failed.load(SeqCst),
+        0,
+        "requests failed ({} succeeded)",
+        served.load(SeqCst)
+    );
     assert_eq!(upstream.executions_total() * 2, served.load(SeqCst));
 }
 
@@ -67,7 +90,11 @@ fn symlink_swap_reloads_certificate() {
         let folder = builder.dir().join(name);
         std::fs::create_dir(&folder).unwrap();
         for extension in ["crt", "key"] {
-            std::fs::copy(ca.path(&format!("{file}.{extension}")), folder.join(format!("tls.{extension}"))).unwrap();
+            std::fs::copy(
+                ca.path(&format!("{file}.{extension}")),
+                folder.join(format!("tls.{extension}")),
+            )
+            .unwrap();
         }
     };
     folder("..one", "one");
@@ -83,7 +110,9 @@ fn symlink_swap_reloads_certificate() {
     let before = client.server_cert(proxy.address());
     link("..two", &builder.dir().join("..new"));
     std::fs::rename(builder.dir().join("..new"), builder.dir().join("..data")).unwrap();
-    proxy.wait_until("the new certificate is served", || client.server_cert(proxy.address()) != before);
+    proxy.wait_until("the new certificate is served", || {
+        client.server_cert(proxy.address()) != before
+    });
     proxy.wait_event("listener certificate reloaded");
 }
 
@@ -105,16 +134,23 @@ fn invalid_certificate_files_are_logged_and_ignored() {
     };
     proxy.wait_log("the mismatched key", reload_failure("tls.key"));
     std::fs::write(&cert, "hello").unwrap();
-    proxy.wait_log("the invalid certificate", reload_failure("no PEM certificate found"));
+    proxy.wait_log(
+        "the invalid certificate",
+        reload_failure("no PEM certificate found"),
+    );
     std::fs::remove_file(&cert).unwrap();
     proxy.wait_log("the missing file", reload_failure("cannot read the file"));
     // A SIGHUP reload fails entirely.
     proxy.sighup();
     proxy.wait_log_text("not reloaded: the file is not valid");
     assert_eq!(client.server_cert(proxy.address()), before);
-    client.send(proxy.address(), &Req::pay("k1")).expect(201, "", "executed");
+    client
+        .send(proxy.address(), &Req::pay("k1"))
+        .expect(201, "", "executed");
     // Each failure is logged once.
     assert_eq!(proxy.log_count("keeping the previous certificate"), 3);
     install_cert(&ca, "other", &proxy.config);
-    proxy.wait_until("the new certificate is served", || client.server_cert(proxy.address()) != before);
+    proxy.wait_until("the new certificate is served", || {
+        client.server_cert(proxy.address()) != before
+    });
 }

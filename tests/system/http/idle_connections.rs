@@ -1,4 +1,5 @@
-//! After one idle second, a keep-alive connection is parked to free its buffers. Parking must be invisible to clients.
+//! After one idle second, a keep-alive connection is parked to free its buffers. Parking must be
+//! invisible to clients.
 
 use std::time::{Duration, Instant};
 
@@ -14,16 +15,26 @@ const PARK_WAIT: Duration = Duration::from_millis(1300);
 
 /// Sends requests separated by idle periods, then one request with a pause in the middle.
 fn assert_usable_after_idle(mut client: Client, key: &str) {
-    client.expect_usable(&Req::pay(key)).expect(201, "", "executed");
+    client
+        .expect_usable(&Req::pay(key))
+        .expect(201, "", "executed");
     for _ in 0..2 {
-        assert!(client.is_silent_for(PARK_WAIT), "a parked connection should stay open and silent");
-        client.expect_usable(&Req::pay(key)).expect(201, "", "replayed");
+        assert!(
+            client.is_silent_for(PARK_WAIT),
+            "a parked connection should stay open and silent"
+        );
+        client
+            .expect_usable(&Req::pay(key))
+            .expect(201, "", "replayed");
     }
     assert!(client.is_silent_for(PARK_WAIT));
     let request = Req::pay(key).bytes();
     let (start, rest) = request.split_at(5);
     client.send(start);
-    assert!(client.is_silent_for(PARK_WAIT), "a partial request should keep the connection open");
+    assert!(
+        client.is_silent_for(PARK_WAIT),
+        "a partial request should keep the connection open"
+    );
     client.send(rest);
     client.response().expect(201, "", "replayed");
 }
@@ -56,46 +67,71 @@ fn partial_pipelined_request_survives_idle_period() {
     assert!(client.is_silent_for(PARK_WAIT));
     client.send(rest);
     client.response().expect(201, "", "executed");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 #[test]
 fn trailing_crlf_does_not_start_header_timeout() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "header_timeout = \"1s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "header_timeout = \"1s\"")
+        .start();
     let mut client = proxy.send_raw([&Req::pay("k1").bytes(), &b"\r\n"[..]].concat());
     client.response().expect(201, "", "executed");
-    assert!(client.is_silent_for(PARK_WAIT * 2), "only idle_timeout should close the connection");
-    client.expect_usable(&Req::pay("k1")).expect(201, "", "replayed");
+    assert!(
+        client.is_silent_for(PARK_WAIT * 2),
+        "only idle_timeout should close the connection"
+    );
+    client
+        .expect_usable(&Req::pay("k1"))
+        .expect(201, "", "replayed");
     // Send the CRLF separately, both before and after the connection is parked.
     for _ in 0..2 {
         client.send(b"\r\n");
         assert!(client.is_silent_for(PARK_WAIT * 2));
-        client.expect_usable(&Req::pay("k1")).expect(201, "", "replayed");
+        client
+            .expect_usable(&Req::pay("k1"))
+            .expect(201, "", "replayed");
     }
     assert!(client.is_silent_for(PARK_WAIT));
     client.send(b"\r\n");
     assert!(client.is_silent_for(PARK_WAIT));
-    client.expect_usable(&Req::pay("k1")).expect(201, "", "replayed");
+    client
+        .expect_usable(&Req::pay("k1"))
+        .expect(201, "", "replayed");
 }
 
 #[test]
 fn parked_connection_closes_on_idle_timeout_and_shutdown() {
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).set("server", "idle_timeout = \"2s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "idle_timeout = \"2s\"")
+        .start();
     let mut client = proxy.connect();
     let started = Instant::now();
     client.expect_usable(&Req::get("/"));
     client.expect_closed();
     let elapsed = started.elapsed();
-    assert!(elapsed >= Duration::from_millis(1900) && elapsed < Duration::from_secs(6), "{elapsed:?}");
+    assert!(
+        elapsed >= Duration::from_millis(1900) && elapsed < Duration::from_secs(6),
+        "{elapsed:?}"
+    );
 
-    let proxy = Proxy::builder(&upstream).set("server", "idle_timeout = \"1m\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("server", "idle_timeout = \"1m\"")
+        .start();
     let mut client = proxy.connect();
     client.expect_usable(&Req::get("/"));
     assert!(client.is_silent_for(PARK_WAIT));
     let started = Instant::now();
     proxy.sigterm();
     client.expect_closed();
-    assert!(started.elapsed() < Duration::from_secs(5), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < Duration::from_secs(5),
+        "{:?}",
+        started.elapsed()
+    );
 }

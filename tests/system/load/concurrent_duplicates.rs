@@ -11,8 +11,8 @@ use crate::support::{
     upstream::Upstream,
 };
 
-/// Sends 200 rounds of 50 identical requests to two instances that share one Redis. The upstream responds only after 49
-/// have been rejected, which proves that all 50 overlapped.
+/// Sends 200 rounds of 50 identical requests to two instances that share one Redis. The upstream
+/// responds only after 49 have been rejected, which proves that all 50 overlapped.
 #[test]
 fn duplicates_across_two_instances_execute_once() {
     const ROUNDS: usize = 200;
@@ -22,11 +22,14 @@ fn duplicates_across_two_instances_execute_once() {
     let proxies = [0, 1].map(|_| Proxy::builder(&upstream).store(&redis.url()).start());
     /// Counts of executed and rejected requests.
     type Round = (usize, usize);
-    let rounds: Arc<Vec<Watched<Round>>> = Arc::new((0..ROUNDS).map(|_| Watched::default()).collect());
+    let rounds: Arc<Vec<Watched<Round>>> =
+        Arc::new((0..ROUNDS).map(|_| Watched::default()).collect());
     let replays = parallel(CLIENTS + 1, |index| {
         if index == CLIENTS {
             for (number, round) in rounds.iter().enumerate() {
-                let rejected = round.wait_for(DEADLINE, |(_, rejected)| (*rejected == CLIENTS - 1).then_some(()));
+                let rejected = round.wait_for(DEADLINE, |(_, rejected)| {
+                    (*rejected == CLIENTS - 1).then_some(())
+                });
                 if rejected.is_none() {
                     latch.open();
                     panic!("round {number}: {:?} (executed, rejected)", *round.lock());
@@ -53,7 +56,9 @@ fn duplicates_across_two_instances_execute_once() {
             }
             // Wait for all clients before starting the next round.
             round
-                .wait_for(DEADLINE, |&mut (executed, rejected)| (executed + rejected == CLIENTS).then_some(()))
+                .wait_for(DEADLINE, |&mut (executed, rejected)| {
+                    (executed + rejected == CLIENTS).then_some(())
+                })
                 .unwrap();
             if index == number % CLIENTS {
                 client.expect_usable(&request).expect(201, "", "replayed");

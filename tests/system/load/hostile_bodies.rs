@@ -1,4 +1,5 @@
-//! Bodies that are expensive to parse keep the process within twice `limits.body_memory`, and spare other clients.
+//! Bodies that are expensive to parse keep the process within twice `limits.body_memory`, and spare
+//! other clients.
 //!
 //! The sizes are a quarter of the defaults, because unoptimized builds parse slowly.
 
@@ -14,8 +15,8 @@ const FORM: &str = "application/x-www-form-urlencoded";
 const JSON: &str = "application/json";
 const MULTIPART: &str = "multipart/form-data; boundary=b";
 
-/// Sends four requests of `size` bytes at once, and expects each to be executed. A body consists of `start`, copies of
-/// `unit`, and `end`, in which `KEY` stands for its key.
+/// Sends four requests of `size` bytes at once, and expects each to be executed. A body consists of
+/// `start`, copies of `unit`, and `end`, in which `KEY` stands for its key.
 fn attack(rules: &str, content_type: &str, size: usize, [start, unit, end]: [&str; 3]) {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
@@ -29,8 +30,13 @@ fn attack(rules: &str, content_type: &str, size: usize, [start, unit, end]: [&st
     let filler = unit.repeat((size - start.len() - end.len()) / unit.len());
     parallel(4, |index| {
         let key = format!("k{index}");
-        let request = Req::new("POST", "/upload").auth("invented").key(&key).header("Content-Type", content_type);
-        proxy.send(&request.body([start, &filler, &end.replace("KEY", &key)].concat())).expect(201, "", "executed");
+        let request = Req::new("POST", "/upload")
+            .auth("invented")
+            .key(&key)
+            .header("Content-Type", content_type);
+        proxy
+            .send(&request.body([start, &filler, &end.replace("KEY", &key)].concat()))
+            .expect(201, "", "executed");
         assert_eq!(upstream.executions(&key), 1);
     });
     bystander.finish(&upstream);
@@ -42,7 +48,12 @@ fn attack(rules: &str, content_type: &str, size: usize, [start, unit, end]: [&st
 fn fingerprints_need_bounded_memory() {
     for size in [MIB, 8 * MIB] {
         attack("fingerprint.body = 'form'", FORM, size, ["", "b&a&", ""]);
-        attack("fingerprint.body = 'json'", JSON, size, ["{", r#""":0,"#, r#""":0}"#]);
+        attack(
+            "fingerprint.body = 'json'",
+            JSON,
+            size,
+            ["{", r#""":0,"#, r#""":0}"#],
+        );
     }
     attack("", MULTIPART, 8 * MIB, ["", "--b\r\n\r\n", "--b--"]);
 }
@@ -50,9 +61,27 @@ fn fingerprints_need_bounded_memory() {
 #[test]
 fn key_is_found_in_bounded_memory() {
     let field = "--b\r\nContent-Disposition: form-data; name=";
-    let (file, key) = (format!("{field}file\r\n\r\n"), format!("\r\n{field}id\r\n\r\nKEY\r\n--b--"));
-    attack("key.sources = ['form:id']", MULTIPART, 8 * MIB, [&file, "x", &key]);
-    attack("key.sources = ['form:id']", FORM, 8 * MIB, ["", "+", "&id=KEY"]);
-    attack("key.sources = ['json:/id']", JSON, 8 * MIB, ["{\"", "name\\n", r#"":0,"id":"KEY"}"#]);
+    let (file, key) = (
+        format!("{field}file\r\n\r\n"),
+        format!("\r\n{field}id\r\n\r\nKEY\r\n--b--"),
+    );
+    attack(
+        "key.sources = ['form:id']",
+        MULTIPART,
+        8 * MIB,
+        [&file, "x", &key],
+    );
+    attack(
+        "key.sources = ['form:id']",
+        FORM,
+        8 * MIB,
+        ["", "+", "&id=KEY"],
+    );
+    attack(
+        "key.sources = ['json:/id']",
+        JSON,
+        8 * MIB,
+        ["{\"", "name\\n", r#"":0,"id":"KEY"}"#],
+    );
     attack("reference = ['json:/id']", JSON, 8 * MIB, ["", "[", ""]);
 }

@@ -1,5 +1,5 @@
-//! Opens 10,000 hostile connections. A legitimate client must still be served, memory must stay bounded, and no request
-//! may execute without a claim.
+//! Opens 10,000 hostile connections. A legitimate client must still be served, memory must stay
+//! bounded, and no request may execute without a claim.
 
 use std::{
     collections::HashMap,
@@ -70,7 +70,10 @@ const MIB: u64 = 1 << 20;
 on_stores!([embedded, redis], client_is_served_among_10000_hostile_connections => serve_during_attack);
 
 fn serve_during_attack(backend: &Backend) {
-    assert_eq!(ATTACKS.iter().map(|(_, count)| count).sum::<usize>() + H2_CONNECTIONS, 10_000);
+    assert_eq!(
+        ATTACKS.iter().map(|(_, count)| count).sum::<usize>() + H2_CONNECTIONS,
+        10_000
+    );
     let upstream = Upstream::payments();
     let proxy = backend
         .proxy(&upstream)
@@ -99,7 +102,10 @@ fn serve_during_attack(backend: &Backend) {
     });
     let open = run_all_attacks(proxy.address().tcp());
     resets.join().unwrap();
-    println!("the attack took {:?}; at most {open} of its connections were open at one time", started.elapsed());
+    println!(
+        "the attack took {:?}; at most {open} of its connections were open at one time",
+        started.elapsed()
+    );
     done.store(true, SeqCst);
     let mut latencies = legitimate_client.join().unwrap();
     latencies.sort();
@@ -111,7 +117,11 @@ fn serve_during_attack(backend: &Backend) {
         percentile(99),
         percentile(100)
     );
-    assert!(latencies.len() >= 20, "the legitimate client completed only {} requests", latencies.len());
+    assert!(
+        latencies.len() >= 20,
+        "the legitimate client completed only {} requests",
+        latencies.len()
+    );
 
     let executed = || upstream.executions_total();
     proxy.wait_until("every execution has a completed record", || {
@@ -119,15 +129,37 @@ fn serve_during_attack(backend: &Backend) {
     });
     let mut by_key: HashMap<String, usize> = HashMap::new();
     for request in upstream.requests() {
-        *by_key.entry(request.header("idempotency-key").unwrap_or_default().to_owned()).or_default() += 1;
+        *by_key
+            .entry(
+                request
+                    .header("idempotency-key")
+                    .unwrap_or_default()
+                    .to_owned(),
+            )
+            .or_default() += 1;
     }
-    assert!(by_key.values().all(|&count| count == 1), "each key was executed at most once");
-    assert_eq!(by_key.len(), executed(), "nothing was executed without a key");
+    assert!(
+        by_key.values().all(|&count| count == 1),
+        "each key was executed at most once"
+    );
+    assert_eq!(
+        by_key.len(),
+        executed(),
+        "nothing was executed without a key"
+    );
     let reached = |prefix: &str| by_key.keys().filter(|key| key.contains(prefix)).count();
     for incomplete in ["slow-body", "oversized", "cut"] {
-        assert_eq!(reached(incomplete), 0, "{incomplete}: an upload that never ended was executed");
+        assert_eq!(
+            reached(incomplete),
+            0,
+            "{incomplete}: an upload that never ended was executed"
+        );
     }
-    assert_eq!(reached("same"), 1, "1,000 requests with one key must execute once");
+    assert_eq!(
+        reached("same"),
+        1,
+        "1,000 requests with one key must execute once"
+    );
     println!(
         "{} executions: {} of 500 new keys of one caller, {} of reset streams",
         executed(),
@@ -136,11 +168,22 @@ fn serve_during_attack(backend: &Backend) {
     );
 
     let peak = proxy.peak_memory();
-    println!("memory: {} MiB before, at most {} MiB", idle_memory / MIB, peak / MIB);
+    println!(
+        "memory: {} MiB before, at most {} MiB",
+        idle_memory / MIB,
+        peak / MIB
+    );
     // Allow `body_memory` plus 40 KiB per connection, for debug-build overhead and the read buffer.
     let bound = idle_memory + 64 * MIB + 10_000 * 40 * 1024;
-    assert!(peak < bound, "{} MiB, more than {} MiB", peak / MIB, bound / MIB);
-    proxy.wait_until("the file descriptors are closed", || proxy.descriptors() <= idle_descriptors + 100);
+    assert!(
+        peak < bound,
+        "{} MiB, more than {} MiB",
+        peak / MIB,
+        bound / MIB
+    );
+    proxy.wait_until("the file descriptors are closed", || {
+        proxy.descriptors() <= idle_descriptors + 100
+    });
     proxy.send(&Req::pay("after")).expect(201, "", "executed");
     proxy.send(&Req::pay("before")).expect(201, "", "replayed");
 }
@@ -149,7 +192,9 @@ fn serve_during_attack(backend: &Backend) {
 fn completed_record_count(proxy: &Proxy) -> Option<usize> {
     let (mut count, mut cursor) = (0, String::new());
     loop {
-        let page = Req::get(&format!("/records?limit=500{cursor}")).auth(ADMIN_TOKEN).send(proxy.admin());
+        let page = Req::get(&format!("/records?limit=500{cursor}"))
+            .auth(ADMIN_TOKEN)
+            .send(proxy.admin());
         let page = page.json();
         let records = page["records"].as_array()?;
         if records.iter().any(|record| record["state"] != "completed") {
@@ -163,16 +208,19 @@ fn completed_record_count(proxy: &Proxy) -> Option<usize> {
     }
 }
 
-/// Sends requests with new keys, alternating between a persistent connection and new ones. Asserts that each executes
-/// and returns the latencies.
+/// Sends requests with new keys, alternating between a persistent connection and new ones. Asserts
+/// that each executes and returns the latencies.
 fn run_legitimate_client(address: &Address, done: &AtomicBool) -> Vec<Duration> {
     let mut persistent = crate::support::client::Client::connect(address);
     let mut latencies = Vec::new();
     while !done.load(SeqCst) {
         let request = Req::pay(&format!("bystander-{}", latencies.len())).auth("bystander");
         let started = Instant::now();
-        let response =
-            if latencies.len().is_multiple_of(2) { persistent.expect_usable(&request) } else { request.send(address) };
+        let response = if latencies.len().is_multiple_of(2) {
+            persistent.expect_usable(&request)
+        } else {
+            request.send(address)
+        };
         latencies.push(started.elapsed());
         response.expect(201, "", "executed");
         std::thread::sleep(Duration::from_millis(60));
@@ -195,23 +243,39 @@ fn reset_streams(address: &Address) {
 
 /// Runs all `ATTACKS` to completion. Returns the peak number of open connections.
 fn run_all_attacks(address: SocketAddr) -> usize {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        .build()
+        .unwrap();
     let (open, peak) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
     // Interleave the attack types so that they run concurrently.
-    let mut schedule: Vec<(Attack, usize)> =
-        ATTACKS.iter().flat_map(|&(attack, count)| (0..count).map(move |index| (attack, index))).collect();
+    let mut schedule: Vec<(Attack, usize)> = ATTACKS
+        .iter()
+        .flat_map(|&(attack, count)| (0..count).map(move |index| (attack, index)))
+        .collect();
     schedule.sort_by_key(|&(attack, index)| {
-        let count = ATTACKS.iter().find(|(kind, _)| *kind == attack).map_or(1, |(_, count)| *count);
+        let count = ATTACKS
+            .iter()
+            .find(|(kind, _)| *kind == attack)
+            .map_or(1, |(_, count)| *count);
         index * 10_000 / count
     });
     runtime.block_on(async {
         let connecting = Arc::new(Semaphore::new(CONNECTS_PER_INTERVAL));
         let mut tasks = tokio::task::JoinSet::new();
         for (attack, index) in schedule {
-            let (connecting, open, peak) = (Arc::clone(&connecting), Arc::clone(&open), Arc::clone(&peak));
+            let (connecting, open, peak) = (
+                Arc::clone(&connecting),
+                Arc::clone(&open),
+                Arc::clone(&peak),
+            );
             tasks.spawn(async move {
                 let permit = connecting.acquire_owned().await.unwrap();
-                let mut stream = timeout(CONNECTION_DEADLINE, TcpStream::connect(address)).await.unwrap().unwrap();
+                let mut stream = timeout(CONNECTION_DEADLINE, TcpStream::connect(address))
+                    .await
+                    .unwrap()
+                    .unwrap();
                 tokio::spawn(async move {
                     tokio::time::sleep(CONNECT_INTERVAL).await;
                     drop(permit);
@@ -233,7 +297,8 @@ fn run_all_attacks(address: SocketAddr) -> usize {
     peak.load(SeqCst)
 }
 
-/// Limits the rate to 1,000 connections per second. A higher rate would only test the kernel's listen backlog.
+/// Limits the rate to 1,000 connections per second. A higher rate would only test the kernel's
+/// listen backlog.
 const CONNECTS_PER_INTERVAL: usize = 100;
 const CONNECT_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -244,8 +309,8 @@ const CONNECTION_DEADLINE: Duration = Duration::from_secs(30);
 async fn run_attack(stream: &mut TcpStream, attack: Attack, index: usize) {
     let request = |key: &str, length: usize| {
         format!(
-            "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer {attack:?}\r\nIdempotency-Key: {key}\r\n\
-             Content-Length: {length}\r\n\r\n"
+            "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer {attack:?}\r\n\
+             Idempotency-Key: {key}\r\nContent-Length: {length}\r\n\r\n"
         )
         .into_bytes()
     };
@@ -255,14 +320,16 @@ async fn run_attack(stream: &mut TcpStream, attack: Attack, index: usize) {
         SlowBody => request(&format!("slow-body-{index}"), 60_000),
         Oversized if index.is_multiple_of(2) => request(&format!("oversized-{index}"), 10_000_000),
         Oversized => format!(
-            "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer {attack:?}\r\nIdempotency-Key: oversized-{index}\r\n\
-             Transfer-Encoding: chunked\r\n\r\n"
+            "POST /pay HTTP/1.1\r\nHost: api.test\r\nAuthorization: Bearer {attack:?}\r\n\
+             Idempotency-Key: oversized-{index}\r\nTransfer-Encoding: chunked\r\n\r\n"
         )
         .into_bytes(),
         Reset => request(&format!("cut-{index}"), 60_000),
         OneKey => request("same", 2),
         ManyKeys => request(&format!("flood-{index}"), 2),
-        Garbage => (0..2000_usize).map(|offset| u8::try_from((index * 31 + offset * 7) % 256).unwrap()).collect(),
+        Garbage => (0..2000_usize)
+            .map(|offset| u8::try_from((index * 31 + offset * 7) % 256).unwrap())
+            .collect(),
     };
     match attack {
         SlowBody | Reset => bytes.extend_from_slice(&[b'x'; 16 * 1024]),

@@ -45,5 +45,8 @@ fn listing_returns_each_record_once_during_concurrent_inserts() {
 }
 
 fn completed_ids(proxy: &Proxy) -> Vec<String> {
-    records(proxy, &["--state", "completed"]).iter().map(|record| record["id"].as_str().unwrap().to_owned()).collect()
+    records(proxy, &["--state", "completed"])
+        .iter()
+        .map(|record| record["id"].as_str().unwrap().to_owned())
+        .collect()
 }

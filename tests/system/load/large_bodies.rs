@@ -33,7 +33,8 @@ fn write_filler(socket: &mut impl Write, total: u64) -> bool {
     true
 }
 
-/// Reads until `total` bytes have arrived, counting `buffered` bytes as already read. Returns the count.
+/// Reads until `total` bytes have arrived, counting `buffered` bytes as already read. Returns the
+/// count.
 fn read_and_discard(socket: &mut impl Read, buffered: usize, total: u64) -> u64 {
     let mut buffer = vec![0; 256 * 1024];
     let mut read = buffered as u64;
@@ -53,7 +54,12 @@ fn gigabyte_upload_to_slow_upstream() {
     let received = Arc::new(Watched::new(0));
     let counted = Arc::clone(&received);
     let upstream = Upstream::start(Script::on_head(move |exchange| {
-        let length: u64 = exchange.request.header("content-length").unwrap().parse().unwrap();
+        let length: u64 = exchange
+            .request
+            .header("content-length")
+            .unwrap()
+            .parse()
+            .unwrap();
         // Delay reading until backpressure blocks the client.
         waiting.wait();
         let (buffered, socket) = exchange.raw_socket();
@@ -63,15 +69,26 @@ fn gigabyte_upload_to_slow_upstream() {
     }));
     let proxy = Proxy::builder(&upstream).start();
     let mut client = proxy.connect();
-    client.send(&Req::new("PUT", "/up").header("Content-Length", &GIB.to_string()).head_bytes());
+    client.send(
+        &Req::new("PUT", "/up")
+            .header("Content-Length", &GIB.to_string())
+            .head_bytes(),
+    );
     let (_, socket) = client.raw_socket();
     let written = write_until_blocked(socket);
-    assert!(written < 64 * MIB, "the proxy accepted {written} bytes while the upstream was not reading");
+    assert!(
+        written < 64 * MIB,
+        "the proxy accepted {written} bytes while the upstream was not reading"
+    );
     slow.open();
     assert!(write_filler(socket, GIB - written));
     assert_eq!(client.response().text(), "thanks");
     assert_eq!(*received.lock(), GIB);
-    assert!(proxy.peak_memory() < MAX_PEAK_MEMORY, "peak memory was {} MiB", proxy.peak_memory() / MIB);
+    assert!(
+        proxy.peak_memory() < MAX_PEAK_MEMORY,
+        "peak memory was {} MiB",
+        proxy.peak_memory() / MIB
+    );
 }
 
 #[test]
@@ -86,7 +103,9 @@ fn slow_but_steady_upstream_does_not_time_out() {
         }
         exchange.respond(200, &[], b"thanks");
     }));
-    let proxy = Proxy::builder(&upstream).set("upstream", "response_timeout = \"3s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .set("upstream", "response_timeout = \"3s\"")
+        .start();
     let upload = Req::new("PUT", "/up").body(vec![b'x'; LENGTH]);
     assert_eq!(proxy.send(&upload).text(), "thanks");
 }
@@ -112,7 +131,11 @@ fn gigabyte_download_to_slow_client() {
     });
     let (buffered, socket) = client.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), GIB), GIB);
-    assert!(proxy.peak_memory() < MAX_PEAK_MEMORY, "peak memory was {} MiB", proxy.peak_memory() / MIB);
+    assert!(
+        proxy.peak_memory() < MAX_PEAK_MEMORY,
+        "peak memory was {} MiB",
+        proxy.peak_memory() / MIB
+    );
 }
 
 #[test]
@@ -130,16 +153,24 @@ fn large_protected_response_is_streamed() {
     assert_eq!(head.value("idempotency-status"), Some("executed"));
     let (buffered, socket) = client.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), SIZE), SIZE);
-    proxy.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "response-not-stored", "executed");
     assert_eq!(upstream.executions("k1"), 1);
-    assert!(proxy.peak_memory() < MAX_PEAK_MEMORY, "peak memory was {} MiB", proxy.peak_memory() / MIB);
+    assert!(
+        proxy.peak_memory() < MAX_PEAK_MEMORY,
+        "peak memory was {} MiB",
+        proxy.peak_memory() / MIB
+    );
 }
 
 #[test]
 fn slow_reader_does_not_block_other_clients() {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         if exchange.request.target == "/large" {
-            exchange.send(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", 64 * MIB).as_bytes());
+            exchange.send(
+                format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n", 64 * MIB).as_bytes(),
+            );
             let (_, socket) = exchange.raw_socket();
             write_filler(socket, 64 * MIB);
         } else {
@@ -150,7 +181,9 @@ fn slow_reader_does_not_block_other_clients() {
     let mut slow = Req::get("/large").begin(proxy.address());
     slow.final_head().unwrap();
     for index in 0..20 {
-        proxy.send(&Req::pay(&format!("k{index}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("k{index}")))
+            .expect(201, "", "executed");
     }
     let (buffered, socket) = slow.raw_socket();
     assert_eq!(read_and_discard(socket, buffered.len(), 64 * MIB), 64 * MIB);

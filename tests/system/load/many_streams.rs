@@ -1,4 +1,5 @@
-//! With the default limits, one route's streams do not affect another route, and a burst of short requests is admitted.
+//! With the default limits, one route's streams do not affect another route, and a burst of short
+//! requests is admitted.
 
 use crate::support::{
     bystander::Bystander,
@@ -8,7 +9,8 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// Starts an API with endless streams under `/events`. Its response to a payment with `X-Slow` pauses at the latch.
+/// Starts an API with endless streams under `/events`. Its response to a payment with `X-Slow`
+/// pauses at the latch.
 fn start() -> (Upstream, Latch, Proxy) {
     let latch = Latch::new();
     let script_latch = latch.clone();
@@ -31,12 +33,20 @@ fn start() -> (Upstream, Latch, Proxy) {
     (upstream, latch, proxy)
 }
 
-/// Requests `count` streams, a hundred at a time. Returns those that were admitted; the others must get 503.
+/// Requests `count` streams, a hundred at a time. Returns those that were admitted; the others must
+/// get 503.
 fn open_streams(proxy: &Proxy, path: &str, count: usize) -> Vec<Client> {
-    let request = |number: &usize| Req::post(path).auth("stranger").key(&format!("{path}{number}"));
+    let request = |number: &usize| {
+        Req::post(path)
+            .auth("stranger")
+            .key(&format!("{path}{number}"))
+    };
     let mut open = Vec::new();
     for batch in Vec::from_iter(0..count).chunks(100) {
-        let clients: Vec<_> = batch.iter().map(|number| request(number).begin(proxy.address())).collect();
+        let clients: Vec<_> = batch
+            .iter()
+            .map(|number| request(number).begin(proxy.address()))
+            .collect();
         for mut client in clients {
             let head = client.next_head().unwrap();
             if head.value("idempotency-status") == Some("executed") {
@@ -65,11 +75,21 @@ fn streams_of_one_route_do_not_affect_another() {
     let mut client = payment.begin(proxy.address());
     client.read_until(b"hello");
     client.reset();
-    proxy.wait_until("the disconnect is logged", || proxy.log_count("\"bytes\":5,") == 258);
+    proxy.wait_until("the disconnect is logged", || {
+        proxy.log_count("\"bytes\":5,") == 258
+    });
     latch.open();
-    assert_eq!(proxy.send_until_not(&payment, "in-progress").expect(200, "", "replayed").text(), "hello");
+    assert_eq!(
+        proxy
+            .send_until_not(&payment, "in-progress")
+            .expect(200, "", "replayed")
+            .text(),
+        "hello"
+    );
     bystander.finish(&upstream);
-    let streams_executed: usize = (0..4100).map(|number| upstream.executions(&format!("/events{number}"))).sum();
+    let streams_executed: usize = (0..4100)
+        .map(|number| upstream.executions(&format!("/events{number}")))
+        .sum();
     assert_eq!((streams_executed, upstream.executions("slow")), (512, 1));
 }
 
@@ -86,7 +106,9 @@ fn burst_of_500_requests_is_admitted() {
     // One route can use three quarters of the limit.
     let builder = Proxy::builder(&upstream).set("upstream", "max_connections = 667");
     let proxy = builder.route("name = 'pay'\npath = '/pay'").start();
-    let clients: Vec<_> = (0..500).map(|number| Req::pay(&format!("k{number}")).begin(proxy.address())).collect();
+    let clients: Vec<_> = (0..500)
+        .map(|number| Req::pay(&format!("k{number}")).begin(proxy.address()))
+        .collect();
     latch.wait_for_waiters(500);
     latch.open();
     for mut client in clients {

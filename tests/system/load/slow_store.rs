@@ -27,7 +27,10 @@ fn large_responses() -> Upstream {
 
 fn proxy_behind(relay: &FaultRelay, upstream: &Upstream) -> ProxyBuilder {
     let builder = Proxy::builder(upstream).store(&format!("redis://{}", relay.address()));
-    builder.set("store", "timeout = \"15s\"").defaults("lease = \"60s\"").buffer_responses()
+    builder
+        .set("store", "timeout = \"15s\"")
+        .defaults("lease = \"60s\"")
+        .buffer_responses()
 }
 
 #[test]
@@ -39,11 +42,16 @@ fn request_counts_towards_max_connections_until_its_outcome_is_stored() {
     relay.hold_at(PART_OF_BODY);
     let mut first = Req::pay("first").begin(proxy.address());
     relay.wait_held();
-    proxy.send(&Req::pay("second")).expect(503, "overloaded", "not-executed");
+    proxy
+        .send(&Req::pay("second"))
+        .expect(503, "overloaded", "not-executed");
     relay.restore();
     first.response().expect(201, "", "executed");
     proxy.send(&Req::pay("second")).expect(201, "", "executed");
-    assert_eq!(["first", "second"].map(|key| upstream.executions(key)), [1, 1]);
+    assert_eq!(
+        ["first", "second"].map(|key| upstream.executions(key)),
+        [1, 1]
+    );
 }
 
 #[test]
@@ -56,31 +64,59 @@ fn responses_that_wait_for_redis_are_not_copied() {
     let request = |number| Req::pay(&format!("k{number}"));
     relay.hold_at(PART_OF_BODY);
     std::thread::scope(|scope| {
-        scope.spawn(|| parallel(REQUESTS, |number| proxy.send(&request(number)).expect(201, "", "executed").status));
-        proxy.wait_until("all responses are buffered", || body_memory(&proxy) >= (REQUESTS * LARGE) as f64);
+        scope.spawn(|| {
+            parallel(REQUESTS, |number| {
+                proxy
+                    .send(&request(number))
+                    .expect(201, "", "executed")
+                    .status
+            })
+        });
+        proxy.wait_until("all responses are buffered", || {
+            body_memory(&proxy) >= (REQUESTS * LARGE) as f64
+        });
         relay.restore();
     });
     let growth = proxy.peak_memory() - idle;
-    assert!(growth < (2 * REQUESTS * LARGE) as u64, "{} MiB", growth >> 20);
+    assert!(
+        growth < (2 * REQUESTS * LARGE) as u64,
+        "{} MiB",
+        growth >> 20
+    );
     for number in 0..REQUESTS {
-        assert_eq!(proxy.send(&request(number)).expect(201, "", "replayed").body.len(), LARGE);
+        assert_eq!(
+            proxy
+                .send(&request(number))
+                .expect(201, "", "replayed")
+                .body
+                .len(),
+            LARGE
+        );
     }
     assert_eq!(upstream.executions_total(), REQUESTS);
 }
 
-/// The link needs longer than the lease for all responses. An expired lease would let a retry execute again.
+/// The link needs longer than the lease for all responses. An expired lease would let a retry
+/// execute again.
 #[test]
 fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
     const REQUESTS: usize = 160;
     let (redis, upstream) = (RedisServer::start(), large_responses());
     let relay = FaultRelay::start(redis.address());
-    let builder = Proxy::builder(&upstream).set("store", "timeout = \"1s\"").defaults("lease = \"12s\"");
+    let builder = Proxy::builder(&upstream)
+        .set("store", "timeout = \"1s\"")
+        .defaults("lease = \"12s\"");
     let builder = builder.defaults("unknown = \"retry\"").buffer_responses();
-    let proxy = builder.clone().store(&format!("redis://{}", relay.address())).start();
+    let proxy = builder
+        .clone()
+        .store(&format!("redis://{}", relay.address()))
+        .start();
     let other = builder.store(&redis.url()).start();
     relay.throttle_requests(8_000_000);
     let request = |number| Req::pay(&format!("k{number}"));
-    let statuses = parallel(REQUESTS, |number| proxy.send(&request(number)).idempotency_status().to_owned());
+    let statuses = parallel(REQUESTS, |number| {
+        proxy.send(&request(number)).idempotency_status().to_owned()
+    });
     assert!(statuses.iter().any(|status| status == "unrecorded"));
     let is_stored = |number| {
         let retry = other.send(&request(number));
@@ -100,7 +136,8 @@ fn leases_are_renewed_while_outcomes_queue_for_a_slow_link() {
     assert_eq!(upstream.executions_total(), REQUESTS);
 }
 
-/// Counting the body twice would abort responses that fit, although their clients cannot get a replay yet.
+/// Counting the body twice would abort responses that fit, although their clients cannot get a
+/// replay yet.
 #[test]
 fn pending_write_shares_its_body_with_the_unread_response() {
     let (redis, latch) = (RedisServer::start(), Latch::new());
@@ -109,14 +146,20 @@ fn pending_write_shares_its_body_with_the_unread_response() {
         script_latch.wait();
         exchange.respond(201, &[], &vec![b'x'; LARGE]);
     }));
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).buffer_responses().start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .buffer_responses()
+        .start();
     let mut client = H2Client::connect_with_window(proxy.address(), 0);
     let stream = client.start(H2Client::pay("k"), true);
     latch.wait_for_waiters(1);
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     latch.open();
     let _unread = client.skip_head(stream);
-    assert_eq!(Scrape::fetch(&proxy).get("oncegate_pending_outcome_writes"), 1.0);
+    assert_eq!(
+        Scrape::fetch(&proxy).get("oncegate_pending_outcome_writes"),
+        1.0
+    );
     assert_eq!(body_memory(&proxy) as usize / LARGE, 1);
 }
 
@@ -140,7 +183,12 @@ fn writes_that_are_retried_in_the_background_count_against_the_budget() {
         assert!(body_memory(&proxy) >= counted as f64);
         redis.command(&["CONFIG", "SET", "min-replicas-to-write", "0"]);
         proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
-        proxy.send_until_not(&Req::pay("k"), "store-unavailable").expect(status, "", retry);
-        assert_eq!(upstream.executions("k"), if retry == "replayed" { 1 } else { 2 });
+        proxy
+            .send_until_not(&Req::pay("k"), "store-unavailable")
+            .expect(status, "", retry);
+        assert_eq!(
+            upstream.executions("k"),
+            if retry == "replayed" { 1 } else { 2 }
+        );
     }
 }

@@ -19,15 +19,24 @@ const MIB: u64 = 1 << 20;
 const LARGE: usize = 900_000;
 
 fn builder(upstream: &Upstream) -> ProxyBuilder {
-    // An upload must not hold an execution permit or an upstream connection, so a few of each are enough.
-    let builder = Backend::Embedded.proxy(upstream).set("upstream", "max_connections = 4");
+    // An upload must not hold an execution permit or an upstream connection, so a few of each are
+    // enough.
+    let builder = Backend::Embedded
+        .proxy(upstream)
+        .set("upstream", "max_connections = 4");
     // Only shedding may end an upload, however slow the machine is.
-    let builder = builder.set("server", "header_timeout = \"1m\"").set("server", "body_timeout = \"10m\"");
-    builder.set("store", "timeout = \"5s\"").route("name = \"pay\"\npath = \"/pay\"\nmax_executions = 4")
+    let builder = builder
+        .set("server", "header_timeout = \"1m\"")
+        .set("server", "body_timeout = \"10m\"");
+    builder
+        .set("store", "timeout = \"5s\"")
+        .route("name = \"pay\"\npath = \"/pay\"\nmax_executions = 4")
 }
 
 fn upload() -> Req {
-    Req::pay("stalled").auth("stranger").body(vec![b'x'; 1 << 20])
+    Req::pay("stalled")
+        .auth("stranger")
+        .body(vec![b'x'; 1 << 20])
 }
 
 /// Opens `count` connections that each send the head of `request` and `sent` more bytes.
@@ -48,30 +57,54 @@ fn stall(proxy: &Proxy, request: &Req, count: usize, sent: usize) -> Vec<Client>
 fn stall_first(proxy: &Proxy) -> Vec<Client> {
     let clients = stall(proxy, &upload(), 1, 1000);
     // The bystander's requests use less memory, and a large response more.
-    proxy.wait_until("the upload is waiting", || (48_000.0..200_000.0).contains(&body_memory(proxy)));
+    proxy.wait_until("the upload is waiting", || {
+        (48_000.0..200_000.0).contains(&body_memory(proxy))
+    });
     clients
 }
 
-/// Runs `attack`, which returns its open connections. Resident memory may reach 1.5 times the budget. With a smaller
-/// budget than the default, the idle process is not counted.
+/// Runs `attack`, which returns its open connections. Resident memory may reach 1.5 times the
+/// budget. With a smaller budget than the default, the idle process is not counted.
 fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let length = if exchange.request.target.ends_with("?large") { LARGE } else { 10 };
+        let length = if exchange.request.target.ends_with("?large") {
+            LARGE
+        } else {
+            10
+        };
         exchange.respond(201, &[], &vec![b'x'; length]);
     }));
-    let proxy = builder(&upstream).set("limits", &format!("body_memory = \"{budget_mib}MiB\"")).start();
+    let proxy = builder(&upstream)
+        .set("limits", &format!("body_memory = \"{budget_mib}MiB\""))
+        .start();
     let large_response = Req::post("/pay?large").auth("a").key("large-response");
     proxy.send(&large_response).expect(201, "", "executed");
-    let idle = if budget_mib < 256 { proxy.peak_memory() } else { 0 };
+    let idle = if budget_mib < 256 {
+        proxy.peak_memory()
+    } else {
+        0
+    };
     let bystander = Bystander::start(&[proxy.address()]);
 
     let connections = attack(&proxy);
     let shed = || Scrape::fetch(&proxy).get("oncegate_limits_reached_total{limit=\"body_memory\"}");
     proxy.wait_until("uploads are shed", || shed() > 0.0);
     bystander.wait_payments(10);
-    assert_eq!(proxy.send(&large_response).expect(201, "", "replayed").body.len(), LARGE);
-    proxy.send_until_not(&Req::pay("large-request").body(vec![b'x'; LARGE]), "overloaded").expect(201, "", "executed");
+    assert_eq!(
+        proxy
+            .send(&large_response)
+            .expect(201, "", "replayed")
+            .body
+            .len(),
+        LARGE
+    );
+    proxy
+        .send_until_not(
+            &Req::pay("large-request").body(vec![b'x'; LARGE]),
+            "overloaded",
+        )
+        .expect(201, "", "executed");
     bystander.finish(&upstream);
 
     let peak = (proxy.peak_memory() - idle) / MIB;
@@ -79,7 +112,10 @@ fn survive<T>(budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     assert!(peak < budget_mib * 3 / 2, "{peak} MiB");
     drop(connections);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
-    assert_eq!(["stalled", "large-response", "large-request"].map(|key| upstream.executions(key)), [0, 1, 1]);
+    assert_eq!(
+        ["stalled", "large-response", "large-request"].map(|key| upstream.executions(key)),
+        [0, 1, 1]
+    );
 }
 
 #[test]
@@ -89,12 +125,16 @@ fn default_budget_fits_the_kubernetes_limit() {
 
 #[test]
 fn uploads_of_the_default_maximum_are_shed() {
-    survive(256, |proxy| stall(proxy, &upload().body(vec![b'x'; 32 << 20]), 12, 31 << 20));
+    survive(256, |proxy| {
+        stall(proxy, &upload().body(vec![b'x'; 32 << 20]), 12, 31 << 20)
+    });
 }
 
 #[test]
 fn chunked_uploads_are_shed() {
-    survive(64, |proxy| stall(proxy, &upload().chunked(), 512, 256 << 10));
+    survive(64, |proxy| {
+        stall(proxy, &upload().chunked(), 512, 256 << 10)
+    });
 }
 
 #[test]
@@ -104,7 +144,14 @@ fn numerous_short_uploads_are_shed() {
 
 #[test]
 fn uploads_with_large_heads_are_shed() {
-    survive(64, |proxy| stall(proxy, &upload().header("X-Padding", &"x".repeat(60_000)), 1500, 0));
+    survive(64, |proxy| {
+        stall(
+            proxy,
+            &upload().header("X-Padding", &"x".repeat(60_000)),
+            1500,
+            0,
+        )
+    });
 }
 
 #[test]
@@ -116,7 +163,10 @@ fn trickling_does_not_protect_an_upload() {
             clients.extend(stall(proxy, &upload(), 1, 256 << 10));
         }
         let shed = clients[0].response();
-        assert!(shed.expect(503, "overloaded", "not-executed").has_header("retry-after"));
+        assert!(
+            shed.expect(503, "overloaded", "not-executed")
+                .has_header("retry-after")
+        );
         clients
     });
 }
@@ -143,10 +193,14 @@ fn http2_uploads_are_shed() {
 #[test]
 fn stalled_uploads_give_up_their_connections_at_the_limit() {
     let upstream = Upstream::payments();
-    let proxy = builder(&upstream).set("server", "max_connections = 20").start();
+    let proxy = builder(&upstream)
+        .set("server", "max_connections = 20")
+        .start();
     let bystander = Bystander::start(&[proxy.address()]);
     let mut clients = stall_first(&proxy);
     clients.extend(stall(&proxy, &upload(), 24, 10));
     bystander.finish(&upstream);
-    clients[0].response().expect(503, "overloaded", "not-executed");
+    clients[0]
+        .response()
+        .expect(503, "overloaded", "not-executed");
 }

@@ -30,13 +30,19 @@ const STREAMED: usize = 4 << 20;
 fn upstream() -> Upstream {
     Upstream::start(Script::on_request(|exchange| {
         let target = exchange.request.target.clone();
-        let Some((path, length)) = target.split_once('?') else { return exchange.pay() };
+        let Some((path, length)) = target.split_once('?') else {
+            return exchange.pay();
+        };
         exchange.execute();
         let body = vec![b'x'; length.parse().unwrap()];
         if path == "/gzip" {
             let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
             encoder.write_all(&body).unwrap();
-            exchange.respond(201, &[("Content-Encoding", "gzip")], &encoder.finish().unwrap());
+            exchange.respond(
+                201,
+                &[("Content-Encoding", "gzip")],
+                &encoder.finish().unwrap(),
+            );
         } else if path == "/header" {
             exchange.respond(201, &[("Link", &"x".repeat(30_000))], &body);
         } else {
@@ -46,7 +52,9 @@ fn upstream() -> Upstream {
 }
 
 fn start_proxy(backend: &Backend, upstream: &Upstream, budget_mib: u64) -> Proxy {
-    let builder = backend.proxy(upstream).set("limits", &format!("body_memory = \"{budget_mib}MiB\""));
+    let builder = backend
+        .proxy(upstream)
+        .set("limits", &format!("body_memory = \"{budget_mib}MiB\""));
     builder
         .set("store", "timeout = \"5s\"")
         .defaults("lease = \"30s\"")
@@ -63,7 +71,9 @@ fn request(target: &str, key: &str) -> Req {
 }
 
 fn h2_request(target: &str, key: &str) -> http::request::Builder {
-    H2Client::request("POST", target).header("authorization", "Bearer a").header("idempotency-key", key)
+    H2Client::request("POST", target)
+        .header("authorization", "Bearer a")
+        .header("idempotency-key", key)
 }
 
 fn shed_responses(proxy: &Proxy) -> f64 {
@@ -73,28 +83,48 @@ fn shed_responses(proxy: &Proxy) -> f64 {
 /// Sends a request and reads only the head of its response.
 fn read_head(proxy: &Proxy, request: &Req) -> Client {
     let mut client = request.begin(proxy.address());
-    assert_eq!(client.next_head().unwrap().start_line, "HTTP/1.1 201 Created");
+    assert_eq!(
+        client.next_head().unwrap().start_line,
+        "HTTP/1.1 201 Created"
+    );
     client
 }
 
-/// Requests 100 replays of `target` on each connection, and never extends the flow-control window of zero.
-fn stall_h2_replays(proxy: &Proxy, target: &str, connections: usize) -> Vec<(H2Client, Vec<RecvStream>)> {
-    proxy.send(&request(target, "unread").header("Accept-Encoding", "gzip")).expect(201, "", "executed");
+/// Requests 100 replays of `target` on each connection, and never extends the flow-control window
+/// of zero.
+fn stall_h2_replays(
+    proxy: &Proxy,
+    target: &str,
+    connections: usize,
+) -> Vec<(H2Client, Vec<RecvStream>)> {
+    proxy
+        .send(&request(target, "unread").header("Accept-Encoding", "gzip"))
+        .expect(201, "", "executed");
     let stall = |_| {
         let mut client = H2Client::connect_with_window(proxy.address(), 0);
-        let streams: Vec<_> = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
-        let bodies: Vec<_> = streams.into_iter().map(|stream| client.skip_head(stream)).collect();
+        let streams: Vec<_> = (0..100)
+            .map(|_| client.start(h2_request(target, "unread"), true))
+            .collect();
+        let bodies: Vec<_> = streams
+            .into_iter()
+            .map(|stream| client.skip_head(stream))
+            .collect();
         (client, bodies)
     };
     (0..connections).map(stall).collect()
 }
 
-/// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory may reach 1.5 times
-/// the budget. With a smaller budget than the default, the idle process is not counted.
+/// Runs `attack`, which returns its open connections and executes the key `unread`. Resident memory
+/// may reach 1.5 times the budget. With a smaller budget than the default, the idle process is not
+/// counted.
 fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) -> T) {
     let upstream = upstream();
     let proxy = start_proxy(backend, &upstream, budget_mib);
-    let idle = if budget_mib < 256 { proxy.peak_memory() } else { 0 };
+    let idle = if budget_mib < 256 {
+        proxy.peak_memory()
+    } else {
+        0
+    };
     let bystander = Bystander::start(&[proxy.address()]);
 
     let connections = attack(&proxy);
@@ -111,29 +141,43 @@ fn survive<T>(backend: &Backend, budget_mib: u64, attack: impl FnOnce(&Proxy) ->
     assert!(peak < budget_mib * 3 / 2, "{peak} MiB");
     drop(connections);
     proxy.wait_until("body memory is released", || body_memory(&proxy) == 0.0);
-    assert_eq!(["unread", "large"].map(|key| upstream.executions(key)), [1, 1]);
+    assert_eq!(
+        ["unread", "large"].map(|key| upstream.executions(key)),
+        [1, 1]
+    );
 }
 
 #[test]
 fn default_budget_fits_the_kubernetes_limit() {
-    survive(&Backend::Embedded, 256, |proxy| stall_h2_replays(proxy, &plain(SMALL), 80));
+    survive(&Backend::Embedded, 256, |proxy| {
+        stall_h2_replays(proxy, &plain(SMALL), 80)
+    });
 }
 
 #[test]
 fn decoded_replays_are_shed() {
-    survive(&Backend::redis(), 64, |proxy| stall_h2_replays(proxy, "/gzip?60000", 15));
+    survive(&Backend::redis(), 64, |proxy| {
+        stall_h2_replays(proxy, "/gzip?60000", 15)
+    });
 }
 
 #[test]
 fn http1_replays_are_shed() {
     let unread = request(&plain(LARGE), "unread");
-    survive(&Backend::redis(), 64, |proxy| (0..150).map(|_| read_head(proxy, &unread)).collect::<Vec<_>>());
+    survive(&Backend::redis(), 64, |proxy| {
+        (0..150)
+            .map(|_| read_head(proxy, &unread))
+            .collect::<Vec<_>>()
+    });
 }
 
-/// Leaves `count` first responses unread, and checks that the oldest is aborted. Its key is `unread`.
+/// Leaves `count` first responses unread, and checks that the oldest is aborted. Its key is
+/// `unread`.
 fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Client> {
     let mut oldest = read_head(proxy, &request(&plain(length), "unread"));
-    let others = (1..count).map(|number| read_head(proxy, &request(&plain(length), &format!("k{number}")))).collect();
+    let others = (1..count)
+        .map(|number| read_head(proxy, &request(&plain(length), &format!("k{number}"))))
+        .collect();
     assert!(oldest.read_to_end().0.len() < length);
     others
 }
@@ -142,7 +186,14 @@ fn stall_first_responses(proxy: &Proxy, length: usize, count: usize) -> Vec<Clie
 fn shed_first_response_is_replayed() {
     survive(&Backend::redis(), 64, |proxy| {
         let clients = stall_first_responses(proxy, LARGE, 150);
-        assert_eq!(proxy.send(&request(&plain(LARGE), "unread")).expect(201, "", "replayed").body.len(), LARGE);
+        assert_eq!(
+            proxy
+                .send(&request(&plain(LARGE), "unread"))
+                .expect(201, "", "replayed")
+                .body
+                .len(),
+            LARGE
+        );
         clients
     });
 }
@@ -151,20 +202,36 @@ fn shed_first_response_is_replayed() {
 fn shed_streaming_response_does_not_execute_again() {
     survive(&Backend::redis(), 64, |proxy| {
         let clients = stall_first_responses(proxy, STREAMED, 250);
-        proxy.send(&request(&plain(STREAMED), "unread")).expect(409, "response-not-stored", "executed");
+        proxy.send(&request(&plain(STREAMED), "unread")).expect(
+            409,
+            "response-not-stored",
+            "executed",
+        );
         clients
     });
 }
 
-/// Requests replays over sockets that are never read. Their heads and first `window` bytes queue inside the connection.
-fn block_h2_connections(proxy: &Proxy, target: &str, window: u32) -> Vec<(H2Client, Vec<H2Stream>)> {
+/// Requests replays over sockets that are never read. Their heads and first `window` bytes queue
+/// inside the connection.
+fn block_h2_connections(
+    proxy: &Proxy,
+    target: &str,
+    window: u32,
+) -> Vec<(H2Client, Vec<H2Stream>)> {
     const CONNECTIONS: u32 = 30;
-    proxy.send(&request(target, "unread")).expect(201, "", "executed");
-    let replays = || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
+    proxy
+        .send(&request(target, "unread"))
+        .expect(201, "", "executed");
+    let replays =
+        || Scrape::fetch(proxy).get("oncegate_duplicates_prevented_total{route=\"_defaults\"}");
     let block = |number: u32| {
         let mut client = H2Client::connect_without_reading(proxy.address(), window);
-        let streams = (0..100).map(|_| client.start(h2_request(target, "unread"), true)).collect();
-        proxy.wait_until("the responses are queued", || replays() >= f64::from(100 * number));
+        let streams = (0..100)
+            .map(|_| client.start(h2_request(target, "unread"), true))
+            .collect();
+        proxy.wait_until("the responses are queued", || {
+            replays() >= f64::from(100 * number)
+        });
         (client, streams)
     };
     let clients = (1..=CONNECTIONS).map(block).collect();
@@ -175,17 +242,23 @@ fn block_h2_connections(proxy: &Proxy, target: &str, window: u32) -> Vec<(H2Clie
 
 #[test]
 fn http2_connection_that_is_not_read_is_closed() {
-    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, &plain(SMALL), 1 << 30));
+    survive(&Backend::Embedded, 64, |proxy| {
+        block_h2_connections(proxy, &plain(SMALL), 1 << 30)
+    });
 }
 
 #[test]
 fn large_headers_without_a_body_are_shed() {
-    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?0", 0));
+    survive(&Backend::Embedded, 64, |proxy| {
+        block_h2_connections(proxy, "/header?0", 0)
+    });
 }
 
 #[test]
 fn large_headers_with_a_small_body_are_shed() {
-    survive(&Backend::Embedded, 64, |proxy| block_h2_connections(proxy, "/header?2000", 0));
+    survive(&Backend::Embedded, 64, |proxy| {
+        block_h2_connections(proxy, "/header?2000", 0)
+    });
 }
 
 /// A load balancer sends the requests of many clients over one connection.
@@ -194,15 +267,25 @@ fn shedding_a_stream_keeps_its_connection_open() {
     let upstream = upstream();
     let proxy = start_proxy(&Backend::Embedded, &upstream, 16);
     let mut client = H2Client::connect_with_window(proxy.address(), 1000);
-    proxy.send(&request(&plain(SMALL), "unread")).expect(201, "", "executed");
+    proxy
+        .send(&request(&plain(SMALL), "unread"))
+        .expect(201, "", "executed");
     let oldest = client.start(h2_request(&plain(SMALL), "unread"), true);
     let mut unread = Vec::new();
     for number in 0..190 {
         let stream = client.start(h2_request(&plain(SMALL), "unread"), true);
         unread.push(client.skip_head(stream));
-        assert_eq!(client.send(H2Client::pay(&format!("k{number}")), b"{}").status, 201);
+        assert_eq!(
+            client
+                .send(H2Client::pay(&format!("k{number}")), b"{}")
+                .status,
+            201
+        );
     }
-    assert_eq!(client.read_without_window_updates(oldest).1, Some(Reason::CANCEL));
+    assert_eq!(
+        client.read_without_window_updates(oldest).1,
+        Some(Reason::CANCEL)
+    );
     assert_eq!(upstream.executions_total(), 191);
 }
 
@@ -211,20 +294,24 @@ fn reading_client_and_quiet_event_stream_are_not_shed() {
     const PART: usize = 512 << 10;
     let finish = Latch::new();
     let script_finish = finish.clone();
-    let upstream = Upstream::start(Script::on_request(move |exchange| match exchange.request.target.as_str() {
-        "/events" => {
-            exchange.chunked(201, &[("Content-Type", "text/event-stream")]);
-            exchange.chunk(&[&vec![b'x'; STREAMED][..], b"first"].concat());
-            script_finish.wait();
-            exchange.chunk(b"last");
-            exchange.last_chunk(&[]);
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        match exchange.request.target.as_str() {
+            "/events" => {
+                exchange.chunked(201, &[("Content-Type", "text/event-stream")]);
+                exchange.chunk(&[&vec![b'x'; STREAMED][..], b"first"].concat());
+                script_finish.wait();
+                exchange.chunk(b"last");
+                exchange.last_chunk(&[]);
+            }
+            "/download" => exchange.respond(201, &[], &vec![b'x'; 100 * PART]),
+            _ => exchange.respond(201, &[], &vec![b'x'; LARGE]),
         }
-        "/download" => exchange.respond(201, &[], &vec![b'x'; 100 * PART]),
-        _ => exchange.respond(201, &[], &vec![b'x'; LARGE]),
     }));
     let proxy = start_proxy(&Backend::Embedded, &upstream, 32);
     let mut events = read_head(&proxy, &request("/events", "events"));
-    proxy.wait_until("the event stream is waiting", || body_memory(&proxy) > 100_000.0);
+    proxy.wait_until("the event stream is waiting", || {
+        body_memory(&proxy) > 100_000.0
+    });
     events.read_exactly(STREAMED);
     events.read_until(b"first");
     let mut download = read_head(&proxy, &request("/download", "download"));
@@ -257,12 +344,19 @@ fn close_delimited_response_on_a_unix_socket_is_not_shed() {
         exchange.last_chunk(&[]);
     }));
     let builder = Proxy::builder(&upstream).set("limits", "body_memory = \"16MiB\"");
-    let listen = format!("listen = \"unix:{}\"", builder.dir().join("proxy.sock").display());
+    let listen = format!(
+        "listen = \"unix:{}\"",
+        builder.dir().join("proxy.sock").display()
+    );
     let proxy = builder.set("server", &listen).start();
-    let http10 = String::from_utf8(request("/", "old").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0");
+    let http10 = String::from_utf8(request("/", "old").bytes())
+        .unwrap()
+        .replace("HTTP/1.1", "HTTP/1.0");
     let mut oldest = proxy.send_raw(http10);
     oldest.next_head().unwrap();
-    let _unread: Vec<_> = (0..30).map(|number| read_head(&proxy, &request("/", &format!("k{number}")))).collect();
+    let _unread: Vec<_> = (0..30)
+        .map(|number| read_head(&proxy, &request("/", &format!("k{number}"))))
+        .collect();
     assert!(shed_responses(&proxy) > 0.0);
     assert_eq!(oldest.read_to_end().0.len(), STREAMED);
 }

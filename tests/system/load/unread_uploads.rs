@@ -24,10 +24,16 @@ fn upstream_that_does_not_read_is_504() {
         .defaults("max_request_body = \"32MiB\"")
         .start();
     let request = Req::pay("unread").body(vec![b'x'; 24 << 20]);
-    proxy.send(&request).expect(504, "outcome-unknown", "in-progress");
-    proxy.send(&request).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&request)
+        .expect(504, "outcome-unknown", "in-progress");
+    proxy
+        .send(&request)
+        .expect(409, "in-progress", "in-progress");
     latch.open();
-    proxy.send_until_not(&request, "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&request, "in-progress")
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("unread"), 1);
 }
 
@@ -38,7 +44,9 @@ fn early_response_is_stored() {
         exchange.respond(422, &[("Connection", "close")], b"early");
         exchange.read_to_end();
     }));
-    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"32MiB\"")
+        .start();
     let request = Req::pay("early").body(vec![b'x'; 8 << 20]);
     for status in ["executed", "replayed"] {
         let response = proxy.send(&request);
@@ -74,7 +82,9 @@ const LARGE: usize = 16 << 20;
 #[test]
 fn upload_continues_after_early_response() {
     let (upstream, latch) = late_reading_upstream(LARGE);
-    let proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"32MiB\"")
+        .start();
     let request = Req::pay("k1").body(vec![b'x'; LARGE]);
     proxy.wait_for_reuse();
     proxy.send(&request).expect(202, "", "executed");
@@ -90,10 +100,16 @@ fn upload_continues_after_early_response() {
 #[test]
 fn shutdown_waits_for_upload_after_early_response() {
     let (upstream, latch) = late_reading_upstream(LARGE);
-    let mut proxy = Proxy::builder(&upstream).defaults("max_request_body = \"32MiB\"").start();
-    proxy.send(&Req::pay("k1").body(vec![b'x'; LARGE])).expect(202, "", "executed");
+    let mut proxy = Proxy::builder(&upstream)
+        .defaults("max_request_body = \"32MiB\"")
+        .start();
+    proxy
+        .send(&Req::pay("k1").body(vec![b'x'; LARGE]))
+        .expect(202, "", "executed");
     proxy.sigterm();
-    proxy.wait_until("the listener is closed", || proxy.address().connect().is_err());
+    proxy.wait_until("the listener is closed", || {
+        proxy.address().connect().is_err()
+    });
     latch.open();
     upstream.wait_executions(1);
     assert_eq!(proxy.wait_exit(Duration::from_secs(5)), 0);

@@ -10,7 +10,8 @@ use crate::support::{
     upstream::Upstream,
 };
 
-const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
+const PAY: &str =
+    "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nkey = { required = true }";
 
 /// Asserts that `promtool check metrics` reports no errors or warnings.
 #[track_caller]
@@ -22,11 +23,18 @@ fn assert_promtool_accepts(text: &[u8]) {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("promtool is not installed; tests/run --install installs it from the prometheus package");
+        .expect(
+            "promtool is not installed; tests/run --install installs it from the prometheus \
+             package",
+        );
     promtool.stdin.take().unwrap().write_all(text).unwrap();
     let output = promtool.wait_with_output().unwrap();
     let diagnostics = [output.stdout, output.stderr].concat();
-    assert!(output.status.success() && diagnostics.is_empty(), "{}", String::from_utf8_lossy(&diagnostics));
+    assert!(
+        output.status.success() && diagnostics.is_empty(),
+        "{}",
+        String::from_utf8_lossy(&diagnostics)
+    );
 }
 
 #[test]
@@ -41,17 +49,27 @@ fn output_passes_promtool() {
 fn store_outage_is_reported() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).route(PAY).start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .route(PAY)
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    assert_eq!(Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}"), 1.0);
+    assert_eq!(
+        Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}"),
+        1.0
+    );
     redis.kill();
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     let is_down = || Scrape::fetch(&proxy).get("oncegate_store_up{backend=\"redis\"}") == 0.0;
     proxy.wait_until("the store is reported as down", is_down);
     let scrape = Scrape::fetch(&proxy);
     scrape.expect("pay", &[("executed", 1), ("rejected_store", 1)]);
     let failed = |op: &str, kind: &str| {
-        scrape.get(&format!("oncegate_store_errors_total{{op=\"{op}\",kind=\"{kind}\",backend=\"redis\"}}"))
+        scrape.get(&format!(
+            "oncegate_store_errors_total{{op=\"{op}\",kind=\"{kind}\",backend=\"redis\"}}"
+        ))
     };
     assert!(failed("health", "not_sent") + failed("health", "indeterminate") >= 1.0);
 

@@ -1,5 +1,5 @@
-//! Validates the Grafana dashboard and the alert rules in `docker/` with promtool and with a real Prometheus that
-//! scrapes running instances.
+//! Validates the Grafana dashboard and the alert rules in `docker/` with promtool and with a real
+//! Prometheus that scrapes running instances.
 
 use std::{
     collections::BTreeSet,
@@ -30,7 +30,10 @@ fn promtool(args: &[&str]) -> String {
         .args(args)
         .current_dir(repo_root())
         .output()
-        .expect("promtool is not installed; tests/run --install installs it from the prometheus package");
+        .expect(
+            "promtool is not installed; tests/run --install installs it from the prometheus \
+             package",
+        );
     let messages = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert!(output.status.success(), "{messages}");
     messages
@@ -44,8 +47,16 @@ fn yaml(file: &str) -> Value {
 fn alerts() -> Vec<(String, String)> {
     let rules = yaml(ALERTS);
     let groups = rules["groups"].as_array().unwrap();
-    let all = groups.iter().flat_map(|group| group["rules"].as_array().unwrap());
-    all.map(|rule| (rule["alert"].as_str().unwrap().to_owned(), rule["expr"].as_str().unwrap().to_owned())).collect()
+    let all = groups
+        .iter()
+        .flat_map(|group| group["rules"].as_array().unwrap());
+    all.map(|rule| {
+        (
+            rule["alert"].as_str().unwrap().to_owned(),
+            rule["expr"].as_str().unwrap().to_owned(),
+        )
+    })
+    .collect()
 }
 
 /// Returns the expression of each dashboard query, with Grafana variables substituted.
@@ -70,22 +81,34 @@ fn queries() -> Vec<String> {
 
 fn metric_names(query: &str) -> Vec<String> {
     let name = Regex::new(r"\b(oncegate|process)_[a-z0-9_]+\b").unwrap();
-    name.find_iter(query).map(|found| found.as_str().to_owned()).collect()
+    name.find_iter(query)
+        .map(|found| found.as_str().to_owned())
+        .collect()
 }
 
 const PAY: &str = "name = \"pay\"\npath = \"/pay\"\nmethods = [\"POST\"]\nin_flight = \"wait\"";
 
-/// Produces executions, a replay, a mismatch, a passthrough, a waiting duplicate and an unknown outcome.
+/// Produces executions, a replay, a mismatch, a passthrough, a waiting duplicate and an unknown
+/// outcome.
 fn send_mixed_traffic(proxy: &Proxy, upstream: &Upstream, round: usize) {
     let key = |name: &str| format!("{name}-{round}");
     upstream.set_script(Script::pay());
-    proxy.send(&Req::pay(&key("paid"))).expect(201, "", "executed");
-    proxy.send(&Req::pay(&key("paid"))).expect(201, "", "replayed");
-    proxy.send(&Req::pay(&key("paid")).body("another")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay(&key("paid")))
+        .expect(201, "", "executed");
+    proxy
+        .send(&Req::pay(&key("paid")))
+        .expect(201, "", "replayed");
+    proxy
+        .send(&Req::pay(&key("paid")).body("another"))
+        .expect(422, "key-reused", "mismatch");
     proxy.send(&Req::get("/status"));
     let (arrived, arrival) = std::sync::mpsc::channel();
     let (resume, resumed) = std::sync::mpsc::channel::<()>();
-    let (arrived, resumed) = (std::sync::Mutex::new(arrived), std::sync::Mutex::new(resumed));
+    let (arrived, resumed) = (
+        std::sync::Mutex::new(arrived),
+        std::sync::Mutex::new(resumed),
+    );
     upstream.set_script(Script::on_request(move |exchange| {
         arrived.lock().unwrap().send(()).unwrap();
         resumed.lock().unwrap().recv().unwrap();
@@ -97,7 +120,12 @@ fn send_mixed_traffic(proxy: &Proxy, upstream: &Upstream, round: usize) {
     arrival.recv().unwrap();
     let address = proxy.address().clone();
     let second = in_background(move || Req::pay(&slow).send(&address));
-    let waits = |proxy: &Proxy| proxy.admin_get("/metrics").text().contains("oncegate_waiters{route=\"pay\"} 1");
+    let waits = |proxy: &Proxy| {
+        proxy
+            .admin_get("/metrics")
+            .text()
+            .contains("oncegate_waiters{route=\"pay\"} 1")
+    };
     proxy.wait_until("a duplicate waits", || waits(proxy));
     resume.send(()).unwrap();
     first.join().unwrap().expect(201, "", "executed");
@@ -106,8 +134,12 @@ fn send_mixed_traffic(proxy: &Proxy, upstream: &Upstream, round: usize) {
         exchange.execute();
         exchange.reset();
     }));
-    proxy.send(&Req::pay(&key("lost"))).expect(502, "outcome-unknown", "unknown");
-    proxy.send(&Req::pay(&key("lost"))).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay(&key("lost")))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay(&key("lost")))
+        .expect(409, "outcome-unknown", "unknown");
 }
 
 /// A Prometheus process with a one-second scrape interval.
@@ -124,8 +156,9 @@ impl Prometheus {
         let targets: Vec<_> = proxies.iter().map(|proxy| proxy.admin_address()).collect();
         let rules = repo_root().join(ALERTS);
         let config = format!(
-            "global: {{scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}}\nrule_files: [{rules:?}]\n\
-             scrape_configs:\n- job_name: oncegate\n  static_configs:\n  - targets: {targets:?}\n"
+            "global: {{scrape_interval: 1s, scrape_timeout: 1s, evaluation_interval: 1s}}\n\
+             rule_files: [{rules:?}]\nscrape_configs:\n\
+             - job_name: oncegate\n  static_configs:\n  - targets: {targets:?}\n"
         );
         std::fs::write(dir.path().join("prometheus.yml"), config).unwrap();
         let child = Command::new("prometheus")
@@ -137,7 +170,11 @@ impl Prometheus {
             .stderr(std::fs::File::create(dir.path().join("log")).unwrap())
             .spawn()
             .expect("prometheus is not installed; tests/run --install installs it");
-        Self { child, address: Address::Tcp(([127, 0, 0, 1], port).into()), dir }
+        Self {
+            child,
+            address: Address::Tcp(([127, 0, 0, 1], port).into()),
+            dir,
+        }
     }
 
     /// Returns the matching series, or `None` while Prometheus is starting.
@@ -157,7 +194,11 @@ impl Prometheus {
         let deadline = std::time::Instant::now() + 3 * DEADLINE;
         while self.query(query).is_none_or(|series| series.is_empty()) {
             let log = || std::fs::read_to_string(self.dir.path().join("log")).unwrap();
-            assert!(std::time::Instant::now() < deadline, "timed out waiting for {query}:\n{}", log());
+            assert!(
+                std::time::Instant::now() < deadline,
+                "timed out waiting for {query}:\n{}",
+                log()
+            );
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -185,12 +226,18 @@ fn alert_rules_are_valid_and_each_is_tested() {
     for (alert, _) in alerts() {
         let mut fires = false;
         let mut is_silent = false;
-        for case in cases.iter().filter(|case| case["alertname"] == alert.as_str()) {
+        for case in cases
+            .iter()
+            .filter(|case| case["alertname"] == alert.as_str())
+        {
             let expected = case["exp_alerts"].as_array().unwrap();
             fires |= !expected.is_empty();
             is_silent |= expected.is_empty();
         }
-        assert!(fires && is_silent, "{alert} needs both a firing and a non-firing test case");
+        assert!(
+            fires && is_silent,
+            "{alert} needs both a firing and a non-firing test case"
+        );
     }
 }
 
@@ -200,23 +247,40 @@ fn dashboard_and_alert_queries_match_real_series() {
     let shadow = "name = \"observed\"\npath = \"/observed\"\nmode = \"shadow\"";
     let proxy = Proxy::builder(&upstream).route(PAY).route(shadow).start();
     proxy.send(&Req::post("/observed").auth("alice").key("observed"));
-    proxy.wait_until("the request is counted", || proxy.admin_get("/metrics").text().contains("would_execute"));
+    proxy.wait_until("the request is counted", || {
+        proxy.admin_get("/metrics").text().contains("would_execute")
+    });
     send_mixed_traffic(&proxy, &upstream, 0);
-    // A second instance with TLS and a store of limited size provides the certificate and usage metrics.
+    // A second instance with TLS and a store of limited size provides the certificate and usage
+    // metrics.
     let authority = TestCa::new();
     authority.issue("tls", "proxy.test");
     let (cert, key) = (authority.path("tls.crt"), authority.path("tls.key"));
     let encrypted = Proxy::builder(&upstream)
         .store("file:records.db")
-        .set("server", &format!("tls = {{ cert = {cert:?}, key = {key:?} }}"))
+        .set(
+            "server",
+            &format!("tls = {{ cert = {cert:?}, key = {key:?} }}"),
+        )
         .start();
-    let text = [&proxy, &encrypted].map(|proxy| proxy.admin_get("/metrics").text()).concat();
-    let scraped: BTreeSet<&str> =
-        text.lines().filter(|line| !line.starts_with('#')).filter_map(|line| line.split(['{', ' ']).next()).collect();
+    let text = [&proxy, &encrypted]
+        .map(|proxy| proxy.admin_get("/metrics").text())
+        .concat();
+    let scraped: BTreeSet<&str> = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .filter_map(|line| line.split(['{', ' ']).next())
+        .collect();
     let all = queries();
     let alert_queries = alerts().into_iter().map(|(_, query)| query);
-    let named: BTreeSet<_> = alert_queries.chain(all.clone()).flat_map(|query| metric_names(&query)).collect();
-    let missing: Vec<_> = named.iter().filter(|name| !scraped.contains(name.as_str())).collect();
+    let named: BTreeSet<_> = alert_queries
+        .chain(all.clone())
+        .flat_map(|query| metric_names(&query))
+        .collect();
+    let missing: Vec<_> = named
+        .iter()
+        .filter(|name| !scraped.contains(name.as_str()))
+        .collect();
     assert!(missing.is_empty(), "not in a scrape: {missing:?}");
 
     let prometheus = Prometheus::start(&[&proxy, &encrypted]);
@@ -230,21 +294,29 @@ fn dashboard_and_alert_queries_match_real_series() {
         prometheus.wait_for(&query);
     }
     for alert in ["OncegateOutcomeUnknown", "OncegateRetriesBlocked"] {
-        prometheus.wait_for(&format!("ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"));
+        prometheus.wait_for(&format!(
+            "ALERTS{{alertname=\"{alert}\",alertstate=\"firing\"}}"
+        ));
     }
 }
 
 fn firing(alert: &str, proxy: &Proxy) -> String {
-    format!("ALERTS{{alertname=\"{alert}\",alertstate=\"firing\",instance=\"{}\"}}", proxy.admin().tcp())
+    format!(
+        "ALERTS{{alertname=\"{alert}\",alertstate=\"firing\",instance=\"{}\"}}",
+        proxy.admin().tcp()
+    )
 }
 
 #[test]
 fn filling_redis_warns_and_an_empty_restart_pages() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let config = Proxy::builder(&upstream).store(&redis.url()).set("store", "quarantine = \"1h\"");
+    let config = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "quarantine = \"1h\"");
     let proxy = config.start();
     let prometheus = Prometheus::start(&[&proxy]);
-    // With the server's own memory, this is about 55%, where oncegate does not restrict anything yet.
+    // With the server's own memory, this is about 55%, where oncegate does not restrict anything
+    // yet.
     redis.command(&["CONFIG", "SET", "maxmemory", "104mb"]);
     for index in 0..7 {
         redis.command(&["SETRANGE", &format!("filler-{index}"), "8380000", "x"]);
@@ -252,7 +324,10 @@ fn filling_redis_warns_and_an_empty_restart_pages() {
     prometheus.wait_for(&firing("OncegateStoreFilling", &proxy));
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     prometheus.wait_for("oncegate_store_data_loss_total == 0");
-    assert_eq!(prometheus.query(&firing("OncegateStoreDataLoss", &proxy)), Some(Vec::new()));
+    assert_eq!(
+        prometheus.query(&firing("OncegateStoreDataLoss", &proxy)),
+        Some(Vec::new())
+    );
 
     redis.restart_empty();
     prometheus.wait_for(&firing("OncegateStoreDataLoss", &proxy));
@@ -260,7 +335,10 @@ fn filling_redis_warns_and_an_empty_restart_pages() {
     let late = config.skip_ready_wait().start();
     Prometheus::start(&[&late]).wait_for(&firing("OncegateStoreDataLoss", &late));
     for instance in [&proxy, &late] {
-        assert_eq!(instance.send(&Req::pay("k1")).problem_type(), "store-unavailable");
+        assert_eq!(
+            instance.send(&Req::pay("k1")).problem_type(),
+            "store-unavailable"
+        );
     }
     assert_eq!(upstream.executions("k1"), 1);
 }

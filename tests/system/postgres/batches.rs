@@ -10,7 +10,9 @@ use crate::support::{
 #[test]
 fn concurrent_writes_share_commits_and_four_connections() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"5s\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .set("store", "timeout = \"5s\"")
+        .start();
     // Notes the transaction of each write, and makes the first ones wait until the gate is opened.
     postgres.sql(
         "CREATE TABLE writes (transaction xid8); CREATE TABLE gate (); GRANT ALL ON writes, gate TO app;
@@ -21,14 +23,25 @@ fn concurrent_writes_share_commits_and_four_connections() {
          END $$;
          CREATE TRIGGER note BEFORE INSERT ON oncegate.records FOR EACH ROW EXECUTE FUNCTION note()",
     );
-    let clients: Vec<_> = (0..60).map(|key| Req::pay(&format!("k{key}")).begin(proxy.address())).collect();
-    postgres.wait_for("SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "t");
+    let clients: Vec<_> = (0..60)
+        .map(|key| Req::pay(&format!("k{key}")).begin(proxy.address()))
+        .collect();
+    postgres.wait_for(
+        "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        "t",
+    );
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut client in clients {
         client.response().expect(201, "", "executed");
     }
-    assert_eq!(postgres.sql("SELECT count(*), count(DISTINCT transaction) < 30 FROM writes"), "60|t");
-    assert_eq!(postgres.sql("SELECT count(*) <= 4 FROM pg_stat_activity WHERE usename = 'app'"), "t");
+    assert_eq!(
+        postgres.sql("SELECT count(*), count(DISTINCT transaction) < 30 FROM writes"),
+        "60|t"
+    );
+    assert_eq!(
+        postgres.sql("SELECT count(*) <= 4 FROM pg_stat_activity WHERE usename = 'app'"),
+        "t"
+    );
     assert_eq!(upstream.executions_total(), 60);
 }
 
@@ -36,19 +49,28 @@ fn concurrent_writes_share_commits_and_four_connections() {
 fn locked_and_failing_rows_affect_only_their_own_requests() {
     const BAD: usize = 8;
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).route("name = \"bad\"\npath = \"/bad\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .route("name = \"bad\"\npath = \"/bad\"")
+        .start();
     for key in 0..BAD {
         expect_service(&proxy, &upstream, &format!("locked-{key}"));
     }
     // The rows have expired, so a new claim must replace them.
-    postgres.sql("UPDATE oncegate.records SET expires_at = now(), tombstones_expire_at = 'infinity'");
+    postgres
+        .sql("UPDATE oncegate.records SET expires_at = now(), tombstones_expire_at = 'infinity'");
     postgres.sql("ALTER TABLE oncegate.records ADD CHECK (route <> 'bad')");
     let lock = postgres.begin("SELECT FROM oncegate.records FOR UPDATE");
     parallel(3 * BAD, |client| {
         if client < 2 * BAD {
             let key = format!("locked-{client}");
-            let request = if client < BAD { Req::pay(&key) } else { Req::post("/bad").auth("a").key(&key) };
-            proxy.send(&request).expect(503, "store-unavailable", "not-executed");
+            let request = if client < BAD {
+                Req::pay(&key)
+            } else {
+                Req::post("/bad").auth("a").key(&key)
+            };
+            proxy
+                .send(&request)
+                .expect(503, "store-unavailable", "not-executed");
             return;
         }
         for round in 0..20 {
@@ -59,13 +81,17 @@ fn locked_and_failing_rows_affect_only_their_own_requests() {
     });
     assert_eq!(upstream.executions_total(), BAD + BAD * 20);
     drop(lock);
-    proxy.send(&Req::pay("locked-0")).expect(201, "", "executed");
+    proxy
+        .send(&Req::pay("locked-0"))
+        .expect(201, "", "executed");
 }
 
 #[test]
 fn replays_work_among_the_claims_that_a_read_only_database_refuses() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"5s\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .set("store", "timeout = \"5s\"")
+        .start();
     expect_service(&proxy, &upstream, "old");
     postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
     postgres.terminate_sessions();
@@ -80,7 +106,9 @@ fn replays_work_among_the_claims_that_a_read_only_database_refuses() {
 fn reads_of_duplicates_leave_connections_for_writes() {
     let postgres = PostgresServer::start();
     let (upstream, latch) = Upstream::with_latch();
-    let builder = proxy(&upstream, &postgres.url()).set("store", "timeout = \"60s\"").defaults("lease = \"10m\"");
+    let builder = proxy(&upstream, &postgres.url())
+        .set("store", "timeout = \"60s\"")
+        .defaults("lease = \"10m\"");
     let proxy = builder.route("name = \"slow\"\npath = \"/slow\"").start();
     let slow = Req::post("/slow").auth("a").key("slow");
     let mut first = slow.begin(proxy.address());
@@ -96,14 +124,21 @@ fn reads_of_duplicates_leave_connections_for_writes() {
          END $$",
     );
     let duplicates: Vec<_> = (0..50).map(|_| slow.begin(proxy.address())).collect();
-    postgres.wait_for("SELECT count(*) >= 2 FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "t");
+    postgres.wait_for(
+        "SELECT count(*) >= 2 FROM pg_stat_activity WHERE wait_event = 'PgSleep'",
+        "t",
+    );
     upstream.set_script(Script::pay());
     for key in 0..20 {
-        proxy.send(&Req::pay(&format!("k{key}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("k{key}")))
+            .expect(201, "", "executed");
     }
     postgres.sql("INSERT INTO gate DEFAULT VALUES");
     for mut duplicate in duplicates {
-        duplicate.response().expect(409, "in-progress", "in-progress");
+        duplicate
+            .response()
+            .expect(409, "in-progress", "in-progress");
     }
     latch.open();
     first.response().expect(201, "", "executed");

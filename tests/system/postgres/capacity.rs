@@ -37,15 +37,21 @@ fn is_full(proxy: &Proxy) -> bool {
 #[test]
 fn limit_holds_through_a_crash_and_is_lifted_by_a_purge() {
     let (mut postgres, upstream) = (PostgresServer::start(), large_responses());
-    let config = proxy(&upstream, &postgres.url()).set("store", "max_size = \"4MiB\"").set("store", "timeout = \"5s\"");
+    let config = proxy(&upstream, &postgres.url())
+        .set("store", "max_size = \"4MiB\"")
+        .set("store", "timeout = \"5s\"");
     let first = config.start();
-    let stored = (0..100).take_while(|key| first.send(&Req::pay(&format!("k{key}"))).status == 201).count();
+    let stored = (0..100)
+        .take_while(|key| first.send(&Req::pay(&format!("k{key}"))).status == 201)
+        .count();
     assert!((20..40).contains(&stored), "{stored}");
     drop(first);
 
     postgres.restart();
     let proxy = config.skip_ready_wait().start();
-    proxy.wait_until("the store is full", || is_full(&proxy) && usage(&proxy) >= 1.0);
+    proxy.wait_until("the store is full", || {
+        is_full(&proxy) && usage(&proxy) >= 1.0
+    });
     expect_unavailable(&proxy, &upstream, "new");
     proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
     purge(&proxy, "--route _defaults --all-ages --reason test");
@@ -56,7 +62,9 @@ fn limit_holds_through_a_crash_and_is_lifted_by_a_purge() {
 #[test]
 fn estimate_follows_a_mix_of_sizes_and_their_expiry() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).set("store", "max_size = \"38MiB\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .set("store", "max_size = \"38MiB\"")
+        .start();
     // With their columns and index entries, the small records take 10 MB, and so do the large ones.
     postgres.sql(
         "INSERT INTO oncegate.records (namespace, id, state, written_at, expires_at, record)
@@ -66,7 +74,9 @@ fn estimate_follows_a_mix_of_sizes_and_their_expiry() {
     );
     proxy.wait_until("both are counted", || (0.45..0.55).contains(&usage(&proxy)));
     postgres.sql("UPDATE oncegate.records SET expires_at = now() WHERE length(record) > 650");
-    proxy.wait_until("the small ones remain", || (0.2..0.3).contains(&usage(&proxy)));
+    proxy.wait_until("the small ones remain", || {
+        (0.2..0.3).contains(&usage(&proxy))
+    });
 }
 
 /// A file system in memory, unmounted on drop.
@@ -75,8 +85,14 @@ struct SmallDisk(PathBuf);
 impl SmallDisk {
     fn mount(path: &Path, options: &str) -> Self {
         fs::create_dir(path).unwrap();
-        let status = as_root("mount").args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(path).status();
-        assert!(status.is_ok_and(|status| status.success()), "mounting a file system needs root, or sudo");
+        let status = as_root("mount")
+            .args(["-t", "tmpfs", "-o", options, "tmpfs"])
+            .arg(path)
+            .status();
+        assert!(
+            status.is_ok_and(|status| status.success()),
+            "mounting a file system needs root, or sudo"
+        );
         Self(path.to_owned())
     }
 }
@@ -100,14 +116,22 @@ fn as_root(program: &str) -> Command {
 fn full_disk_stops_new_keys_until_a_large_record_fits() {
     let (postgres, upstream) = (PostgresServer::start(), large_responses());
     let owner = std::os::unix::fs::MetadataExt::uid(&fs::metadata(postgres.dir()).unwrap());
-    let disk = SmallDisk::mount(&postgres.dir().join("disk"), &format!("size=8m,uid={owner}"));
+    let disk = SmallDisk::mount(
+        &postgres.dir().join("disk"),
+        &format!("size=8m,uid={owner}"),
+    );
     fs::write(disk.0.join("other"), vec![1; 6 << 20]).unwrap();
-    postgres.sql(&format!("CREATE TABLESPACE small OWNER app LOCATION '{}'", disk.0.display()));
+    postgres.sql(&format!(
+        "CREATE TABLESPACE small OWNER app LOCATION '{}'",
+        disk.0.display()
+    ));
     postgres.sql("ALTER ROLE app SET default_tablespace = small");
     let proxy = proxy(&upstream, &postgres.url()).buffer_responses().start();
 
     let send = |key: usize| proxy.send(&Req::pay(&format!("k{key}")));
-    let stored = (0..20).take_while(|key| send(*key).idempotency_status() == "executed").count();
+    let stored = (0..20)
+        .take_while(|key| send(*key).idempotency_status() == "executed")
+        .count();
     assert!(is_full(&proxy));
     // Claims are small, and would still fit.
     proxy.wait_log_text("PostgreSQL has run out of disk space; free some");
@@ -121,5 +145,8 @@ fn full_disk_stops_new_keys_until_a_large_record_fits() {
     fs::remove_file(disk.0.join("other")).unwrap();
     proxy.wait_ready();
     proxy.send(&Req::pay("new")).expect(201, "", "executed");
-    assert_eq!(postgres.sql("SELECT DISTINCT namespace FROM oncegate.records"), "oncegate");
+    assert_eq!(
+        postgres.sql("SELECT DISTINCT namespace FROM oncegate.records"),
+        "oncegate"
+    );
 }

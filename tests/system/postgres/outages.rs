@@ -1,5 +1,5 @@
-//! While PostgreSQL cannot store a claim, new keys get 503. Afterwards, running executions store their outcomes and
-//! service resumes.
+//! While PostgreSQL cannot store a claim, new keys get 503. Afterwards, running executions store
+//! their outcomes and service resumes.
 
 use super::{expect_service, expect_unavailable, proxy};
 use crate::support::{
@@ -12,7 +12,9 @@ use crate::support::{
 /// Starts an outage while a request is executing, and ends it after that request has been answered.
 fn survives(start: impl FnOnce(&mut PostgresServer), end: impl FnOnce(&mut PostgresServer)) {
     let (mut postgres, (upstream, latch)) = (PostgresServer::start(), Upstream::with_latch());
-    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"500ms\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .set("store", "timeout = \"500ms\"")
+        .start();
     latch.release_one();
     expect_service(&proxy, &upstream, "before");
     let mut running = Req::pay("running").begin(proxy.address());
@@ -45,7 +47,9 @@ fn read_only_database() {
         postgres.sql("ALTER DATABASE app SET default_transaction_read_only = on");
         postgres.terminate_sessions();
     };
-    survives(set, |postgres| drop(postgres.sql("ALTER DATABASE app RESET ALL")));
+    survives(set, |postgres| {
+        drop(postgres.sql("ALTER DATABASE app RESET ALL"))
+    });
 }
 
 #[test]
@@ -54,7 +58,9 @@ fn no_free_connections() {
         postgres.sql("ALTER ROLE app CONNECTION LIMIT 0");
         postgres.terminate_sessions();
     };
-    survives(limit, |postgres| drop(postgres.sql("ALTER ROLE app CONNECTION LIMIT -1")));
+    survives(limit, |postgres| {
+        drop(postgres.sql("ALTER ROLE app CONNECTION LIMIT -1"))
+    });
 }
 
 /// Makes every write fail with the error of a full disk, which only root could arrange.
@@ -64,13 +70,19 @@ const FILL_DISK: &str = "
 
 #[test]
 fn full_disk() {
-    survives(|postgres| drop(postgres.sql(FILL_DISK)), |postgres| drop(postgres.sql("DROP FUNCTION fail CASCADE")));
+    survives(
+        |postgres| drop(postgres.sql(FILL_DISK)),
+        |postgres| drop(postgres.sql("DROP FUNCTION fail CASCADE")),
+    );
 }
 
 #[test]
 fn cause_of_a_refused_claim_is_logged() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let proxy = proxy(&upstream, &postgres.url()).set("store", "timeout = \"5s\"").defaults("lease = \"60s\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .set("store", "timeout = \"5s\"")
+        .defaults("lease = \"60s\"")
+        .start();
     postgres.sql(FILL_DISK);
     expect_unavailable(&proxy, &upstream, "k1");
     proxy.wait_log_text("disk_full");
@@ -78,15 +90,28 @@ fn cause_of_a_refused_claim_is_logged() {
 
 #[test]
 fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
-    for fault in [FILL_DISK, "ALTER DATABASE app SET default_transaction_read_only = on"] {
+    for fault in [
+        FILL_DISK,
+        "ALTER DATABASE app SET default_transaction_read_only = on",
+    ] {
         let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-        let proxy = proxy(&upstream, &postgres.url()).defaults("store_down = \"bypass\"").start();
+        let proxy = proxy(&upstream, &postgres.url())
+            .defaults("store_down = \"bypass\"")
+            .start();
         expect_service(&proxy, &upstream, "k1");
         postgres.sql(fault);
         postgres.terminate_sessions();
-        proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+        proxy
+            .send_until_settled(&Req::pay("k1"))
+            .expect(201, "", "replayed");
         expect_unavailable(&proxy, &upstream, "k2");
-        assert_eq!((upstream.executions("k1"), postgres.sql("SELECT count(*) FROM oncegate.records")), (1, "1".into()));
+        assert_eq!(
+            (
+                upstream.executions("k1"),
+                postgres.sql("SELECT count(*) FROM oncegate.records")
+            ),
+            (1, "1".into())
+        );
     }
 }
 
@@ -94,12 +119,22 @@ fn known_key_is_replayed_and_new_key_is_not_bypassed_while_writes_fail() {
 fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
     let (mut postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let url = format!("{}?target_session_attrs=read-write", postgres.url());
-    let proxy = proxy(&upstream, &url).defaults("store_down = \"bypass\"").start();
+    let proxy = proxy(&upstream, &url)
+        .defaults("store_down = \"bypass\"")
+        .start();
     expect_service(&proxy, &upstream, "known");
     for (fault, logged, repair) in [
         ("NOLOGIN", "not permitted to log in", "LOGIN"),
-        ("CONNECTION LIMIT 0", "too many connections", "CONNECTION LIMIT -1"),
-        ("SET default_transaction_read_only = on", "read-only", "RESET ALL"),
+        (
+            "CONNECTION LIMIT 0",
+            "too many connections",
+            "CONNECTION LIMIT -1",
+        ),
+        (
+            "SET default_transaction_read_only = on",
+            "read-only",
+            "RESET ALL",
+        ),
     ] {
         postgres.sql(&format!("ALTER ROLE app {fault}"));
         postgres.terminate_sessions();
@@ -108,14 +143,18 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
             text.contains("cannot connect to the store") && text.contains(logged)
         });
         for key in ["known", "new"] {
-            proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+            proxy
+                .send(&Req::pay(key))
+                .expect(503, "store-unavailable", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 1, "{fault}");
         postgres.sql(&format!("ALTER ROLE app {repair}"));
         expect_service(&proxy, &upstream, "known");
     }
     postgres.kill();
-    proxy.send_until_settled(&Req::pay("new")).expect(201, "", "unprotected");
+    proxy
+        .send_until_settled(&Req::pay("new"))
+        .expect(201, "", "unprotected");
     assert_eq!(upstream.executions("new"), 1);
 }
 
@@ -123,10 +162,16 @@ fn server_that_refuses_connections_is_bypassed_only_once_it_is_down() {
 fn exhausted_connections_do_not_cause_a_bypass_while_one_is_open() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     postgres.sql("ALTER ROLE app CONNECTION LIMIT 1");
-    let proxy = proxy(&upstream, &postgres.url()).defaults("store_down = \"bypass\"").start();
+    let proxy = proxy(&upstream, &postgres.url())
+        .defaults("store_down = \"bypass\"")
+        .start();
     expect_service(&proxy, &upstream, "k1");
     for response in parallel(24, |_| proxy.send(&Req::pay("k1"))) {
-        assert!(response.is_replay() || response.status == 503, "{:?}", response.summary());
+        assert!(
+            response.is_replay() || response.status == 503,
+            "{:?}",
+            response.summary()
+        );
     }
     assert_eq!(upstream.executions("k1"), 1);
 }
@@ -136,7 +181,10 @@ fn lost_replies_are_recovered_with_the_same_token() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let relay = FaultRelay::start(postgres.address());
     let proxy = proxy(&upstream, &postgres::url(&[relay.address().port()])).start();
-    for (lost, (key, write)) in [("k1", postgres::CLAIM), ("k2", postgres::OUTCOME)].into_iter().enumerate() {
+    for (lost, (key, write)) in [("k1", postgres::CLAIM), ("k2", postgres::OUTCOME)]
+        .into_iter()
+        .enumerate()
+    {
         relay.lose_reply_to(write);
         proxy.send(&Req::pay(key)).expect(201, "", "executed");
         relay.wait_lost_replies(lost + 1);

@@ -1,4 +1,5 @@
-//! Standbys: what oncegate refuses or warns about, claims whose replication is in doubt, and failover.
+//! Standbys: what oncegate refuses or warns about, claims whose replication is in doubt, and
+//! failover.
 
 use super::{expect_refusal, expect_service, expect_unavailable, proxy};
 use crate::support::{
@@ -21,31 +22,62 @@ fn standby_is_refused_and_asynchronous_replication_gets_a_warning() {
     let standby = primary.start_standby();
     expect_refusal(&proxy(&upstream, &standby.url()), "the server is a standby");
     config.start().wait_log_text(warning);
-    assert_eq!(check_status(&doctor(&config.file()).1, "store replication"), "warn");
+    assert_eq!(
+        check_status(&doctor(&config.file()).1, "store replication"),
+        "warn"
+    );
 
     primary.set("synchronous_standby_names", "*");
     primary.wait_for("SELECT sync_state FROM pg_stat_replication", "sync");
     assert_eq!(config.start().log_count(warning), 0);
-    assert_eq!(check_status(&doctor(&config.file()).1, "store replication"), "ok");
+    assert_eq!(
+        check_status(&doctor(&config.file()).1, "store replication"),
+        "ok"
+    );
 
     // The standby that is connected is not the one that commits wait for.
     primary.set("synchronous_standby_names", "other");
     primary.wait_for("SELECT sync_state FROM pg_stat_replication", "async");
-    assert_eq!(check_status(&doctor(&config.file()).1, "store replication"), "fail");
+    assert_eq!(
+        check_status(&doctor(&config.file()).1, "store replication"),
+        "fail"
+    );
 }
 
-/// PostgreSQL reports success for a commit whose wait is cancelled, and the retry then finds its own claim.
+/// PostgreSQL reports success for a commit whose wait is cancelled, and the retry then finds its
+/// own claim.
 fn cancelled_wait_is_not_executed(use_pooler: bool) {
-    let (primary, upstream) = (PostgresServer::start_with(&[SYNCHRONOUS]), Upstream::payments());
+    let (primary, upstream) = (
+        PostgresServer::start_with(&[SYNCHRONOUS]),
+        Upstream::payments(),
+    );
     // Neither default may hide the wait or the warning.
-    primary.sql("ALTER ROLE app SET synchronous_commit = off; ALTER ROLE app SET client_min_messages = error");
-    let (standby, pooler) = (primary.start_standby(), use_pooler.then(|| PgBouncer::start(&primary)));
-    let url = pooler.as_ref().map_or_else(|| primary.url(), PgBouncer::url);
-    let proxy = proxy(&upstream, &url).set("store", "timeout = \"5s\"").defaults("lease = \"60s\"").start();
+    primary.sql(
+        "ALTER ROLE app SET synchronous_commit = off; ALTER ROLE app SET client_min_messages = \
+         error",
+    );
+    let (standby, pooler) = (
+        primary.start_standby(),
+        use_pooler.then(|| PgBouncer::start(&primary)),
+    );
+    let url = pooler
+        .as_ref()
+        .map_or_else(|| primary.url(), PgBouncer::url);
+    let proxy = proxy(&upstream, &url)
+        .set("store", "timeout = \"5s\"")
+        .defaults("lease = \"60s\"")
+        .start();
     standby.pause();
     // There are more claims than connections, so some of them share a commit.
-    let clients: Vec<_> = (0..12).map(|key| Req::pay(&format!("k{key}")).begin(proxy.address())).collect();
-    let cancel = || primary.wait_for(&format!("SELECT bool_or(pg_cancel_backend(pid)) {WAITING}"), "t");
+    let clients: Vec<_> = (0..12)
+        .map(|key| Req::pay(&format!("k{key}")).begin(proxy.address()))
+        .collect();
+    let cancel = || {
+        primary.wait_for(
+            &format!("SELECT bool_or(pg_cancel_backend(pid)) {WAITING}"),
+            "t",
+        )
+    };
     proxy.wait_until("all claims are committed on the primary", || {
         cancel();
         primary.sql("SELECT count(*) FROM oncegate.records WHERE state = 'claimed'") == "12"
@@ -73,18 +105,32 @@ fn claim_is_not_executed_until_the_standby_has_it_through_pgbouncer() {
 
 #[test]
 fn absent_standby_stops_new_keys_without_using_up_the_servers_connections() {
-    let (primary, upstream) = (PostgresServer::start_with(&[SYNCHRONOUS]), Upstream::payments());
+    let (primary, upstream) = (
+        PostgresServer::start_with(&[SYNCHRONOUS]),
+        Upstream::payments(),
+    );
     let mut standby = primary.start_standby();
     let url = primary.url();
-    let proxy = proxy(&upstream, &url).set("store", "timeout = \"250ms\"").defaults("lease = \"5s\"").start();
+    let proxy = proxy(&upstream, &url)
+        .set("store", "timeout = \"250ms\"")
+        .defaults("lease = \"5s\"")
+        .start();
     expect_service(&proxy, &upstream, "before");
     standby.kill();
     proxy.wait_not_ready();
     for round in 0..4 {
-        parallel(8, |client| expect_unavailable(&proxy, &upstream, &format!("k{round}-{client}")));
+        parallel(8, |client| {
+            expect_unavailable(&proxy, &upstream, &format!("k{round}-{client}"))
+        });
     }
-    primary.wait_for("SELECT count(*) <= 4 FROM pg_stat_activity WHERE usename = 'app'", "t");
-    assert_eq!(check_status(&doctor(&proxy.config.file()).1, "store"), "fail");
+    primary.wait_for(
+        "SELECT count(*) <= 4 FROM pg_stat_activity WHERE usename = 'app'",
+        "t",
+    );
+    assert_eq!(
+        check_status(&doctor(&proxy.config.file()).1, "store"),
+        "fail"
+    );
     standby.restart();
     // The refused claims did commit on the primary, and are released.
     for key in ["before", "after", "k0-0", "k3-7"] {
@@ -94,10 +140,15 @@ fn absent_standby_stops_new_keys_without_using_up_the_servers_connections() {
 
 #[test]
 fn records_survive_promotion_while_the_old_primary_hangs() {
-    let (primary, (upstream, latch)) = (PostgresServer::start_with(&[SYNCHRONOUS]), Upstream::with_latch());
+    let (primary, (upstream, latch)) = (
+        PostgresServer::start_with(&[SYNCHRONOUS]),
+        Upstream::with_latch(),
+    );
     let standby = primary.start_standby();
     let url = postgres::url(&[standby.port(), primary.port()]) + "?target_session_attrs=read-write";
-    let proxy = proxy(&upstream, &url).set("store", "timeout = \"500ms\"").start();
+    let proxy = proxy(&upstream, &url)
+        .set("store", "timeout = \"500ms\"")
+        .start();
     latch.release_one();
     expect_service(&proxy, &upstream, "before");
     let mut running = Req::pay("running").begin(proxy.address());

@@ -55,34 +55,56 @@ fn doctor_creates_nothing_and_counts_unknown_records_without_an_instance() {
     let config = proxy(&upstream, &postgres.url()).defaults("lease = \"2s\"");
     config.write();
     let (code, rows) = doctor(&config.file());
-    assert!(code == 0 && row(&rows, "store schema").contains("will be created"), "{rows:?}");
+    assert!(
+        code == 0 && row(&rows, "store schema").contains("will be created"),
+        "{rows:?}"
+    );
     assert_eq!(postgres.sql("SELECT to_regnamespace('oncegate')"), "");
 
     let mut proxy = config.start();
     let _client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     proxy.kill_9();
-    postgres.wait_for("SELECT state, route, lease_ends_at < now() FROM oncegate.records", "claimed|_defaults|t");
+    postgres.wait_for(
+        "SELECT state, route, lease_ends_at < now() FROM oncegate.records",
+        "claimed|_defaults|t",
+    );
     let (_, rows) = doctor(&config.file());
-    for check in ["store", "store schema", "store replication", "store configuration"] {
+    for check in [
+        "store",
+        "store schema",
+        "store replication",
+        "store configuration",
+    ] {
         assert_eq!(check_status(&rows, check), "ok", "{rows:?}");
     }
-    assert!(row(&rows, "unknown outcomes").contains("1 unresolved"), "{rows:?}");
+    assert!(
+        row(&rows, "unknown outcomes").contains("1 unresolved"),
+        "{rows:?}"
+    );
     // The documented query finds the same record.
-    assert!(postgres.sql(code_blocks(REFERENCE, "sql").last().unwrap()).contains("_defaults"));
+    assert!(
+        postgres
+            .sql(code_blocks(REFERENCE, "sql").last().unwrap())
+            .contains("_defaults")
+    );
 }
 
 #[test]
 fn role_without_ddl_rights_works_with_the_documented_grants() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     postgres.sql("CREATE ROLE oncegate LOGIN");
-    let config = proxy(&upstream, &postgres.url().replace("app@", "oncegate@")).defaults("retention = \"1h\"");
+    let config = proxy(&upstream, &postgres.url().replace("app@", "oncegate@"))
+        .defaults("retention = \"1h\"");
     expect_refusal(&config, "cannot create");
 
     let blocks = code_blocks(GUIDE, "sql");
     let script = blocks.iter().find(|block| block.contains("GRANT")).unwrap();
     let (create, grants) = script.split_once("\\i schema.sql").unwrap();
-    postgres.sql(&format!("{create}{}", read_repo_file("src/store/postgres/schema.sql")));
+    postgres.sql(&format!(
+        "{create}{}",
+        read_repo_file("src/store/postgres/schema.sql")
+    ));
     expect_refusal(&config, "lacks privileges");
     postgres.sql(grants);
     let proxy = config.start();
@@ -95,8 +117,12 @@ fn role_without_ddl_rights_works_with_the_documented_grants() {
 fn foreign_tables_and_other_versions_are_refused_and_left_untouched() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
     let config = proxy(&upstream, &postgres.url());
-    let relations = "SELECT string_agg(relname, ',') FROM pg_class WHERE relnamespace = 'oncegate'::regnamespace";
-    postgres.sql("SET ROLE app; CREATE SCHEMA oncegate; CREATE TABLE oncegate.settings AS SELECT 'theirs' AS note");
+    let relations = "SELECT string_agg(relname, ',') FROM pg_class WHERE relnamespace = \
+         'oncegate'::regnamespace";
+    postgres.sql(
+        "SET ROLE app; CREATE SCHEMA oncegate; CREATE TABLE oncegate.settings AS SELECT 'theirs' \
+         AS note",
+    );
     let (code, log) = config.start_expecting_exit();
     assert!(code == 69 && log.contains("already exists"), "{log}");
     assert_eq!(postgres.sql(relations), "settings");
@@ -105,7 +131,13 @@ fn foreign_tables_and_other_versions_are_refused_and_left_untouched() {
     expect_refusal(&config, "was not created by oncegate");
     postgres.sql("COMMENT ON TABLE oncegate.records IS 'oncegate schema version 2'");
     expect_refusal(&config, "the schema has version 2");
-    assert_eq!((postgres.sql(relations), postgres.sql("TABLE oncegate.records")), ("records".into(), "theirs".into()));
+    assert_eq!(
+        (
+            postgres.sql(relations),
+            postgres.sql("TABLE oncegate.records")
+        ),
+        ("records".into(), "theirs".into())
+    );
 
     // An empty schema is used as it is.
     postgres.sql("DROP TABLE oncegate.records");
@@ -115,7 +147,10 @@ fn foreign_tables_and_other_versions_are_refused_and_left_untouched() {
 #[test]
 fn running_instance_follows_the_minimum_reader_of_the_schema() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let (running, config) = (proxy(&upstream, &postgres.url()).start(), proxy(&upstream, &postgres.url()));
+    let (running, config) = (
+        proxy(&upstream, &postgres.url()).start(),
+        proxy(&upstream, &postgres.url()),
+    );
     expect_service(&running, &upstream, "k1");
     postgres.sql(POSTGRES_ADDITIONS);
     running.send(&Req::pay("k1")).expect(201, "", "replayed");
@@ -124,9 +159,13 @@ fn running_instance_follows_the_minimum_reader_of_the_schema() {
     expect_service(&running, &upstream, "k2");
     config.write();
     let (code, rows) = doctor(&config.file());
-    assert!(code == 0 && row(&rows, "store schema").contains("version 2"), "{rows:?}");
+    assert!(
+        code == 0 && row(&rows, "store schema").contains("version 2"),
+        "{rows:?}"
+    );
 
-    postgres.sql("COMMENT ON TABLE oncegate.records IS 'oncegate schema version 3, minimum reader 2'");
+    postgres
+        .sql("COMMENT ON TABLE oncegate.records IS 'oncegate schema version 3, minimum reader 2'");
     running.wait_log_text("needs a release for version 2 or later");
     expect_unavailable(&running, &upstream, "k3");
     expect_refusal(&config, "the schema has version 3");
@@ -135,10 +174,23 @@ fn running_instance_follows_the_minimum_reader_of_the_schema() {
 #[test]
 fn fsync_off_and_unlogged_tables_are_refused_at_startup_and_later() {
     let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
-    let (running, config) = (proxy(&upstream, &postgres.url()).start(), proxy(&upstream, &postgres.url()));
+    let (running, config) = (
+        proxy(&upstream, &postgres.url()).start(),
+        proxy(&upstream, &postgres.url()),
+    );
     for (key, damage, repair, message) in [
-        ("k1", "ALTER SYSTEM SET fsync = off", "ALTER SYSTEM RESET fsync", "`fsync` is off"),
-        ("k2", "ALTER TABLE oncegate.records SET UNLOGGED", "ALTER TABLE oncegate.records SET LOGGED", "is unlogged"),
+        (
+            "k1",
+            "ALTER SYSTEM SET fsync = off",
+            "ALTER SYSTEM RESET fsync",
+            "`fsync` is off",
+        ),
+        (
+            "k2",
+            "ALTER TABLE oncegate.records SET UNLOGGED",
+            "ALTER TABLE oncegate.records SET LOGGED",
+            "is unlogged",
+        ),
     ] {
         postgres.sql(&format!("{damage}; SELECT pg_reload_conf()"));
         running.wait_log_text(message);
@@ -151,7 +203,10 @@ fn fsync_off_and_unlogged_tables_are_refused_at_startup_and_later() {
 
 #[test]
 fn fsync_off_is_accepted_with_assume_durable() {
-    let (postgres, upstream) = (PostgresServer::start_with(&["fsync = off"]), Upstream::payments());
+    let (postgres, upstream) = (
+        PostgresServer::start_with(&["fsync = off"]),
+        Upstream::payments(),
+    );
     let config = proxy(&upstream, &postgres.url());
     expect_refusal(&config, "store.assume_durable");
     let proxy = config.set("store", "assume_durable = true").start();
@@ -159,7 +214,8 @@ fn fsync_off_is_accepted_with_assume_durable() {
     assert_eq!(check_status(&doctor(&proxy.config.file()).1, "store"), "ok");
 }
 
-/// Defines failing namesakes in `public` of the built-in operators, some types, and the functions in `$SOURCE`.
+/// Defines failing namesakes in `public` of the built-in operators, some types, and the functions
+/// in `$SOURCE`.
 const PLANT_NAMESAKES: &str = r#"
     DO $do$ DECLARE o record; BEGIN
         FOR o IN SELECT oid, proname, oidvectortypes(proargtypes) AS arguments, prorettype::regtype AS result
@@ -185,19 +241,38 @@ const PLANT_NAMESAKES: &str = r#"
 
 #[test]
 fn objects_in_the_search_path_are_never_used() {
-    let source = read_repo_file("src/store/postgres/schema.sql") + &read_repo_file("src/store/postgres/server.rs");
+    let source = read_repo_file("src/store/postgres/schema.sql")
+        + &read_repo_file("src/store/postgres/server.rs");
     for use_pooler in [false, true] {
         let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
         postgres.sql(&PLANT_NAMESAKES.replace("$SOURCE", &source));
         let pooler = use_pooler.then(|| PgBouncer::start(&postgres));
-        let url = pooler.as_ref().map_or_else(|| postgres.url(), PgBouncer::url);
-        let proxy = proxy(&upstream, &url).set("store", "timeout = \"5s\"").start();
+        let url = pooler
+            .as_ref()
+            .map_or_else(|| postgres.url(), PgBouncer::url);
+        let proxy = proxy(&upstream, &url)
+            .set("store", "timeout = \"5s\"")
+            .start();
         expect_service(&proxy, &upstream, "k1");
         assert!(list_all(&proxy, "state=unknown").is_empty());
-        let record = format!("/records/{}", list_all(&proxy, "")[0]["id"].as_str().unwrap());
-        assert_eq!(Req::get(&record).auth(ADMIN_TOKEN).send(proxy.admin()).status, 200);
-        assert_eq!(check_status(&doctor(&proxy.config.file()).1, "store configuration"), "ok");
-        postgres.sql("SET ROLE app; SET search_path = public, pg_catalog; SELECT oncegate.test_write(1)");
+        let record = format!(
+            "/records/{}",
+            list_all(&proxy, "")[0]["id"].as_str().unwrap()
+        );
+        assert_eq!(
+            Req::get(&record)
+                .auth(ADMIN_TOKEN)
+                .send(proxy.admin())
+                .status,
+            200
+        );
+        assert_eq!(
+            check_status(&doctor(&proxy.config.file()).1, "store configuration"),
+            "ok"
+        );
+        postgres.sql(
+            "SET ROLE app; SET search_path = public, pg_catalog; SELECT oncegate.test_write(1)",
+        );
         postgres.sql("UPDATE oncegate.records SET expires_at = now()");
         postgres.wait_for("SELECT count(*) FROM oncegate.records", "0");
         assert!(!postgres.log().contains("planted"), "{}", postgres.log());
@@ -209,7 +284,9 @@ fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
     let (postgres, (upstream, _latch)) = (PostgresServer::start(), Upstream::with_latch());
     let config = proxy(&upstream, &postgres.url()).defaults("lease = \"2s\"");
     let mut crashed = config.start();
-    let _clients: Vec<_> = (0..8).map(|key| Req::pay(&format!("k{key}")).begin(crashed.address())).collect();
+    let _clients: Vec<_> = (0..8)
+        .map(|key| Req::pay(&format!("k{key}")).begin(crashed.address()))
+        .collect();
     upstream.wait_requests(8);
     crashed.kill_9();
     let _old = postgres.begin("SELECT pg_current_xact_id()");
@@ -218,7 +295,10 @@ fn unknown_records_are_listed_while_an_old_transaction_keeps_dead_rows() {
          SELECT 'oncegate', sha256(int8send(n)), 'claimed', now(), 'infinity' FROM generate_series(1, 300000) n;
          DELETE FROM oncegate.records WHERE record IS NULL",
     );
-    postgres.wait_for("SELECT bool_and(lease_ends_at < now()) FROM oncegate.records", "t");
+    postgres.wait_for(
+        "SELECT bool_and(lease_ends_at < now()) FROM oncegate.records",
+        "t",
+    );
     let proxy = config.set("store", "timeout = \"250ms\"").start();
     let listed = expect_success(keys(&proxy, &["list", "--state", "unknown"]));
     assert_eq!(listed.matches("_defaults").count(), 8, "{listed}");
@@ -231,7 +311,9 @@ fn running_instance_does_not_recreate_a_dropped_schema() {
     expect_service(&proxy, &upstream, "k1");
     postgres.sql("DROP SCHEMA oncegate CASCADE");
     proxy.wait_log_text("no longer exists");
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -245,7 +327,10 @@ fn expired_rows_are_deleted_in_batches_but_tombstones_are_kept() {
          SELECT 'abandoned', sha256(n::text::bytea), 'released', now(), now(), CASE n WHEN 1 THEN now() + '1h' END
          FROM generate_series(1, 20000) n",
     );
-    postgres.wait_for("SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records", "completed,released");
+    postgres.wait_for(
+        "SELECT string_agg(state, ',' ORDER BY state) FROM oncegate.records",
+        "completed,released",
+    );
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 }
 

@@ -1,12 +1,12 @@
-//! Resolving and releasing records on a shared store: races with another instance's late response, unreadable records
-//! and outages.
+//! Resolving and releasing records on a shared store: races with another instance's late response,
+//! unreadable records and outages.
 
 use serde_json::{Value, json};
 
 use crate::{
     all_stores::admin_records::{
-        execute_and_disconnect, execute_and_wait, expect_problem, expect_transition, get, id_of, list_all, release,
-        resolve, single_record,
+        execute_and_disconnect, execute_and_wait, expect_problem, expect_transition, get, id_of,
+        list_all, release, resolve, single_record,
     },
     support::{
         backend::{Backend, each_store},
@@ -29,7 +29,8 @@ each_store! {
     unreadable_record_is_listed_and_needs_force_to_release => unreadable_record;
 }
 
-/// Two instances sharing one store. The owner of an executing request has been suspended until its lease expired.
+/// Two instances sharing one store. The owner of an executing request has been suspended until its
+/// lease expired.
 struct SuspendedOwner {
     upstream: Upstream,
     latch: Latch,
@@ -50,9 +51,18 @@ fn suspend_owner(backend: &Backend, status: u16) -> SuspendedOwner {
     let client = Req::pay("k1").begin(owner.address());
     upstream.wait_executions(1);
     owner.sigstop();
-    other.wait_until("the lease has expired", || list_all(&other, "state=unknown").len() == 1);
+    other.wait_until("the lease has expired", || {
+        list_all(&other, "state=unknown").len() == 1
+    });
     let id = id_of(&single_record(&other, "state=unknown"));
-    SuspendedOwner { upstream, latch, owner, other, client, id }
+    SuspendedOwner {
+        upstream,
+        latch,
+        owner,
+        other,
+        client,
+        id,
+    }
 }
 
 impl SuspendedOwner {
@@ -66,7 +76,9 @@ impl SuspendedOwner {
     #[track_caller]
     fn expect_logged(&self, level: &str, part: &str) {
         let event = self.owner.wait_log(part, |event| {
-            log_field(event, "message").and_then(Value::as_str).is_some_and(|text| text.contains(part))
+            log_field(event, "message")
+                .and_then(Value::as_str)
+                .is_some_and(|text| text.contains(part))
         });
         assert_eq!(
             (&event["level"], log_field(&event, "record_id")),
@@ -79,10 +91,17 @@ impl SuspendedOwner {
 fn consistent_resolution(backend: &Backend) {
     let mut setup = suspend_owner(backend, 201);
     let payload = json!({ "executed": true, "reason": "it is in the ledger" });
-    expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
+    expect_transition(
+        resolve(&setup.other, &setup.id, payload),
+        "unknown",
+        "completed",
+    );
     setup.resume().expect(201, "", "unrecorded");
     setup.expect_logged("INFO", "consistent with the stored record");
-    setup.other.send(&Req::pay("k1")).expect(409, "response-not-stored", "executed");
+    setup
+        .other
+        .send(&Req::pay("k1"))
+        .expect(409, "response-not-stored", "executed");
     assert_eq!(setup.owner.log_count("run twice"), 0);
     assert_eq!(setup.upstream.executions("k1"), 1);
 }
@@ -90,10 +109,20 @@ fn consistent_resolution(backend: &Backend) {
 fn differing_resolution(backend: &Backend) {
     let mut setup = suspend_owner(backend, 402);
     let payload = json!({ "executed": true, "status": 201, "body": "paid", "reason": "a guess" });
-    expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
+    expect_transition(
+        resolve(&setup.other, &setup.id, payload),
+        "unknown",
+        "completed",
+    );
     setup.resume().expect(402, "", "unrecorded");
-    setup.expect_logged("ERROR", "an operator resolved this operation with a response that differs");
-    setup.other.send(&Req::pay("k1")).expect(201, "", "replayed");
+    setup.expect_logged(
+        "ERROR",
+        "an operator resolved this operation with a response that differs",
+    );
+    setup
+        .other
+        .send(&Req::pay("k1"))
+        .expect(201, "", "replayed");
 }
 
 fn wrong_release(backend: &Backend) {
@@ -107,7 +136,11 @@ fn wrong_release(backend: &Backend) {
     assert_eq!(replay.text(), "from upstream");
     assert_eq!(setup.upstream.executions("k1"), 1);
     // The missing record is not treated as data loss, so new keys are accepted.
-    for (proxy, key) in [(&setup.owner, "k2"), (&setup.other, "k3"), (&setup.owner, "k4")] {
+    for (proxy, key) in [
+        (&setup.owner, "k2"),
+        (&setup.other, "k3"),
+        (&setup.owner, "k4"),
+    ] {
         proxy.send(&Req::pay(key)).expect(201, "", "executed");
     }
 }
@@ -160,7 +193,9 @@ fn retry_after_release(backend: &Backend) {
         for proxy in [&owner, &other] {
             proxy.send(&request).expect(201, "", "replayed");
             // The release is not treated as data loss, so new keys are accepted.
-            proxy.send(&Req::pay(&format!("{retry_on}-{}", proxy.port()))).expect(201, "", "executed");
+            proxy
+                .send(&Req::pay(&format!("{retry_on}-{}", proxy.port())))
+                .expect(201, "", "executed");
         }
         assert_eq!(upstream.executions(retry_on), 2, "{retry_on}");
     }
@@ -171,18 +206,32 @@ fn double_execution(backend: &Backend) {
     let payload = json!({ "executed": false, "reason": "no trace of it" });
     expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "free");
     setup.upstream.set_script(Script::pay());
-    setup.other.send(&Req::pay("k1")).expect(201, "", "executed");
+    setup
+        .other
+        .send(&Req::pay("k1"))
+        .expect(201, "", "executed");
     setup.resume().expect(201, "", "unrecorded");
     setup.expect_logged("ERROR", "the operation may have run twice");
-    assert_eq!(setup.upstream.executions("k1"), 2, "the wrong resolution allows a second execution");
+    assert_eq!(
+        setup.upstream.executions("k1"),
+        2,
+        "the wrong resolution allows a second execution"
+    );
 }
 
 fn wrong_executed_resolution(backend: &Backend) {
     let mut setup = suspend_owner(backend, 429);
     let payload = json!({ "executed": true, "reason": "surely" });
-    expect_transition(resolve(&setup.other, &setup.id, payload), "unknown", "completed");
+    expect_transition(
+        resolve(&setup.other, &setup.id, payload),
+        "unknown",
+        "completed",
+    );
     setup.resume().expect(429, "", "unrecorded");
-    setup.expect_logged("ERROR", "an operator resolved this operation as executed, but it was not");
+    setup.expect_logged(
+        "ERROR",
+        "an operator resolved this operation as executed, but it was not",
+    );
     expect_transition(release(&setup.other, &setup.id, false), "completed", "free");
 }
 
@@ -195,17 +244,27 @@ fn racing_resolutions(backend: &Backend) {
         builder.defaults("lease = \"4s\"").start()
     };
     let (owner, other) = (proxy(), proxy());
-    let mut clients: Vec<Client> = (0..KEYS).map(|key| Req::pay(&format!("k{key}")).begin(owner.address())).collect();
+    let mut clients: Vec<Client> = (0..KEYS)
+        .map(|key| Req::pay(&format!("k{key}")).begin(owner.address()))
+        .collect();
     upstream.wait_executions(KEYS);
     owner.sigstop();
-    other.wait_until("all leases have expired", || list_all(&other, "state=unknown").len() == KEYS);
-    let ids: Vec<String> = list_all(&other, "state=unknown").iter().map(id_of).collect();
+    other.wait_until("all leases have expired", || {
+        list_all(&other, "state=unknown").len() == KEYS
+    });
+    let ids: Vec<String> = list_all(&other, "state=unknown")
+        .iter()
+        .map(id_of)
+        .collect();
     latch.open();
     owner.sigcont();
     let resolved = parallel(4, |operator| {
         let assigned = ids.iter().skip(operator).step_by(4);
-        let payload = json!({ "executed": true, "status": 200, "body": "from operator", "reason": "r" });
-        assigned.filter(|id| resolve(&other, id, payload.clone()).status == 200).count()
+        let payload =
+            json!({ "executed": true, "status": 200, "body": "from operator", "reason": "r" });
+        assigned
+            .filter(|id| resolve(&other, id, payload.clone()).status == 200)
+            .count()
     });
     let resolved: usize = resolved.into_iter().sum();
     let mut unrecorded = 0;
@@ -213,19 +272,33 @@ fn racing_resolutions(backend: &Backend) {
         let first = client.response();
         let retry = other.send(&Req::pay(&format!("k{key}")));
         match first.idempotency_status() {
-            "executed" => assert_eq!((retry.status, retry.text().as_str()), (201, "from upstream"), "k{key}"),
+            "executed" => assert_eq!(
+                (retry.status, retry.text().as_str()),
+                (201, "from upstream"),
+                "k{key}"
+            ),
             "unrecorded" => {
                 unrecorded += 1;
-                assert_eq!((retry.status, retry.text().as_str()), (200, "from operator"), "k{key}");
+                assert_eq!(
+                    (retry.status, retry.text().as_str()),
+                    (200, "from operator"),
+                    "k{key}"
+                );
             }
             other => panic!("k{key}: {other}"),
         }
         retry.expect(retry.status, "", "replayed");
         assert_eq!(upstream.executions(&format!("k{key}")), 1);
     }
-    assert_eq!(resolved, unrecorded, "each accepted resolution must make the late response `unrecorded`");
-    let logged = || owner.log_count("an operator resolved this operation with a response that differs");
-    owner.wait_until("each differing response is logged", || logged() >= unrecorded);
+    assert_eq!(
+        resolved, unrecorded,
+        "each accepted resolution must make the late response `unrecorded`"
+    );
+    let logged =
+        || owner.log_count("an operator resolved this operation with a response that differs");
+    owner.wait_until("each differing response is logged", || {
+        logged() >= unrecorded
+    });
     assert_eq!(logged(), unrecorded);
 }
 
@@ -237,9 +310,16 @@ fn damage_record(backend: &Backend, id: &str, kind: usize) {
             postgres.sql(&format!("UPDATE oncegate.records SET record = {damage}"));
         }
         Backend::Redis(redis) => {
-            let name = &redis.record_keys().into_iter().find(|name| name.ends_with(id)).unwrap();
-            let damage: [&[&str]; 3] =
-                [&["SET", name, "no record", "PX", "1000000"], &["SET", name, ""], &["RPUSH", name, "a list"]];
+            let name = &redis
+                .record_keys()
+                .into_iter()
+                .find(|name| name.ends_with(id))
+                .unwrap();
+            let damage: [&[&str]; 3] = [
+                &["SET", name, "no record", "PX", "1000000"],
+                &["SET", name, ""],
+                &["RPUSH", name, "a list"],
+            ];
             redis.command(&["DEL", name]);
             redis.command(damage[kind]);
         }
@@ -255,17 +335,31 @@ fn unreadable_record(backend: &Backend) {
     let id = id_of(&single_record(&proxy, ""));
     for kind in 0..3 {
         damage_record(backend, &id, kind);
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         let record = single_record(&proxy, "state=unreadable");
-        assert_eq!((&record["id"], &record["route"]), (&json!(id), &Value::Null));
+        assert_eq!(
+            (&record["id"], &record["route"]),
+            (&json!(id), &Value::Null)
+        );
         assert!(record["problem"].is_string());
         assert!(list_all(&proxy, "state=unknown").is_empty());
-        assert_eq!(get(&proxy, &format!("/records/{id}")).json()["state"], json!("unreadable"));
+        assert_eq!(
+            get(&proxy, &format!("/records/{id}")).json()["state"],
+            json!("unreadable")
+        );
         for executed in [true, false] {
-            expect_problem(resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })), 409, "cannot be read");
+            expect_problem(
+                resolve(&proxy, &id, json!({ "executed": executed, "reason": "r" })),
+                409,
+                "cannot be read",
+            );
         }
         expect_problem(release(&proxy, &id, false), 409, "force");
-        proxy.send(&request).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
         expect_transition(release(&proxy, &id, true), "unreadable", "free");
         proxy.send(&request).expect(201, "", "executed");
     }
@@ -285,15 +379,28 @@ fn redis_outage_returns_503_and_changes_nothing() {
 fn outage(mut backend: Backend) {
     let upstream = Upstream::start(execute_and_disconnect());
     let proxy = backend.proxy(&upstream).start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let id = id_of(&single_record(&proxy, "state=unknown"));
     backend.kill();
     expect_problem(get(&proxy, "/records"), 503, "store");
     expect_problem(get(&proxy, &format!("/records/{id}")), 503, "store");
-    expect_problem(resolve(&proxy, &id, json!({ "executed": true, "reason": "r" })), 503, "store");
-    let audit = proxy.wait_log("the audit line", |event| event["message"] == "operator action failed");
-    assert_eq!([&audit["record_id"], &audit["before"], &audit["error"]], [id.as_str(), "unavailable", "store error"]);
+    expect_problem(
+        resolve(&proxy, &id, json!({ "executed": true, "reason": "r" })),
+        503,
+        "store",
+    );
+    let audit = proxy.wait_log("the audit line", |event| {
+        event["message"] == "operator action failed"
+    });
+    assert_eq!(
+        [&audit["record_id"], &audit["before"], &audit["error"]],
+        [id.as_str(), "unavailable", "store error"]
+    );
     backend.restart();
-    proxy.wait_until("the store is back", || get(&proxy, "/records").status == 200);
+    proxy.wait_until("the store is back", || {
+        get(&proxy, "/records").status == 200
+    });
     assert_eq!(single_record(&proxy, "state=unknown")["id"], json!(id));
 }

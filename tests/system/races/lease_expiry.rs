@@ -1,5 +1,5 @@
-//! When a lease expires, the outcome becomes unknown and the key stays reserved. The owner can still store a late
-//! response.
+//! When a lease expires, the outcome becomes unknown and the key stays reserved. The owner can
+//! still store a late response.
 
 use crate::all_stores::admin_records::list_all;
 use crate::support::{
@@ -22,11 +22,13 @@ each_store! {
 }
 
 pub(crate) fn short_lease(builder: ProxyBuilder) -> ProxyBuilder {
-    builder.defaults("lease = \"2s\"").set("store", "timeout = \"500ms\"")
+    builder
+        .defaults("lease = \"2s\"")
+        .set("store", "timeout = \"500ms\"")
 }
 
-/// Two instances sharing one store. The owner is suspended with SIGSTOP while the upstream holds back the response to
-/// an executed request.
+/// Two instances sharing one store. The owner is suspended with SIGSTOP while the upstream holds
+/// back the response to an executed request.
 struct SuspendedOwner {
     upstream: Upstream,
     latch: Latch,
@@ -43,19 +45,35 @@ fn suspend_owner(backend: &Backend, policy: &str) -> SuspendedOwner {
         held.wait();
         exchange.respond(201, &[], b"late response");
     }));
-    let proxy = || short_lease(backend.proxy(&upstream)).defaults(policy).start();
+    let proxy = || {
+        short_lease(backend.proxy(&upstream))
+            .defaults(policy)
+            .start()
+    };
     let (owner, other) = (proxy(), proxy());
     let client = Req::pay("k1").begin(owner.address());
     upstream.wait_executions(1);
     owner.sigstop();
-    SuspendedOwner { upstream, latch, owner, other, client }
+    SuspendedOwner {
+        upstream,
+        latch,
+        owner,
+        other,
+        client,
+    }
 }
 
 fn late_response(backend: &Backend) {
     let mut setup = suspend_owner(backend, "unknown = \"hold\"");
     let request = Req::pay("k1");
-    setup.other.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
-    setup.other.send(&request).expect(409, "outcome-unknown", "unknown");
+    setup
+        .other
+        .send_until_not(&request, "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
+    setup
+        .other
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(setup.upstream.executions("k1"), 1);
     setup.latch.open();
     setup.owner.sigcont();
@@ -73,11 +91,20 @@ fn late_response(backend: &Backend) {
 fn late_renewal(backend: &Backend) {
     let mut setup = suspend_owner(backend, "unknown = \"hold\"");
     let request = Req::pay("k1");
-    setup.other.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
+    setup
+        .other
+        .send_until_not(&request, "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
     // The owner's next renewal must not turn the unknown record back into a claim.
     setup.owner.sigcont();
-    setup.owner.send(&request).expect(409, "outcome-unknown", "unknown");
-    setup.other.send(&request).expect(409, "outcome-unknown", "unknown");
+    setup
+        .owner
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
+    setup
+        .other
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
     setup.latch.open();
     setup.client.response().expect(201, "", "executed");
     setup.other.send(&request).expect(201, "", "replayed");
@@ -87,8 +114,13 @@ fn late_renewal(backend: &Backend) {
 fn released_takeover(backend: &Backend) {
     let mut setup = suspend_owner(backend, "unknown = \"retry\"");
     let request = Req::pay("k1");
-    setup.upstream.set_script(Script::on_request(|exchange| exchange.respond(429, &[], b"not now")));
-    setup.other.send_until_not(&request, "in-progress").expect(429, "", "released");
+    setup.upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(429, &[], b"not now")
+    }));
+    setup
+        .other
+        .send_until_not(&request, "in-progress")
+        .expect(429, "", "released");
     setup.latch.open();
     setup.owner.sigcont();
     let first = setup.client.response();
@@ -105,11 +137,13 @@ fn racing_takeovers(backend: &Backend) {
     let request = Req::pay("k1");
     let held = Latch::new();
     let second = held.clone();
-    setup.upstream.set_script(Script::on_request(move |exchange| {
-        exchange.execute();
-        second.wait();
-        exchange.respond(201, &[], b"second");
-    }));
+    setup
+        .upstream
+        .set_script(Script::on_request(move |exchange| {
+            exchange.execute();
+            second.wait();
+            exchange.respond(201, &[], b"second");
+        }));
     // One retry takes over. The others find its claim.
     let address = setup.other.address().clone();
     let racing = crate::support::client::in_background(move || {
@@ -126,7 +160,13 @@ fn racing_takeovers(backend: &Backend) {
     setup.upstream.wait_executions(2);
     held.open();
     let responses = racing.join().unwrap();
-    assert_eq!(responses.iter().filter(|response| response.idempotency_status() == "executed").count(), 1);
+    assert_eq!(
+        responses
+            .iter()
+            .filter(|response| response.idempotency_status() == "executed")
+            .count(),
+        1
+    );
     assert!(responses.iter().all(|response| response.text() == "second"));
     setup.latch.open();
     setup.owner.sigcont();
@@ -146,12 +186,17 @@ fn long_execution(backend: &Backend) {
             held.wait();
             exchange.respond(201, &[], b"slow");
         }));
-        let proxy = Proxy::builder(&upstream).store(url).defaults("lease = \"4s\"").start();
+        let proxy = Proxy::builder(&upstream)
+            .store(url)
+            .defaults("lease = \"4s\"")
+            .start();
         let mut client = Req::pay("k1").begin(proxy.address());
         upstream.wait_executions(1);
         // Wait for two and a half leases. Renewals have no event to wait for.
         assert!(client.is_silent_for(std::time::Duration::from_secs(10)));
-        proxy.send(&Req::pay("k1")).expect(409, "in-progress", "in-progress");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(409, "in-progress", "in-progress");
         latch.open();
         client.response().expect(201, "", "executed");
         proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
@@ -162,7 +207,8 @@ fn long_execution(backend: &Backend) {
 fn expiry_after_claim(backend: &Backend) {
     let relay = FaultRelay::start(backend.address());
     let upstream = Upstream::payments();
-    let retrying = |builder: ProxyBuilder| short_lease(builder).defaults("unknown = \"retry\"").start();
+    let retrying =
+        |builder: ProxyBuilder| short_lease(builder).defaults("unknown = \"retry\"").start();
     let owner = retrying(Proxy::builder(&upstream).store(&backend.url_through(&relay)));
     let other = retrying(backend.proxy(&upstream));
     // The store applies the claim. Its reply arrives while the proxy is suspended.
@@ -171,8 +217,12 @@ fn expiry_after_claim(backend: &Backend) {
     relay.wait_held();
     owner.sigstop();
     relay.restore();
-    other.wait_until("the store has applied the claim", || !list_all(&other, "").is_empty());
-    other.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "executed");
+    other.wait_until("the store has applied the claim", || {
+        !list_all(&other, "").is_empty()
+    });
+    other
+        .send_until_not(&Req::pay("k1"), "in-progress")
+        .expect(201, "", "executed");
     owner.sigcont();
     let first = client.response();
     assert_eq!(upstream.executions("k1"), 1, "{first:?}");
@@ -190,7 +240,8 @@ fn kill_before_storing(backend: &Backend) {
         held.wait();
         exchange.respond(201, &[], b"paid");
     }));
-    let mut proxy = short_lease(Proxy::builder(&upstream).store(&backend.url_through(&relay))).start();
+    let mut proxy =
+        short_lease(Proxy::builder(&upstream).store(&backend.url_through(&relay))).start();
     let request = Req::pay("k1");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);
@@ -199,10 +250,15 @@ fn kill_before_storing(backend: &Backend) {
     latch.open();
     relay.wait_held();
     proxy.kill_9();
-    assert!(client.try_response_to("POST").is_none(), "the client received a response before it was stored");
+    assert!(
+        client.try_response_to("POST").is_none(),
+        "the client received a response before it was stored"
+    );
     relay.cut();
     relay.restore();
     proxy.restart();
-    proxy.send_until_not(&request, "in-progress").expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send_until_not(&request, "in-progress")
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 }

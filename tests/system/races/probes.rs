@@ -30,30 +30,38 @@ fn two_probing_instances(backend: &Backend) {
     let upstream = Upstream::start(by_method(lose_request, not_found));
     let start_proxy = || with_probe(backend.proxy(&upstream), "0s").start();
     let proxies = [start_proxy(), start_proxy()];
-    proxies[0].send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxies[0]
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     upstream.set_script(by_method(pay, move |exchange| {
         script_latch.wait();
         not_found(exchange);
     }));
     let addresses = proxies.each_ref().map(|proxy| proxy.address().clone());
-    let retries = in_background(move || parallel(2, |index| Req::pay("k1").send(&addresses[index])));
+    let retries =
+        in_background(move || parallel(2, |index| Req::pay("k1").send(&addresses[index])));
     // Both instances are probing before either can take over.
     latch.wait_for_waiters(2);
     latch.open();
     let responses = retries.join().unwrap();
     assert_eq!(
-        responses.iter().filter(|response| response.idempotency_status() == "executed").count(),
+        responses
+            .iter()
+            .filter(|response| response.idempotency_status() == "executed")
+            .count(),
         1,
         "{responses:?}"
     );
     assert_eq!(upstream.executions("k1"), 1);
     for proxy in &proxies {
-        proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "replayed");
+        proxy
+            .send_until_not(&Req::pay("k1"), "in-progress")
+            .expect(201, "", "replayed");
     }
 }
 
-/// Pauses the owner until its lease expires and a second instance probes. The owner then stores the real response
-/// before the probe completes.
+/// Pauses the owner until its lease expires and a second instance probes. The owner then stores the
+/// real response before the probe completes.
 fn late_response_during_probe(backend: &Backend, probe_status: u16) {
     let (post, get) = (Latch::new(), Latch::new());
     let (script_post, script_get) = (post.clone(), get.clone());
@@ -103,8 +111,8 @@ fn pending_200_probe(backend: &Backend) {
     late_response_during_probe(backend, 200);
 }
 
-/// Pauses the owner until a second instance has resolved the record by probe. The owner then receives `status` and must
-/// log `message`.
+/// Pauses the owner until a second instance has resolved the record by probe. The owner then
+/// receives `status` and must log `message`.
 fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     let post = Latch::new();
     let script_post = post.clone();
@@ -122,12 +130,23 @@ fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     let mut first = request.begin(owner.address());
     upstream.wait_executions(1);
     owner.sigstop();
-    other.send_until_not(&request, "in-progress").expect(200, "", "replayed");
-    let records = Req::get("/records?state=completed").auth(ADMIN_TOKEN).send(other.admin()).json();
+    other
+        .send_until_not(&request, "in-progress")
+        .expect(200, "", "replayed");
+    let records = Req::get("/records?state=completed")
+        .auth(ADMIN_TOKEN)
+        .send(other.admin())
+        .json();
     let record_id = records["records"][0]["id"].as_str().unwrap().to_owned();
-    let record = Req::get(&format!("/records/{record_id}")).auth(ADMIN_TOKEN).send(other.admin()).json();
+    let record = Req::get(&format!("/records/{record_id}"))
+        .auth(ADMIN_TOKEN)
+        .send(other.admin())
+        .json();
     assert_eq!(
-        (&record["resolved_by_probe"], &record["resolved_by_operator"]),
+        (
+            &record["resolved_by_probe"],
+            &record["resolved_by_operator"]
+        ),
         (&true.into(), &false.into()),
         "{record}"
     );
@@ -135,20 +154,39 @@ fn late_response_after_probe(backend: &Backend, status: u16, message: &str) {
     owner.sigcont();
     first.response().expect(status, "", "unrecorded");
     let event = owner.wait_log(message, |event| event.to_string().contains(message));
-    assert_eq!((&event["level"], log_field(&event, "audit")), (&"ERROR".into(), Some(&true.into())), "{event}");
-    assert_eq!(log_field(&event, "record_id"), Some(&record_id.into()), "{event}");
+    assert_eq!(
+        (&event["level"], log_field(&event, "audit")),
+        (&"ERROR".into(), Some(&true.into())),
+        "{event}"
+    );
+    assert_eq!(
+        log_field(&event, "record_id"),
+        Some(&record_id.into()),
+        "{event}"
+    );
     // The probe's response has already been replayed, so it must not change.
     let retry = owner.send(&request);
     retry.expect(200, "", "replayed");
-    assert_eq!((retry.text().as_str(), upstream.executions("k1")), ("probe response", 1));
+    assert_eq!(
+        (retry.text().as_str(), upstream.executions("k1")),
+        ("probe response", 1)
+    );
 }
 
 fn differing_response(backend: &Backend) {
-    late_response_after_probe(backend, 201, "a probe resolved this operation with a response that differs");
+    late_response_after_probe(
+        backend,
+        201,
+        "a probe resolved this operation with a response that differs",
+    );
 }
 
 fn contradicting_rejection(backend: &Backend) {
-    late_response_after_probe(backend, 429, "a probe resolved this operation as executed, but it was not");
+    late_response_after_probe(
+        backend,
+        429,
+        "a probe resolved this operation as executed, but it was not",
+    );
 }
 
 fn record_changes_during_probe(backend: &Backend) {
@@ -180,8 +218,12 @@ fn record_changes_during_probe(backend: &Backend) {
     owner.sigcont();
     first.response().expect(502, "outcome-unknown", "unknown");
     get.open();
-    // The owner has only just recorded the unknown outcome, so the earlier probe does not apply to it.
-    retries.join().unwrap().expect(409, "outcome-unknown", "unknown");
+    // The owner has only just recorded the unknown outcome, so the earlier probe does not apply to
+    // it.
+    retries
+        .join()
+        .unwrap()
+        .expect(409, "outcome-unknown", "unknown");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -200,13 +242,17 @@ fn request_in_flight(backend: &Backend) {
     upstream.wait_requests(1);
     backend.pause();
     // The renewal interval and three store timeouts add up to more than the lease.
-    proxy.wait_until("the lease has expired", || proxy.log_count("failed to renew a lease") >= 3);
+    proxy.wait_until("the lease has expired", || {
+        proxy.log_count("failed to renew a lease") >= 3
+    });
     backend.resume();
     proxy.wait_until("a probe is sent", || {
         proxy.send(&Req::pay("k1"));
         probe_count(&upstream) > 0
     });
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
     latch.open();
     client.response().expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");

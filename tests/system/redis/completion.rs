@@ -1,4 +1,5 @@
-//! Storing an outcome after Redis lost the record, became unreachable, or gave the claim to another instance.
+//! Storing an outcome after Redis lost the record, became unreachable, or gave the claim to another
+//! instance.
 
 use crate::races::lease_expiry::short_lease;
 use crate::support::{
@@ -14,7 +15,9 @@ use crate::support::{
 fn redis_of(backend: &Backend) -> &RedisServer {
     match backend {
         Backend::Redis(server) => server,
-        Backend::Memory | Backend::Embedded | Backend::Postgres(_) => panic!("this test requires Redis"),
+        Backend::Memory | Backend::Embedded | Backend::Postgres(_) => {
+            panic!("this test requires Redis")
+        }
     }
 }
 
@@ -41,8 +44,8 @@ fn record_lost_during_execution_is_recreated() {
     assert_eq!(retry.text(), "paid");
     assert_eq!(upstream.executions("vanished"), 1);
 
-    // A lease renewal also recreates the record. Use a new server, because the first is quarantined after its data
-    // loss.
+    // A lease renewal also recreates the record. Use a new server, because the first is quarantined
+    // after its data loss.
     let backend = Backend::redis();
     let redis = redis_of(&backend);
     let latch = Latch::new();
@@ -58,7 +61,9 @@ fn record_lost_during_execution_is_recreated() {
     upstream.wait_executions(2);
     redis.command(&["FLUSHALL"]);
     proxy.wait_until("the claim is recreated", || !redis.record_keys().is_empty());
-    proxy.send(&request).expect(409, "in-progress", "in-progress");
+    proxy
+        .send(&request)
+        .expect(409, "in-progress", "in-progress");
     latch.open();
     client.response().expect(201, "", "executed");
     assert_eq!(upstream.executions("renewed"), 1);
@@ -81,7 +86,9 @@ fn failed_completion_write_is_reported_as_unrecorded() {
     // The store becomes unreachable during the execution.
     let upstream = Upstream::start(script());
     let relay = FaultRelay::start(redis.address());
-    let proxy = Proxy::builder(&upstream).store(&format!("redis://{}/0", relay.address())).start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&format!("redis://{}/0", relay.address()))
+        .start();
     let request = Req::pay("away");
     let mut client = request.begin(proxy.address());
     upstream.wait_executions(1);
@@ -90,7 +97,9 @@ fn failed_completion_write_is_reported_as_unrecorded() {
     let first = client.response();
     first.expect(201, "", "unrecorded");
     assert_eq!(first.text(), "paid");
-    proxy.send(&request).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&request)
+        .expect(503, "store-unavailable", "not-executed");
     relay.restore();
     let retry = proxy.send_until_settled(&request);
     retry.expect(201, "", "replayed");
@@ -108,7 +117,9 @@ fn failed_completion_write_is_reported_as_unrecorded() {
         exchange.execute();
         exchange.respond(201, &[], b"the new owner's");
     }));
-    other.send_until_not(&request, "in-progress").expect(201, "", "executed");
+    other
+        .send_until_not(&request, "in-progress")
+        .expect(201, "", "executed");
     slow.sigcont();
     latch.release_one();
     let first = client.response();
@@ -119,5 +130,9 @@ fn failed_completion_write_is_reported_as_unrecorded() {
         retry.expect(201, "", "replayed");
         assert_eq!(retry.text(), "the new owner's");
     }
-    assert_eq!(upstream.executions("taken"), 2, "the `retry` policy should execute again");
+    assert_eq!(
+        upstream.executions("taken"),
+        2,
+        "the `retry` policy should execute again"
+    );
 }

@@ -13,7 +13,16 @@ const NEW: &str = "canary-new";
 
 /// Makes `password` the only one of the user `proxy`. The tests keep using the default user.
 fn set_password(server: &RedisServer, password: &str) {
-    let rule = ["ACL", "SETUSER", "proxy", "on", "resetpass", &format!(">{password}"), "~*", "+@all"];
+    let rule = [
+        "ACL",
+        "SETUSER",
+        "proxy",
+        "on",
+        "resetpass",
+        &format!(">{password}"),
+        "~*",
+        "+@all",
+    ];
     assert_eq!(server.command(&rule), "+OK\r\n");
 }
 
@@ -39,8 +48,13 @@ fn config(url: &str, upstream: &Upstream) -> ProxyBuilder {
 
 /// Closes the proxy's connections to `server`, and waits until it has logged in again.
 fn reconnect(server: &RedisServer, proxy: &Proxy, bystander: &Bystander) {
-    assert_ne!(server.command(&["CLIENT", "KILL", "USER", "proxy"]), ":0\r\n");
-    proxy.wait_until("the proxy has logged in", || server.command(&["CLIENT", "LIST"]).contains("user=proxy"));
+    assert_ne!(
+        server.command(&["CLIENT", "KILL", "USER", "proxy"]),
+        ":0\r\n"
+    );
+    proxy.wait_until("the proxy has logged in", || {
+        server.command(&["CLIENT", "LIST"]).contains("user=proxy")
+    });
     bystander.wait_payments(5);
 }
 
@@ -59,7 +73,10 @@ fn raw_password_is_read_on_reconnect() {
         write_secret(&config, password);
     };
     rotate("canary/+@:%zz#?=");
-    let proxy = config.clone().set("store", "password = \"${file:secret}\"").start();
+    let proxy = config
+        .clone()
+        .set("store", "password = \"${file:secret}\"")
+        .start();
     let bystander = Bystander::start(&[proxy.address()]);
     rotate("canary%2F");
     reconnect(&redis, &proxy, &bystander);
@@ -97,12 +114,21 @@ fn reload_succeeds_only_with_credentials_that_work() {
     write_secret(&proxy.config, "canary-typo");
     proxy.sighup();
     proxy.wait_log_text("not reloaded: cannot log in to the store with the new credentials");
-    let is_reloaded = || proxy.admin_get("/metrics").text().contains("\noncegate_config_last_reload_successful 1");
+    let is_reloaded = || {
+        proxy
+            .admin_get("/metrics")
+            .text()
+            .contains("\noncegate_config_last_reload_successful 1")
+    };
     assert!(!is_reloaded());
     reconnect(&redis, &proxy, &bystander);
 
     set_password(&redis, NEW);
-    proxy.config.clone().store(&with_login(&redis.url(), &format!("proxy:{NEW}"))).write();
+    proxy
+        .config
+        .clone()
+        .store(&with_login(&redis.url(), &format!("proxy:{NEW}")))
+        .write();
     proxy.sighup();
     proxy.wait_log_text("the store accepts the new credentials");
     proxy.wait_until("the reload is counted", is_reloaded);
@@ -134,11 +160,19 @@ fn sentinel_and_primary_passwords_rotate() {
     let nodes = || redis.sentinels.iter().chain(&redis.servers[..1]);
     for sentinel in &redis.sentinels {
         // A busy machine must not cause a failover.
-        sentinel.command(&["SENTINEL", "SET", "mymaster", "down-after-milliseconds", "60000"]);
+        sentinel.command(&[
+            "SENTINEL",
+            "SET",
+            "mymaster",
+            "down-after-milliseconds",
+            "60000",
+        ]);
     }
     nodes().for_each(|node| set_password(node, OLD));
     let config = config(&redis.url(), &upstream).set("store", "wait_replicas = 1");
-    let proxy = config.set("store", "sentinel_auth = \"proxy:${file:secret}\"").start();
+    let proxy = config
+        .set("store", "sentinel_auth = \"proxy:${file:secret}\"")
+        .start();
     let bystander = Bystander::start(&[proxy.address()]);
     write_secret(&proxy.config, NEW);
     for node in nodes() {
@@ -151,14 +185,20 @@ fn sentinel_and_primary_passwords_rotate() {
 #[test]
 fn cluster_password_rotates_one_node_at_a_time() {
     let (cluster, upstream) = (RedisCluster::start(2, 0), Upstream::payments());
-    cluster.nodes.iter().for_each(|node| set_password(node, OLD));
+    cluster
+        .nodes
+        .iter()
+        .for_each(|node| set_password(node, OLD));
     let proxy = config(&cluster.url(), &upstream).start();
     let bystander = Bystander::start(&[proxy.address()]);
     for password in [NEW, "canary-newest"] {
         write_secret(&proxy.config, password);
         for changed in &cluster.nodes {
             set_password(changed, password);
-            cluster.nodes.iter().for_each(|node| reconnect(node, &proxy, &bystander));
+            cluster
+                .nodes
+                .iter()
+                .for_each(|node| reconnect(node, &proxy, &bystander));
         }
     }
     finish(&proxy, bystander, &upstream);

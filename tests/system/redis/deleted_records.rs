@@ -1,5 +1,5 @@
-//! A record disappears while a request is using it. Unless it expired, a request that has seen its outcome gets 503
-//! and is not executed. Other keys are unaffected.
+//! A record disappears while a request is using it. Unless it expired, a request that has seen its
+//! outcome gets 503 and is not executed. Other keys are unaffected.
 
 use std::{
     sync::{Arc, Mutex},
@@ -22,7 +22,10 @@ const LARGE: usize = 300 << 10;
 
 fn proxy_via(upstream: &Upstream, relay: &FaultRelay) -> ProxyBuilder {
     let url = format!("redis://{}/0", relay.address());
-    Proxy::builder(upstream).store(&url).set("store", "timeout = \"7s\"").defaults("lease = \"30s\"")
+    Proxy::builder(upstream)
+        .store(&url)
+        .set("store", "timeout = \"7s\"")
+        .defaults("lease = \"30s\"")
 }
 
 fn release(proxy: &Proxy, redis_key: &str) {
@@ -35,7 +38,11 @@ fn release(proxy: &Proxy, redis_key: &str) {
 
 fn expect_no_quarantine(proxy: &Proxy) {
     proxy.send(&Req::pay("another")).expect(201, "", "executed");
-    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    assert!(
+        !mentions_data_loss(&proxy.log_text()),
+        "{}",
+        proxy.log_text()
+    );
 }
 
 /// The responses are large enough that a replay reads them in chunks.
@@ -46,9 +53,11 @@ fn large_response_upstream() -> Upstream {
     }))
 }
 
-/// Sends a retry, runs `action` partway through the read of its stored response, and returns the result.
+/// Sends a retry, runs `action` partway through the read of its stored response, and returns the
+/// result.
 fn interrupt_replay(proxy: &Proxy, relay: &FaultRelay, action: impl FnOnce()) -> Response {
-    // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64 KiB.
+    // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64
+    // KiB.
     relay.hold_at(format!("\r\n{}\r\n", (16 + 64) << 10).as_bytes());
     thread::scope(|scope| {
         let replaying = scope.spawn(|| proxy.send(&Req::pay("k1")));
@@ -104,7 +113,11 @@ fn record_released_during_replay_is_executed_by_the_next_retry() {
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let redis_key = redis.record_keys().remove(0);
-    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(503, "store-unavailable", "not-executed");
+    interrupt_replay(&proxy, &relay, || release(&other, &redis_key)).expect(
+        503,
+        "store-unavailable",
+        "not-executed",
+    );
     assert_eq!(upstream.executions("k1"), 1);
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 2);
@@ -116,8 +129,10 @@ fn record_expiring_during_replay_is_reexecuted() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = large_response_upstream();
-    let proxy =
-        proxy_via(&upstream, &relay).set("upstream", "max_execution = \"60s\"").defaults("retention = \"61s\"").start();
+    let proxy = proxy_via(&upstream, &relay)
+        .set("upstream", "max_execution = \"60s\"")
+        .defaults("retention = \"61s\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let redis_key = redis.record_keys().remove(0);
     // Skip to the end of the retention period.
@@ -142,14 +157,18 @@ fn start_with_retry_policy() -> (RedisServer, FaultRelay, Upstream, Proxy) {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = disconnecting_upstream();
-    let proxy = proxy_via(&upstream, &relay).defaults("unknown = \"retry\"").start();
+    let proxy = proxy_via(&upstream, &relay)
+        .defaults("unknown = \"retry\"")
+        .start();
     (redis, relay, upstream, proxy)
 }
 
 #[test]
 fn record_deleted_before_takeover_is_not_reexecuted() {
     let (redis, relay, upstream, proxy) = start_with_retry_policy();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let name = redis.record_keys().remove(0);
     // Stall the takeover script.
     relay.hold_at(format!("{name}:tombstone").as_bytes());
@@ -157,7 +176,9 @@ fn record_deleted_before_takeover_is_not_reexecuted() {
     relay.wait_held();
     redis.command(&["DEL", &name]);
     relay.restore();
-    retry.response().expect(503, "store-unavailable", "not-executed");
+    retry
+        .response()
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
     assert!(redis.record_keys().is_empty(), "nothing was claimed");
     upstream.set_script(Script::pay());
@@ -173,8 +194,8 @@ impl Drop for ServerGuard {
     }
 }
 
-/// Creates an unknown outcome and retries it. During the probe, the upstream runs `action` on the record, then responds
-/// with `probe_status`.
+/// Creates an unknown outcome and retries it. During the probe, the upstream runs `action` on the
+/// record, then responds with `probe_status`.
 fn interrupt_probe(
     probe_status: u16,
     action: impl Fn(&RedisServer, &Proxy, &str) + Send + Sync + 'static,
@@ -189,7 +210,9 @@ fn interrupt_probe(
         .defaults("probe = { path = \"/payments/{key}\", settle = \"0s\", verify = false }")
         .start();
     let operator = Proxy::builder(&upstream).store(&redis.url()).start();
-    proxy.send(&Req::pay("k1")).expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
     let redis_key = redis.record_keys().remove(0);
     let servers = Arc::new(Mutex::new(Some((redis, operator))));
     let script_servers = Arc::clone(&servers);
@@ -213,7 +236,9 @@ fn interrupt_probe(
 fn record_deleted_during_probe_is_not_reexecuted() {
     for probe_status in [200, 404] {
         let (proxy, upstream, retry, _servers) =
-            interrupt_probe(probe_status, |redis, _, redis_key| drop(redis.command(&["DEL", redis_key])));
+            interrupt_probe(probe_status, |redis, _, redis_key| {
+                drop(redis.command(&["DEL", redis_key]))
+            });
         retry.expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions("k1"), 1, "{probe_status}");
         expect_no_quarantine(&proxy);
@@ -272,7 +297,9 @@ fn expired_claim_lost_after_a_probe_confirmed_execution_is_not_reexecuted() {
     probing.wait();
     redis.command(&["DEL", &redis_key]);
     deleted.open();
-    retry.response().expect(503, "store-unavailable", "not-executed");
+    retry
+        .response()
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -290,17 +317,22 @@ fn store_failure_while_waiting_is_not_bypassed() {
     upstream.wait_requests(1);
     let mut retry = Req::pay("k1").begin(proxy.address());
     proxy.wait_until("the retry waits", || {
-        proxy.admin_get("/metrics").text().contains("oncegate_waiters{route=\"_defaults\"} 1")
+        proxy
+            .admin_get("/metrics")
+            .text()
+            .contains("oncegate_waiters{route=\"_defaults\"} 1")
     });
     redis.kill();
-    retry.response().expect(503, "store-unavailable", "not-executed");
+    retry
+        .response()
+        .expect(503, "store-unavailable", "not-executed");
     latch.open();
     first.response().expect(201, "", "unrecorded");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
-/// Removes the claim of a request that one instance is executing, and lets a second instance execute the same key.
-/// `check` gets the first instance and a closure that finishes its request.
+/// Removes the claim of a request that one instance is executing, and lets a second instance
+/// execute the same key. `check` gets the first instance and a closure that finishes its request.
 fn with_replaced_claim(
     lease: &str,
     remove_claim: impl FnOnce(&RedisServer, &Proxy, &str),

@@ -1,5 +1,5 @@
-//! Large stored responses are compressed, and are read over a separate Redis connection so that they do not delay
-//! claims.
+//! Large stored responses are compressed, and are read over a separate Redis connection so that
+//! they do not delay claims.
 
 use std::{
     sync::atomic::{AtomicBool, AtomicUsize, Ordering},
@@ -26,7 +26,9 @@ const CLAIMS: usize = 50;
 fn large_body(target: &str) -> Vec<u8> {
     incompressible_bytes(
         LARGEST,
-        target.bytes().fold(0, |salt: u64, byte| salt.wrapping_mul(31).wrapping_add(byte.into())),
+        target.bytes().fold(0, |salt: u64, byte| {
+            salt.wrapping_mul(31).wrapping_add(byte.into())
+        }),
     )
 }
 
@@ -44,11 +46,16 @@ fn upstream() -> Upstream {
 
 /// Uses a store timeout that allows for a busy machine.
 fn proxy(upstream: &Upstream, redis: &RedisServer) -> Proxy {
-    Proxy::builder(upstream).store(&redis.url()).set("store", "timeout = \"1s\"").start()
+    Proxy::builder(upstream)
+        .store(&redis.url())
+        .set("store", "timeout = \"1s\"")
+        .start()
 }
 
 fn request(index: usize) -> Req {
-    Req::post(&format!("/large/{index}")).auth("a").key(&format!("large-{index}"))
+    Req::post(&format!("/large/{index}"))
+        .auth("a")
+        .key(&format!("large-{index}"))
 }
 
 /// Decrements the count of running replays on drop, even after a panic.
@@ -61,7 +68,11 @@ impl Drop for ReplayGuard<'_> {
 }
 
 /// Sends small requests with new keys until `is_done` returns true. Returns the sorted latencies.
-fn measure_claims(proxy: &Proxy, round: &str, is_done: impl Fn(usize) -> bool + Sync) -> Vec<Duration> {
+fn measure_claims(
+    proxy: &Proxy,
+    round: &str,
+    is_done: impl Fn(usize) -> bool + Sync,
+) -> Vec<Duration> {
     let mut times: Vec<Duration> = parallel(CLAIM_CLIENTS, |client| {
         let mut times = Vec::new();
         while !is_done(times.len()) {
@@ -83,11 +94,13 @@ fn p99(sorted: &[Duration]) -> Duration {
     sorted[(sorted.len() * 99 / 100).min(sorted.len() - 1)]
 }
 
-/// Replays `keys` large responses to 64 concurrent clients while other clients claim new keys. Checks every response
-/// and prints the latencies.
+/// Replays `keys` large responses to 64 concurrent clients while other clients claim new keys.
+/// Checks every response and prints the latencies.
 fn replay_while_claiming(proxy: &Proxy, upstream: &Upstream, keys: usize) {
     // Generate the bodies first, so that this does not compete with the replays for CPU.
-    let responses: Vec<Vec<u8>> = (0..keys).map(|index| large_body(&format!("/large/{index}"))).collect();
+    let responses: Vec<Vec<u8>> = (0..keys)
+        .map(|index| large_body(&format!("/large/{index}")))
+        .collect();
     for (index, response) in responses.iter().enumerate() {
         let first = proxy.send(&request(index));
         first.expect(200, "", "executed");
@@ -99,7 +112,9 @@ fn replay_while_claiming(proxy: &Proxy, upstream: &Upstream, keys: usize) {
     std::thread::scope(|scope| {
         let claiming = scope.spawn(|| {
             let round = format!("beside-{keys}");
-            measure_claims(proxy, &round, |sent| sent >= CLAIMS && replaying.load(Ordering::SeqCst) == 0)
+            measure_claims(proxy, &round, |sent| {
+                sent >= CLAIMS && replaying.load(Ordering::SeqCst) == 0
+            })
         });
         let failed = AtomicBool::new(false);
         parallel(REPLAYS, |reader| {
@@ -112,16 +127,23 @@ fn replay_while_claiming(proxy: &Proxy, upstream: &Upstream, keys: usize) {
                 && replay.body == responses[index];
             if !is_correct {
                 failed.store(true, Ordering::SeqCst);
-                eprintln!("replay {reader}: {:?}, {} bytes", replay.summary(), replay.body.len());
+                eprintln!(
+                    "replay {reader}: {:?}, {} bytes",
+                    replay.summary(),
+                    replay.body.len()
+                );
             }
             elapsed.fetch_max(started.elapsed().as_millis() as usize, Ordering::SeqCst);
         });
-        assert!(!failed.load(Ordering::SeqCst), "a replay differs from the original response");
+        assert!(
+            !failed.load(Ordering::SeqCst),
+            "a replay differs from the original response"
+        );
         during = claiming.join().unwrap();
     });
     println!(
-        "{REPLAYS} replays of {keys} 1 MiB responses took {} ms; p99 of small requests: {:?} before ({} samples), \
-         {:?} during ({} samples)",
+        "{REPLAYS} replays of {keys} 1 MiB responses took {} ms; p99 of small requests: {:?} \
+         before ({} samples), {:?} during ({} samples)",
         elapsed.load(Ordering::SeqCst),
         p99(&before),
         before.len(),
@@ -129,7 +151,11 @@ fn replay_while_claiming(proxy: &Proxy, upstream: &Upstream, keys: usize) {
         during.len(),
     );
     let executions = keys + before.len() + during.len();
-    assert_eq!(upstream.executions_total(), executions, "each operation was executed once");
+    assert_eq!(
+        upstream.executions_total(),
+        executions,
+        "each operation was executed once"
+    );
 }
 
 #[test]
@@ -138,19 +164,29 @@ fn stalled_replay_does_not_block_claims() {
     let relay = FaultRelay::start(redis.address());
     let upstream = upstream();
     let url = format!("redis://{}/0", relay.address());
-    let proxy = Proxy::builder(&upstream).store(&url).set("store", "timeout = \"5s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&url)
+        .set("store", "timeout = \"5s\"")
+        .start();
     proxy.send(&request(0)).expect(200, "", "executed");
-    // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64 KiB.
+    // Stall the read of the second chunk. A claim returns the first 16 KiB, and each chunk is 64
+    // KiB.
     relay.hold_at(format!("\r\n{}\r\n", (16 + 64) << 10).as_bytes());
     std::thread::scope(|scope| {
         let replaying = scope.spawn(|| proxy.send(&request(0)));
         relay.wait_held();
         for number in 0..20 {
-            proxy.send(&Req::pay(&format!("small-{number}"))).expect(201, "", "executed");
-            proxy.send(&Req::pay(&format!("small-{number}"))).expect(201, "", "replayed");
+            proxy
+                .send(&Req::pay(&format!("small-{number}")))
+                .expect(201, "", "executed");
+            proxy
+                .send(&Req::pay(&format!("small-{number}")))
+                .expect(201, "", "replayed");
         }
         // Detecting a mismatch does not require reading the stored response.
-        proxy.send(&request(0).body("{}")).expect(422, "key-reused", "mismatch");
+        proxy
+            .send(&request(0).body("{}"))
+            .expect(422, "key-reused", "mismatch");
         assert!(!replaying.is_finished());
         relay.restore();
         let replay = replaying.join().unwrap();
@@ -179,12 +215,28 @@ fn json_is_compressed_to_a_third_in_redis() {
     let redis = RedisServer::start();
     let upstream = Upstream::start(Script::on_request(|exchange| {
         exchange.execute();
-        let payment = |id| format!(r#"{{"id":"pay_{id:06}","amount":{},"currency":"EUR"}}"#, id * 7);
-        exchange.respond(200, &[], (0..1_000).map(payment).collect::<String>().as_bytes());
+        let payment = |id| {
+            format!(
+                r#"{{"id":"pay_{id:06}","amount":{},"currency":"EUR"}}"#,
+                id * 7
+            )
+        };
+        exchange.respond(
+            200,
+            &[],
+            (0..1_000).map(payment).collect::<String>().as_bytes(),
+        );
     }));
     let proxy = proxy(&upstream, &redis);
-    let length = proxy.send(&Req::pay("k1")).expect(200, "", "executed").body.len();
+    let length = proxy
+        .send(&Req::pay("k1"))
+        .expect(200, "", "executed")
+        .body
+        .len();
     let stored = redis.command(&["STRLEN", &redis.record_keys()[0]]);
     let stored: usize = stored.trim_start_matches(':').trim().parse().unwrap();
-    assert!(stored * 3 < length, "{stored} bytes for a response of {length}");
+    assert!(
+        stored * 3 < length,
+        "{stored} bytes for a response of {length}"
+    );
 }

@@ -1,5 +1,5 @@
-//! When Redis is down, slow or loses a reply, no request executes twice, and none executes without a claim unless the
-//! route allows a bypass.
+//! When Redis is down, slow or loses a reply, no request executes twice, and none executes without
+//! a claim unless the route allows a bypass.
 
 use std::{
     io::Write,
@@ -31,7 +31,9 @@ fn outage_returns_503_without_executing() {
     response.expect(503, "store-unavailable", "not-executed");
     assert!(response.has_header("retry-after"));
     // Replays need the store too.
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     // Unprotected requests are still forwarded.
     proxy.send(&Req::get("/x")).expect(201, "", "");
     proxy.wait_not_ready();
@@ -40,7 +42,10 @@ fn outage_returns_503_without_executing() {
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -48,12 +53,19 @@ fn revoked_permission_stops_executions_until_restored() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::with_latch();
     let acl = |permissions: &str| {
-        let args: Vec<&str> =
-            "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
+        let args: Vec<&str> = "ACL SETUSER proxy on >secret ~oncegate:*"
+            .split(' ')
+            .chain(permissions.split(' '))
+            .collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
-    acl("resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan");
-    let proxy = Proxy::builder(&upstream).store(&redis.url().replace("://", "://proxy:secret@")).start();
+    acl(
+        "resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl \
+         +eval +evalsha +scan",
+    );
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url().replace("://", "://proxy:secret@"))
+        .start();
     latch.release_one();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     // This key is claimed before the revocation, but its outcome cannot be stored.
@@ -63,19 +75,29 @@ fn revoked_permission_stops_executions_until_restored() {
     latch.open();
     running.response().expect(201, "", "unrecorded");
     for key in ["k3", "k4", "k5"] {
-        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        proxy
+            .send(&Req::pay(key))
+            .expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
     }
     proxy.wait_not_ready();
     let logged = proxy.wait_log("the missing permission", |event| {
         event["level"] == "ERROR" && event.to_string().contains("the store cannot be used")
     });
-    assert!(logged.to_string().contains("eval") && logged.to_string().contains("ACL SETUSER"), "{logged}");
+    assert!(
+        logged.to_string().contains("eval") && logged.to_string().contains("ACL SETUSER"),
+        "{logged}"
+    );
     acl("+eval +evalsha");
     proxy.wait_ready();
     proxy.send(&Req::pay("k3")).expect(201, "", "executed");
-    proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "replayed");
-    assert_eq!((upstream.executions("k2"), upstream.executions("k3")), (1, 1));
+    proxy
+        .send_until_settled(&Req::pay("k2"))
+        .expect(201, "", "replayed");
+    assert_eq!(
+        (upstream.executions("k2"), upstream.executions("k3")),
+        (1, 1)
+    );
 }
 
 /// Returns the command that reads a record's length. The claim pipeline does not contain it.
@@ -92,11 +114,16 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
         exchange.respond(201, &[], &incompressible_bytes(100_000, 1));
     }));
     let acl = |permissions: &str| {
-        let args: Vec<&str> =
-            "ACL SETUSER proxy on >secret ~oncegate:*".split(' ').chain(permissions.split(' ')).collect();
+        let args: Vec<&str> = "ACL SETUSER proxy on >secret ~oncegate:*"
+            .split(' ')
+            .chain(permissions.split(' '))
+            .collect();
         assert_eq!(redis.command(&args), "+OK\r\n");
     };
-    acl("resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl +eval +evalsha +scan");
+    acl(
+        "resetchannels -@all +ping +info +select +get +mget +getrange +strlen +set +del +pttl \
+         +eval +evalsha +scan",
+    );
     let other = Proxy::builder(&upstream).store(&redis.url()).start();
     let proxy = Proxy::builder(&upstream)
         .store(&format!("redis://proxy:secret@{}/0", relay.address()))
@@ -111,7 +138,9 @@ fn existing_key_is_not_bypassed_when_its_read_is_denied() {
     relay.wait_held();
     acl("-strlen");
     relay.restore();
-    retry.response().expect(503, "store-unavailable", "not-executed");
+    retry
+        .response()
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -120,8 +149,10 @@ fn full_redis_is_not_bypassed_when_the_key_lookup_fails() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = Upstream::payments();
-    let proxy =
-        proxy_via(&upstream, &relay).set("store", "timeout = \"500ms\"").defaults("store_down = \"bypass\"").start();
+    let proxy = proxy_via(&upstream, &relay)
+        .set("store", "timeout = \"500ms\"")
+        .defaults("store_down = \"bypass\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
     // Redis rejects the claim, and the reply to the following read is lost.
@@ -144,13 +175,19 @@ fn bypassed_request_is_marked_unprotected() {
         exchange.execute();
         exchange.respond(201, &[("Idempotent-Replayed", "true")], b"");
     }));
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .defaults("store_down = \"bypass\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.kill();
     proxy.wait_not_ready();
     let response = proxy.send(&Req::pay("k2"));
     response.expect(201, "", "unprotected");
-    assert!(!response.has_header("idempotent-replayed"), "the upstream's replay header must be removed");
+    assert!(
+        !response.has_header("idempotent-replayed"),
+        "the upstream's replay header must be removed"
+    );
     assert_eq!(upstream.executions("k2"), 1);
     redis.restart();
     proxy.wait_ready();
@@ -160,7 +197,9 @@ fn bypassed_request_is_marked_unprotected() {
 #[test]
 fn bypassed_request_withholds_its_key() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let config = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"");
+    let config = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .defaults("store_down = \"bypass\"");
     let proxy = config.defaults("key.forward = false").start();
     redis.kill();
     proxy.wait_not_ready();
@@ -177,16 +216,22 @@ fn key_with_pending_outcome_write_is_not_bypassed() {
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.kill();
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     latch.open();
     client.response().expect(201, "", "unrecorded");
     for _ in 0..2 {
-        proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(503, "store-unavailable", "not-executed");
     }
     proxy.send(&Req::pay("k2")).expect(201, "", "unprotected");
     redis.restart();
     // Retries find the claim until the background write completes.
-    proxy.wait_until("the response is stored", || proxy.send(&Req::pay("k1")).is_replay());
+    proxy.wait_until("the response is stored", || {
+        proxy.send(&Req::pay("k1")).is_replay()
+    });
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -195,8 +240,10 @@ fn indeterminate_claim_is_not_bypassed() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let upstream = Upstream::payments();
-    let proxy =
-        proxy_via(&upstream, &relay).set("store", "timeout = \"250ms\"").defaults("store_down = \"bypass\"").start();
+    let proxy = proxy_via(&upstream, &relay)
+        .set("store", "timeout = \"250ms\"")
+        .defaults("store_down = \"bypass\"")
+        .start();
     proxy.send(&Req::pay("warm")).expect(201, "", "executed");
     relay.stall_replies();
     let response = proxy.send(&Req::pay("k1"));
@@ -221,7 +268,8 @@ fn claim_with_lost_reply_executes_once() {
         let key = format!("k{round}");
         let first = proxy.send(&Req::pay(&key));
         relay.wait_lost_replies(round);
-        // The proxy either repeats the claim and finds its own token, or returns 503 without executing.
+        // The proxy either repeats the claim and finds its own token, or returns 503 without
+        // executing.
         match first.status {
             201 => drop(first.expect(201, "", "executed")),
             _ => drop(first.expect(503, "store-unavailable", "not-executed")),
@@ -247,9 +295,14 @@ fn completion_with_lost_reply_is_retried() {
     latch.open();
     let first = client.response();
     assert_eq!(first.status, 201);
-    assert!(["executed", "unrecorded"].contains(&first.idempotency_status()), "{first:?}");
+    assert!(
+        ["executed", "unrecorded"].contains(&first.idempotency_status()),
+        "{first:?}"
+    );
     relay.wait_lost_replies(1);
-    proxy.send_until_not(&Req::pay("k1"), "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&Req::pay("k1"), "in-progress")
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -266,9 +319,13 @@ fn unrecorded_response_is_sent_and_stored_later() {
     let first = client.response();
     first.expect(201, "", "unrecorded");
     assert_eq!(first.text(), "{\"paid\":1}");
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     relay.restore();
-    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy
+        .send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -277,7 +334,9 @@ fn failed_renewals_do_not_abort_the_execution() {
     let redis = RedisServer::start();
     let relay = FaultRelay::start(redis.address());
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = proxy_via(&upstream, &relay).defaults("lease = \"1s\"").start();
+    let proxy = proxy_via(&upstream, &relay)
+        .defaults("lease = \"1s\"")
+        .start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     relay.cut();
@@ -285,7 +344,9 @@ fn failed_renewals_do_not_abort_the_execution() {
     assert!(client.is_silent_for(Duration::from_millis(1500)));
     relay.restore();
     proxy.wait_ready();
-    proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(409, "outcome-unknown", "unknown");
     latch.open();
     client.response().expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
@@ -296,15 +357,22 @@ fn failed_renewals_do_not_abort_the_execution() {
 fn unresponsive_store_returns_503() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"250ms\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = \"250ms\"")
+        .start();
     proxy.send(&Req::pay("warm")).expect(201, "", "executed");
     redis.pause();
     let started = Instant::now();
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     let elapsed = started.elapsed();
     assert!(elapsed < Duration::from_secs(5), "{elapsed:?}");
     redis.resume();
-    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
+    proxy
+        .send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -313,10 +381,15 @@ fn proxy_starts_unready_without_its_store() {
     let mut redis = RedisServer::start();
     let upstream = Upstream::payments();
     redis.kill();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait().start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .skip_ready_wait()
+        .start();
     proxy.wait_not_ready();
     assert_eq!(proxy.admin_get("/livez").status, 200);
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     proxy.send(&Req::get("/x")).expect(201, "", "");
     redis.restart();
     proxy.wait_ready();
@@ -328,10 +401,18 @@ fn proxy_starts_unready_without_its_store() {
 fn eviction_policy_is_rejected_at_startup_unless_allowed() {
     let redis = RedisServer::start_with(&["--maxmemory-policy", "allkeys-lru"]);
     let upstream = Upstream::payments();
-    let (code, log) = Proxy::builder(&upstream).store(&redis.url()).start_expecting_exit();
+    let (code, log) = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .start_expecting_exit();
     assert_eq!(code, 69, "{log}");
-    assert!(log.contains("maxmemory-policy") && log.contains("allow_eviction"), "{log}");
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "allow_eviction = true").start();
+    assert!(
+        log.contains("maxmemory-policy") && log.contains("allow_eviction"),
+        "{log}"
+    );
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "allow_eviction = true")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
 }
 
@@ -339,10 +420,19 @@ fn eviction_policy_is_rejected_at_startup_unless_allowed() {
 fn wrong_password_is_rejected_at_startup() {
     let redis = RedisServer::start_with(&["--requirepass", "right"]);
     let upstream = Upstream::payments();
-    let url = |password: &str| redis.url().replace("redis://", &format!("redis://:{password}@"));
-    let (code, log) = Proxy::builder(&upstream).store(&url("wrong-canary")).start_expecting_exit();
+    let url = |password: &str| {
+        redis
+            .url()
+            .replace("redis://", &format!("redis://:{password}@"))
+    };
+    let (code, log) = Proxy::builder(&upstream)
+        .store(&url("wrong-canary"))
+        .start_expecting_exit();
     assert_eq!(code, 69, "{log}");
-    assert!(!log.contains("wrong-canary"), "a password is never logged: {log}");
+    assert!(
+        !log.contains("wrong-canary"),
+        "a password is never logged: {log}"
+    );
     let proxy = Proxy::builder(&upstream).store(&url("right")).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
 }
@@ -357,7 +447,9 @@ fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
     // The policy is checked on each new connection.
     redis.command(&["CLIENT", "KILL", "TYPE", "normal"]);
     proxy.wait_not_ready();
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     assert!(proxy.is_running());
     redis.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     proxy.wait_ready();
@@ -369,18 +461,27 @@ fn eviction_policy_set_at_runtime_suspends_claims_without_exiting() {
 fn every_lost_connection_is_reestablished() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).env("TOKIO_WORKER_THREADS", "3").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .env("TOKIO_WORKER_THREADS", "3")
+        .start();
     let connections = || {
         let list = redis.command(&["CLIENT", "LIST"]);
-        let from_proxy = list.lines().filter(|line| line.starts_with("id=") && !line.contains("cmd=client"));
-        from_proxy.filter_map(|line| line.split(['=', ' ']).nth(1).map(str::to_owned)).collect::<Vec<_>>()
+        let from_proxy = list
+            .lines()
+            .filter(|line| line.starts_with("id=") && !line.contains("cmd=client"));
+        from_proxy
+            .filter_map(|line| line.split(['=', ' ']).nth(1).map(str::to_owned))
+            .collect::<Vec<_>>()
     };
     // One connection per worker thread, one for large records, and one for all other threads.
     assert_eq!(connections().len(), 5);
     for index in 0..5 {
         let lost = connections().swap_remove(index);
         redis.command(&["CLIENT", "KILL", "ID", &lost]);
-        proxy.wait_until("the proxy has reconnected", || connections().len() == 5 && !connections().contains(&lost));
+        proxy.wait_until("the proxy has reconnected", || {
+            connections().len() == 5 && !connections().contains(&lost)
+        });
         // Each client is assigned to a different worker thread.
         let mut clients = [proxy.connect(), proxy.connect(), proxy.connect()];
         for (thread, client) in clients.iter_mut().enumerate() {
@@ -398,9 +499,16 @@ fn every_lost_connection_is_reestablished() {
 fn unreadable_record_blocks_execution() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    for policy in ["unknown = \"hold\"", "unknown = \"retry\"", "store_down = \"bypass\""] {
+    for policy in [
+        "unknown = \"hold\"",
+        "unknown = \"retry\"",
+        "store_down = \"bypass\"",
+    ] {
         redis.command(&["FLUSHALL"]);
-        let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults(policy).start();
+        let proxy = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults(policy)
+            .start();
         let executed = upstream.executions("k1");
         proxy.send(&Req::pay("k1")).expect(201, "", "executed");
         let redis_key = only_record_key(&redis);
@@ -415,11 +523,16 @@ fn unreadable_record_blocks_execution() {
         }
         // A value without a TTL is also invalid.
         redis.command(&["SET", &redis_key, "x"]);
-        proxy.send(&Req::pay("k1")).expect(409, "outcome-unknown", "unknown");
+        proxy
+            .send(&Req::pay("k1"))
+            .expect(409, "outcome-unknown", "unknown");
         redis.command(&["DEL", &redis_key]);
         redis.command(&["RPUSH", &redis_key, "x"]);
         let response = proxy.send(&Req::pay("k1"));
-        assert!([409, 503].contains(&response.status), "a list where a record should be: {response:?}");
+        assert!(
+            [409, 503].contains(&response.status),
+            "a list where a record should be: {response:?}"
+        );
         assert_eq!(upstream.executions("k1"), executed + 1);
     }
 }
@@ -436,7 +549,10 @@ fn namespaces_are_isolated() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = |namespace: &str| {
-        Proxy::builder(&upstream).store(&redis.url()).set("store", &format!("namespace = {namespace:?}")).start()
+        Proxy::builder(&upstream)
+            .store(&redis.url())
+            .set("store", &format!("namespace = {namespace:?}"))
+            .start()
     };
     let (one, two) = (proxy("one"), proxy("two"));
     one.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -450,7 +566,10 @@ fn keys_credentials_and_request_bodies_are_not_stored() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
-    let request = Req::post("/pay").auth("canary-credential").key("canary-key").body("canary-body");
+    let request = Req::post("/pay")
+        .auth("canary-credential")
+        .key("canary-key")
+        .body("canary-body");
     proxy.send(&request).expect(201, "", "executed");
     let redis_key = only_record_key(&redis);
     assert!(!redis_key.contains("canary"), "{redis_key}");
@@ -477,19 +596,36 @@ fn flushed_scripts_are_resent() {
 fn full_or_read_only_redis_is_not_bypassed() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .defaults("store_down = \"bypass\"")
+        .start();
     for (key, fault, repair) in [
-        ("full", ["CONFIG", "SET", "maxmemory", "1"].as_slice(), ["CONFIG", "SET", "maxmemory", "0"].as_slice()),
-        ("replica", &["REPLICAOF", "127.0.0.1", "1"], &["REPLICAOF", "NO", "ONE"]),
+        (
+            "full",
+            ["CONFIG", "SET", "maxmemory", "1"].as_slice(),
+            ["CONFIG", "SET", "maxmemory", "0"].as_slice(),
+        ),
+        (
+            "replica",
+            &["REPLICAOF", "127.0.0.1", "1"],
+            &["REPLICAOF", "NO", "ONE"],
+        ),
     ] {
         proxy.wait_ready();
         redis.command(fault);
-        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        proxy
+            .send(&Req::pay(key))
+            .expect(503, "store-unavailable", "not-executed");
         proxy.wait_not_ready();
-        proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+        proxy
+            .send(&Req::pay(key))
+            .expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(key), 0);
         redis.command(repair);
-        proxy.send_until_settled(&Req::pay(key)).expect(201, "", "executed");
+        proxy
+            .send_until_settled(&Req::pay(key))
+            .expect(201, "", "executed");
         assert_eq!(upstream.executions(key), 1);
     }
 }
@@ -498,7 +634,9 @@ fn full_or_read_only_redis_is_not_bypassed() {
 fn redis_with_paused_writes_is_not_bypassed() {
     let redis = RedisServer::start();
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"1s\"");
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = \"1s\"");
     let proxy = proxy.defaults("store_down = \"bypass\"").start();
     proxy.send_until_settled(&Req::pay("known"));
     redis.command(&["CLIENT", "PAUSE", "600000", "WRITE"]);
@@ -513,10 +651,16 @@ fn redis_with_paused_writes_is_not_bypassed() {
 
 #[test]
 fn redis_that_refuses_connections_is_not_bypassed() {
-    for (setting, logged) in [("requirepass other", "NOAUTH"), ("maxclients 1", "max number of clients")] {
+    for (setting, logged) in [
+        ("requirepass other", "NOAUTH"),
+        ("maxclients 1", "max number of clients"),
+    ] {
         let redis = RedisServer::start();
         let upstream = Upstream::payments();
-        let proxy = Proxy::builder(&upstream).store(&redis.url()).defaults("store_down = \"bypass\"").start();
+        let proxy = Proxy::builder(&upstream)
+            .store(&redis.url())
+            .defaults("store_down = \"bypass\"")
+            .start();
         proxy.send(&Req::pay("known")).expect(201, "", "executed");
         // This connection stays open, as the only client.
         let mut admin = TcpStream::connect(("127.0.0.1", redis.port())).unwrap();
@@ -524,7 +668,9 @@ fn redis_that_refuses_connections_is_not_bypassed() {
         admin.write_all(commands.as_bytes()).unwrap();
         proxy.wait_log_text(logged);
         for key in ["known", "new"] {
-            proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
+            proxy
+                .send(&Req::pay(key))
+                .expect(503, "store-unavailable", "not-executed");
         }
         assert_eq!(upstream.executions_total(), 1, "{setting}");
     }
@@ -536,7 +682,9 @@ fn connects_over_unix_socket() {
     let socket = dir.path().join("redis.sock");
     let _redis = RedisServer::start_with(&["--unixsocket", socket.to_str().unwrap()]);
     let upstream = Upstream::payments();
-    let proxy = Proxy::builder(&upstream).store(&format!("redis+unix:{}", socket.display())).start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&format!("redis+unix:{}", socket.display()))
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
 }
@@ -548,15 +696,21 @@ fn read_only_redis_is_unready_but_still_replays() {
     let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
-    proxy.wait_log("the rejected write", |event| event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS"));
+    proxy.wait_log("the rejected write", |event| {
+        event["level"] == "ERROR" && event.to_string().contains("NOREPLICAS")
+    });
     // A slow start also logs a recovery.
     let recoveries = proxy.log_count("store is healthy again");
     // Continue for longer than a config check stays valid.
     for _ in 0..70 {
         proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-        proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+        proxy
+            .send(&Req::pay("k2"))
+            .expect(503, "store-unavailable", "not-executed");
         assert_eq!(proxy.admin_get("/readyz").status, 503);
         thread::sleep(Duration::from_millis(100));
     }
@@ -576,7 +730,8 @@ fn maxclients_error_is_logged() {
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     // This connection survives `CLIENT KILL` and uses the only slot.
     let mut last = TcpStream::connect((Ipv4Addr::LOCALHOST, redis.port())).unwrap();
-    last.write_all(b"CONFIG SET maxclients 1\r\nCLIENT KILL TYPE normal\r\n").unwrap();
+    last.write_all(b"CONFIG SET maxclients 1\r\nCLIENT KILL TYPE normal\r\n")
+        .unwrap();
     proxy.wait_not_ready();
     proxy.wait_log("maxclients", |event| {
         event["level"] == "ERROR" && event.to_string().contains("raise maxclients in Redis")
@@ -597,7 +752,10 @@ fn pending_outcome_is_not_reported_unknown_after_an_outage() {
             .defaults("lease = \"3s\"")
             .start();
         let keys: Vec<_> = (0..10).map(|number| format!("k{number}")).collect();
-        let mut clients: Vec<_> = keys.iter().map(|key| Req::pay(key).begin(proxy.address())).collect();
+        let mut clients: Vec<_> = keys
+            .iter()
+            .map(|key| Req::pay(key).begin(proxy.address()))
+            .collect();
         upstream.wait_requests(10);
         redis.kill();
         latch.open();

@@ -2,7 +2,10 @@
 
 use crate::{
     all_stores::purge::purge,
-    support::{client::Req, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster, upstream::Upstream},
+    support::{
+        client::Req, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster,
+        upstream::Upstream,
+    },
 };
 
 #[test]
@@ -20,11 +23,18 @@ fn purge_of_a_full_cluster_is_not_data_loss() {
 fn purge_and_reconnect(url: &str, nodes: &[RedisServer]) {
     let on_all = |command: &[&str]| nodes.iter().for_each(|node| drop(node.command(command)));
     let upstream = Upstream::payments();
-    let start = || Proxy::builder(&upstream).store(url).set("store", "wait_replicas = 0").start();
+    let start = || {
+        Proxy::builder(&upstream)
+            .store(url)
+            .set("store", "wait_replicas = 0")
+            .start()
+    };
     let (writer, operator) = (start(), start());
     let pay_all = || {
         for index in 0..150 {
-            writer.send_until_settled(&Req::pay(&format!("k{index}"))).expect(201, "", "executed");
+            writer
+                .send_until_settled(&Req::pay(&format!("k{index}")))
+                .expect(201, "", "executed");
         }
     };
     pay_all();
@@ -37,11 +47,16 @@ fn purge_and_reconnect(url: &str, nodes: &[RedisServer]) {
     on_all(&["CLIENT", "KILL", "TYPE", "normal"]);
     on_all(&["CONFIG", "SET", "maxmemory", "0"]);
     pay_all();
-    assert_eq!((upstream.executions_total(), writer.log_count("data loss")), (300, 0));
+    assert_eq!(
+        (upstream.executions_total(), writer.log_count("data loss")),
+        (300, 0)
+    );
 
     // These records are newer than the purge, so their absence is data loss.
     for node in nodes {
-        node.record_keys().iter().for_each(|key| drop(node.command(&["DEL", key])));
+        node.record_keys()
+            .iter()
+            .for_each(|key| drop(node.command(&["DEL", key])));
     }
     on_all(&["CLIENT", "KILL", "TYPE", "normal"]);
     writer.wait_log_text("data loss");

@@ -1,7 +1,8 @@
 //! `store.quarantine` and the count of data losses.
 
 use crate::support::{
-    client::Req, metrics::Scrape, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster, upstream::Upstream,
+    client::Req, metrics::Scrape, proxy::Proxy, redis::RedisServer, redis_topology::RedisCluster,
+    upstream::Upstream,
 };
 
 fn losses(proxy: &Proxy) -> f64 {
@@ -11,13 +12,18 @@ fn losses(proxy: &Proxy) -> f64 {
 #[test]
 fn each_loss_is_counted_once_and_claims_resume_after_the_configured_time() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "quarantine = \"3s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "quarantine = \"3s\"")
+        .start();
     assert_eq!(losses(&proxy), 0.0);
     for count in [1.0, 2.0] {
         redis.command(&["FLUSHALL"]);
         let request = Req::pay(&format!("k{count}"));
         proxy.wait_until("the loss is counted", || losses(&proxy) == count);
-        proxy.send_until_settled(&request).expect(201, "", "executed");
+        proxy
+            .send_until_settled(&request)
+            .expect(201, "", "executed");
         assert_eq!(losses(&proxy), count);
     }
 }

@@ -1,5 +1,5 @@
-//! `/readyz?exclude=store` keeps an instance in its load balancer while Redis is down or full. `/startupz` stops a
-//! rollout only if the new instance cannot use Redis at all.
+//! `/readyz?exclude=store` keeps an instance in its load balancer while Redis is down or full.
+//! `/startupz` stops a rollout only if the new instance cannot use Redis at all.
 
 use crate::support::{
     client::Req,
@@ -14,16 +14,35 @@ fn expect_only_the_store_is_unready(proxy: &Proxy) {
         assert_eq!(proxy.admin_get(path).status, 200, "{path}");
     }
     let admin = proxy.admin_address();
-    assert_eq!(run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code, 1);
-    assert_eq!(run_cli(&["healthcheck", "--admin", &admin, "--ready", "--exclude", "store"]).code, 0);
+    assert_eq!(
+        run_cli(&["healthcheck", "--admin", &admin, "--ready"]).code,
+        1
+    );
+    assert_eq!(
+        run_cli(&[
+            "healthcheck",
+            "--admin",
+            &admin,
+            "--ready",
+            "--exclude",
+            "store"
+        ])
+        .code,
+        0
+    );
     assert!(proxy.send(&Req::get("/status")).status < 300);
-    assert_eq!(proxy.send(&Req::pay("k1")).problem_type(), "store-unavailable");
+    assert_eq!(
+        proxy.send(&Req::pay("k1")).problem_type(),
+        "store-unavailable"
+    );
 }
 
 #[test]
 fn running_and_starting_instances_stay_ready_until_they_drain() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let config = Proxy::builder(&upstream).store(&redis.url()).set("server", "shutdown_delay = \"60s\"");
+    let config = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("server", "shutdown_delay = \"60s\"");
     let proxy = config.start();
     let config = config.skip_ready_wait();
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
@@ -34,21 +53,36 @@ fn running_and_starting_instances_stay_ready_until_they_drain() {
     expect_only_the_store_is_unready(&config.start());
     assert_eq!(upstream.executions("k1"), 0);
 
-    for query in ["exclude=stor", "exclude=draining", "exlude=store", "exclude=store&exclude"] {
-        assert_eq!(proxy.admin_get(&format!("/readyz?{query}")).status, 400, "{query}");
+    for query in [
+        "exclude=stor",
+        "exclude=draining",
+        "exlude=store",
+        "exclude=store&exclude",
+    ] {
+        assert_eq!(
+            proxy.admin_get(&format!("/readyz?{query}")).status,
+            400,
+            "{query}"
+        );
     }
     proxy.sigterm();
-    proxy.wait_until("the instance drains", || proxy.admin_get("/readyz?exclude=store").status == 503);
+    proxy.wait_until("the instance drains", || {
+        proxy.admin_get("/readyz?exclude=store").status == 503
+    });
 }
 
 fn wait_for_startup(proxy: &Proxy) {
-    proxy.wait_until("the startup check passes", || proxy.admin_get("/startupz").status == 200);
+    proxy.wait_until("the startup check passes", || {
+        proxy.admin_get("/startupz").status == 200
+    });
 }
 
 #[test]
 fn startup_check_fails_without_a_login_in_every_mode() {
     let (mut redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let config = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait();
+    let config = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .skip_ready_wait();
     let shadow = config.clone().defaults("mode = 'shadow'");
     redis.command(&["CONFIG", "SET", "requirepass", "a@b"]);
     assert_eq!(shadow.start().admin_get("/startupz").status, 503);
@@ -62,7 +96,9 @@ fn startup_check_fails_without_a_login_in_every_mode() {
 #[test]
 fn startup_check_passes_while_redis_is_full_or_quarantined() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
-    let config = Proxy::builder(&upstream).store(&redis.url()).skip_ready_wait();
+    let config = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .skip_ready_wait();
     let start = |reason: &str| {
         let proxy = config.start();
         wait_for_startup(&proxy);
@@ -78,6 +114,8 @@ fn startup_check_passes_while_redis_is_full_or_quarantined() {
     start("store: ");
     redis.command(&["CONFIG", "SET", "maxmemory", "0"]);
     redis.command(&["FLUSHALL"]);
-    old.wait_until("the loss is detected", || old.admin_get("/readyz").text().contains("data loss"));
+    old.wait_until("the loss is detected", || {
+        old.admin_get("/readyz").text().contains("data loss")
+    });
     start("data loss");
 }

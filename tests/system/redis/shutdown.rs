@@ -9,8 +9,8 @@ use crate::support::{
     upstream::{Script, Upstream},
 };
 
-/// Sending the request this late would produce an unknown outcome, so it must not be sent even on an idle pooled
-/// connection.
+/// Sending the request this late would produce an unknown outcome, so it must not be sent even on
+/// an idle pooled connection.
 #[test]
 fn request_claimed_after_grace_is_not_sent() {
     let redis = RedisServer::start();
@@ -28,10 +28,16 @@ fn request_claimed_after_grace_is_not_sent() {
     events.read_until(b"hello\r\n");
     upstream.set_script(Script::pay());
     proxy.wait_for_reuse();
-    proxy.send_until_reused(&upstream, Req::pay).1.expect(201, "", "executed");
+    proxy
+        .send_until_reused(&upstream, Req::pay)
+        .1
+        .expect(201, "", "executed");
     redis.pause();
     let mut client = Req::pay("late").begin(proxy.address());
-    assert!(client.is_silent_for(Duration::from_millis(500)), "the claim should be waiting for Redis");
+    assert!(
+        client.is_silent_for(Duration::from_millis(500)),
+        "the claim should be waiting for Redis"
+    );
     proxy.sigterm();
     // The proxy aborts the event stream when the grace period ends.
     events.expect_closed();

@@ -21,7 +21,10 @@ fn last_byte_is_sent_after_the_response_is_stored() {
         script_latch.wait();
         exchange.send(b"!");
     }));
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("store", "timeout = \"5s\"").start();
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "timeout = \"5s\"")
+        .start();
     let mut client = Req::pay("k").begin(proxy.address());
     client.read_until(b"first");
     redis.pause();
@@ -29,7 +32,13 @@ fn last_byte_is_sent_after_the_response_is_stored() {
     assert!(client.is_silent_for(Duration::from_millis(500)));
     redis.resume();
     assert_eq!(client.read_exactly(1), b"!");
-    assert_eq!(proxy.send(&Req::pay("k")).expect(201, "", "replayed").text(), "first!");
+    assert_eq!(
+        proxy
+            .send(&Req::pay("k"))
+            .expect(201, "", "replayed")
+            .text(),
+        "first!"
+    );
     assert_eq!(upstream.executions("k"), 1);
 }
 
@@ -37,14 +46,30 @@ fn last_byte_is_sent_after_the_response_is_stored() {
 fn http_1_0_client_is_told_that_a_body_of_unknown_length_was_not_stored() {
     let redis = RedisServer::start();
     let (upstream, latch) = Upstream::events(b"first", b"");
-    let proxy = Proxy::builder(&upstream).store(&redis.url()).set("server", "listen = 'unix:proxy.sock'").start();
-    let mut client = proxy.send_raw(String::from_utf8(Req::pay("k").bytes()).unwrap().replace("HTTP/1.1", "HTTP/1.0"));
+    let proxy = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("server", "listen = 'unix:proxy.sock'")
+        .start();
+    let mut client = proxy.send_raw(
+        String::from_utf8(Req::pay("k").bytes())
+            .unwrap()
+            .replace("HTTP/1.1", "HTTP/1.0"),
+    );
     latch.wait_for_waiters(1);
     assert!(client.is_silent_for(Duration::from_millis(400)));
     redis.pause();
     latch.open();
-    assert_eq!(client.response().expect(200, "", "unrecorded").text(), "first");
+    assert_eq!(
+        client.response().expect(200, "", "unrecorded").text(),
+        "first"
+    );
     redis.resume();
-    assert_eq!(proxy.send_until_settled(&Req::pay("k")).expect(200, "", "replayed").text(), "first");
+    assert_eq!(
+        proxy
+            .send_until_settled(&Req::pay("k"))
+            .expect(200, "", "replayed")
+            .text(),
+        "first"
+    );
     assert_eq!(upstream.executions("k"), 1);
 }

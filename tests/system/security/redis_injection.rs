@@ -5,7 +5,9 @@ use std::{
     net::TcpStream,
 };
 
-use crate::support::{client::Req, http1::DEADLINE, proxy::Proxy, redis::RedisServer, upstream::Upstream};
+use crate::support::{
+    client::Req, http1::DEADLINE, proxy::Proxy, redis::RedisServer, upstream::Upstream,
+};
 
 #[test]
 fn requests_cannot_inject_redis_commands() {
@@ -21,14 +23,22 @@ fn requests_cannot_inject_redis_commands() {
     assert_eq!(line, "+OK\r\n");
     let hostile = |key: &str| {
         Req::post("/pay?x=%0D%0AFLUSHALL%0D%0A")
-            .header("Authorization", "Bearer *1 $8 FLUSHALL '\"] return redis.call('FLUSHALL') --[[")
+            .header(
+                "Authorization",
+                "Bearer *1 $8 FLUSHALL '\"] return redis.call('FLUSHALL') --[[",
+            )
             .key(key)
             .body("\r\n*1\r\n$8\r\nFLUSHALL\r\n")
     };
-    for key in ["FLUSHALL;*1$8FLUSHALL'return(1)--", "a\\\\r\\\\nFLUSHALL\\\\r\\\\n$5 }{"] {
+    for key in [
+        "FLUSHALL;*1$8FLUSHALL'return(1)--",
+        "a\\\\r\\\\nFLUSHALL\\\\r\\\\n$5 }{",
+    ] {
         proxy.send(&hostile(key)).expect(201, "", "executed");
     }
-    proxy.send(&hostile("a\\r\\nFLUSHALL")).expect(400, "key-invalid", "not-executed");
+    proxy
+        .send(&hostile("a\\r\\nFLUSHALL"))
+        .expect(400, "key-invalid", "not-executed");
     redis.command(&["ECHO", "the end"]);
     let mut commands = Vec::new();
     loop {
@@ -39,15 +49,25 @@ fn requests_cannot_inject_redis_commands() {
         }
         commands.push(line.to_ascii_lowercase());
     }
-    // Count only commands on records, excluding those issued by Lua scripts. The periodic checks use other keys.
+    // Count only commands on records, excluding those issued by Lua scripts. The periodic checks
+    // use other keys.
     let keys = redis.record_keys();
-    let is_direct = |line: &&String| !line.contains("[0 lua]") && keys.iter().any(|key| line.contains(key));
+    let is_direct =
+        |line: &&String| !line.contains("[0 lua]") && keys.iter().any(|key| line.contains(key));
     let count = |command: &str| {
-        commands.iter().filter(is_direct).filter(|line| line.contains(&format!("] \"{command}\" "))).count()
+        commands
+            .iter()
+            .filter(is_direct)
+            .filter(|line| line.contains(&format!("] \"{command}\" ")))
+            .count()
     };
-    // Two protected requests: a claim and a completion each. The first completion also sends its script.
+    // Two protected requests: a claim and a completion each. The first completion also sends its
+    // script.
     assert_eq!(count("set"), 2, "{commands:#?}");
     assert_eq!((count("evalsha"), count("eval")), (2, 1), "{commands:#?}");
-    assert!(commands.iter().all(|line| !line.contains("flushall")), "{commands:#?}");
+    assert!(
+        commands.iter().all(|line| !line.contains("flushall")),
+        "{commands:#?}"
+    );
     assert_eq!(redis.command(&["EXISTS", "bystander"]), ":1\r\n");
 }

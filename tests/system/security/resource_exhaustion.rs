@@ -6,7 +6,10 @@ use crate::support::{client::Req, http1::DEADLINE, proxy::Proxy, upstream::Upstr
 fn tiny_chunks_and_huge_chunk_extensions_use_bounded_memory() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream).start();
-    let mut tiny = Req::pay("tiny").header("Transfer-Encoding", "chunked").body("").head_bytes();
+    let mut tiny = Req::pay("tiny")
+        .header("Transfer-Encoding", "chunked")
+        .body("")
+        .head_bytes();
     for _ in 0..100_000 {
         tiny.extend_from_slice(b"1\r\nx\r\n");
     }
@@ -17,7 +20,10 @@ fn tiny_chunks_and_huge_chunk_extensions_use_bounded_memory() {
     client.response().expect(201, "", "executed");
     assert_eq!(upstream.last_request().body.bytes.len(), 100_000);
 
-    let mut endless = Req::pay("endless").header("Transfer-Encoding", "chunked").body("").head_bytes();
+    let mut endless = Req::pay("endless")
+        .header("Transfer-Encoding", "chunked")
+        .body("")
+        .head_bytes();
     endless.extend_from_slice(b"1;");
     endless.resize(endless.len() + (4 << 20), b'x');
     let mut client = proxy.send_raw(endless);
@@ -25,5 +31,9 @@ fn tiny_chunks_and_huge_chunk_extensions_use_bounded_memory() {
         assert_eq!(response.status, 400, "{response:?}");
     }
     assert_eq!(upstream.executions("endless"), 0);
-    assert!(proxy.peak_memory() < 200 << 20, "{} MiB", proxy.peak_memory() >> 20);
+    assert!(
+        proxy.peak_memory() < 200 << 20,
+        "{} MiB",
+        proxy.peak_memory() >> 20
+    );
 }

@@ -37,10 +37,18 @@ fn record_copied_to_another_id_is_not_replayed() {
     for keys in ["\"\"".to_owned(), format!("{KEY:?}")] {
         let (redis, upstream) = (RedisServer::start(), secret_upstream());
         let proxy = with_keys(Proxy::builder(&upstream).store(&redis.url()), &keys).start();
-        proxy.send(&Req::pay("k1").auth("victim")).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay("k1").auth("victim"))
+            .expect(201, "", "executed");
         let victim_key = only_record_key(&redis);
-        proxy.send(&Req::pay("k1").auth("attacker")).expect(201, "", "executed");
-        let attacker_key = redis.record_keys().into_iter().find(|record_key| *record_key != victim_key).unwrap();
+        proxy
+            .send(&Req::pay("k1").auth("attacker"))
+            .expect(201, "", "executed");
+        let attacker_key = redis
+            .record_keys()
+            .into_iter()
+            .find(|record_key| *record_key != victim_key)
+            .unwrap();
         let reply = redis.command(&["COPY", &victim_key, &attacker_key, "REPLACE"]);
         assert_eq!(reply, ":1\r\n");
         assert_unreadable(&proxy, &Req::pay("k1").auth("attacker"));
@@ -52,13 +60,25 @@ fn record_copied_to_another_id_is_not_replayed() {
 #[test]
 fn modified_encrypted_record_is_rejected() {
     let (redis, upstream) = (RedisServer::start(), secret_upstream());
-    let proxy = with_keys(Proxy::builder(&upstream).store(&redis.url()), &format!("{KEY:?}")).start();
-    // Offsets within the token, lease, retention, fingerprint, caller, time, route, key ID, nonce and response.
-    for (number, offset) in [3, 25, 31, 60, 90, 119, 124, 135, 150, 180].into_iter().enumerate() {
+    let proxy = with_keys(
+        Proxy::builder(&upstream).store(&redis.url()),
+        &format!("{KEY:?}"),
+    )
+    .start();
+    // Offsets within the token, lease, retention, fingerprint, caller, time, route, key ID, nonce
+    // and response.
+    for (number, offset) in [3, 25, 31, 60, 90, 119, 124, 135, 150, 180]
+        .into_iter()
+        .enumerate()
+    {
         let request = Req::pay(&format!("k{number}"));
         let before = redis.record_keys();
         proxy.send(&request).expect(201, "", "executed");
-        let record_key = redis.record_keys().into_iter().find(|record_key| !before.contains(record_key)).unwrap();
+        let record_key = redis
+            .record_keys()
+            .into_iter()
+            .find(|record_key| !before.contains(record_key))
+            .unwrap();
         proxy.send(&request).expect(201, "", "replayed");
         corrupt_byte(&redis, &record_key, offset);
         assert_unreadable(&proxy, &request);
@@ -68,7 +88,12 @@ fn modified_encrypted_record_is_rejected() {
 
 #[test]
 fn line_break_injected_into_stored_header_is_rejected() {
-    for injected in ["AA\r\nX-Evil: 1\r\nAAAAAAAA", "AAAAAA\r\n\r\nHTTP/1.1 200", "AAAAAAAAAAAAAAAAAAAAAAA\0", "A\n"] {
+    for injected in [
+        "AA\r\nX-Evil: 1\r\nAAAAAAAA",
+        "AAAAAA\r\n\r\nHTTP/1.1 200",
+        "AAAAAAAAAAAAAAAAAAAAAAA\0",
+        "A\n",
+    ] {
         let (redis, upstream) = (RedisServer::start(), secret_upstream());
         let proxy = Proxy::builder(&upstream).store(&redis.url()).start();
         proxy.send(&Req::pay("k1")).expect(201, "", "executed");

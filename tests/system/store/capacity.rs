@@ -1,5 +1,5 @@
-//! A nearly full store rejects new keys, but still replays stored responses and records the outcomes of in-flight
-//! requests.
+//! A nearly full store rejects new keys, but still replays stored responses and records the
+//! outcomes of in-flight requests.
 
 use std::time::Duration;
 
@@ -12,12 +12,17 @@ use crate::support::{
     upstream::{Script, Upstream, incompressible_bytes},
 };
 
-/// Starts an upstream that responds with `bytes` bytes. The response for the key `slow` waits for `latch`.
+/// Starts an upstream that responds with `bytes` bytes. The response for the key `slow` waits for
+/// `latch`.
 fn upstream(bytes: usize, latch: &Latch) -> Upstream {
     let held = latch.clone();
     Upstream::start(Script::on_request(move |exchange| {
         exchange.execute();
-        if exchange.request.header("idempotency-key").is_some_and(|key| key.contains("slow")) {
+        if exchange
+            .request
+            .header("idempotency-key")
+            .is_some_and(|key| key.contains("slow"))
+        {
             held.wait();
         }
         exchange.respond(201, &[], &incompressible_bytes(bytes, 1));
@@ -44,14 +49,27 @@ fn fill(proxy: &Proxy, upstream: &Upstream, prefix: &str) -> usize {
 fn full_embedded_store_rejects_new_keys_until_records_expire() {
     let latch = Latch::new();
     let upstream = upstream(100_000, &latch);
-    let builder = Backend::Embedded.proxy(&upstream).set("store", "max_size = \"2MiB\"");
-    let builder = builder.set("upstream", "response_timeout = \"1s\"").set("upstream", "max_execution = \"20s\"");
-    let proxy = builder.defaults("retention = \"21s\"").route(PAY_ROUTE).route(LONG_RETENTION_ROUTE).start();
-    proxy.send(&long_retention_request()).expect(201, "", "executed");
+    let builder = Backend::Embedded
+        .proxy(&upstream)
+        .set("store", "max_size = \"2MiB\"");
+    let builder = builder
+        .set("upstream", "response_timeout = \"1s\"")
+        .set("upstream", "max_execution = \"20s\"");
+    let proxy = builder
+        .defaults("retention = \"21s\"")
+        .route(PAY_ROUTE)
+        .route(LONG_RETENTION_ROUTE)
+        .start();
+    proxy
+        .send(&long_retention_request())
+        .expect(201, "", "executed");
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     let count = fill(&proxy, &upstream, "k");
-    assert!((8..=24).contains(&count), "{count} responses of 100 kB in 2 MiB");
+    assert!(
+        (8..=24).contains(&count),
+        "{count} responses of 100 kB in 2 MiB"
+    );
     proxy.wait_not_ready();
     let ready = proxy.admin_get("/readyz").text();
     assert!(ready.contains("store: full"), "{ready}");
@@ -59,20 +77,29 @@ fn full_embedded_store_rejects_new_keys_until_records_expire() {
         event["level"] == "ERROR" && event.to_string().contains("store.max_size")
     });
     proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k0").body("other")).expect(422, "key-reused", "mismatch");
+    proxy
+        .send(&Req::pay("k0").body("other"))
+        .expect(422, "key-reused", "mismatch");
     latch.open();
     // The client may already have got 504, but the response is stored either way.
     let first = slow.response();
     assert!([201, 504].contains(&first.status), "{first:?}");
-    proxy.send_until_not(&Req::pay("slow"), "in-progress").expect(201, "", "replayed");
+    proxy
+        .send_until_not(&Req::pay("slow"), "in-progress")
+        .expect(201, "", "replayed");
     // Space is reused once records expire.
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while proxy.admin_get("/readyz").status != 200 {
-        assert!(std::time::Instant::now() < deadline, "timed out: the store is still full");
+        assert!(
+            std::time::Instant::now() < deadline,
+            "timed out: the store is still full"
+        );
         std::thread::sleep(Duration::from_millis(50));
     }
     proxy.send(&Req::pay("after")).expect(201, "", "executed");
-    proxy.send(&long_retention_request()).expect(201, "", "replayed");
+    proxy
+        .send(&long_retention_request())
+        .expect(201, "", "replayed");
 }
 
 /// Beside other routes, only a configured route can fill the whole store.
@@ -86,14 +113,23 @@ fn long_retention_request() -> Req {
 #[test]
 fn embedded_store_is_still_full_after_restart() {
     let upstream = upstream(100_000, &Latch::new());
-    let mut proxy = Backend::Embedded.proxy(&upstream).set("store", "max_size = \"1MiB\"").start();
+    let mut proxy = Backend::Embedded
+        .proxy(&upstream)
+        .set("store", "max_size = \"1MiB\"")
+        .start();
     let count = fill(&proxy, &upstream, "k");
     proxy.kill_9();
     let restarted = proxy.config.clone().skip_ready_wait().start();
-    restarted.send(&Req::pay("new")).expect(503, "store-unavailable", "not-executed");
+    restarted
+        .send(&Req::pay("new"))
+        .expect(503, "store-unavailable", "not-executed");
     restarted.send(&Req::pay("k0")).expect(201, "", "replayed");
     drop(restarted);
-    let larger = proxy.config.clone().set("store", "max_size = \"4MiB\"").start();
+    let larger = proxy
+        .config
+        .clone()
+        .set("store", "max_size = \"4MiB\"")
+        .start();
     larger.send(&Req::pay("new")).expect(201, "", "executed");
     assert!(count > 3, "{count}");
 }
@@ -101,10 +137,17 @@ fn embedded_store_is_still_full_after_restart() {
 #[test]
 fn full_store_is_not_bypassed() {
     let upstream = upstream(100_000, &Latch::new());
-    let proxy = Backend::Embedded.proxy(&upstream).set("store", "max_size = \"1MiB\"");
-    let proxy = proxy.route(PAY_ROUTE).route("name = \"bypass\"\npath = \"/bypass\"\nstore_down = \"bypass\"").start();
+    let proxy = Backend::Embedded
+        .proxy(&upstream)
+        .set("store", "max_size = \"1MiB\"");
+    let proxy = proxy
+        .route(PAY_ROUTE)
+        .route("name = \"bypass\"\npath = \"/bypass\"\nstore_down = \"bypass\"")
+        .start();
     fill(&proxy, &upstream, "k");
-    proxy.send(&Req::post("/bypass").auth("a").key("b").body("x")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::post("/bypass").auth("a").key("b").body("x"))
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("b"), 0);
     proxy.send(&Req::pay("k0")).expect(201, "", "replayed");
 }
@@ -121,20 +164,33 @@ fn nearly_full_redis_rejects_new_keys_until_memory_is_freed() {
     // Add 20 MiB of unrelated data.
     redis.command(&["SETRANGE", "filler", "20971520", "x"]);
     let info = redis.command(&["INFO", "memory"]);
-    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().trim().parse().unwrap();
+    let used: u64 = info
+        .lines()
+        .find_map(|line| line.strip_prefix("used_memory:"))
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
     redis.command(&["CONFIG", "SET", "maxmemory", &(used * 10 / 9).to_string()]);
-    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: full"));
+    proxy.wait_until("/readyz has the reason", || {
+        proxy.admin_get("/readyz").text().contains("store: full")
+    });
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("maxmemory")
     });
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     latch.open();
     slow.response().expect(201, "", "executed");
     redis.command(&["DEL", "filler"]);
     proxy.wait_ready();
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
-    assert_eq!((upstream.executions("k1"), upstream.executions("k2")), (1, 1));
+    assert_eq!(
+        (upstream.executions("k1"), upstream.executions("k2")),
+        (1, 1)
+    );
 }
 
 #[test]
@@ -147,7 +203,9 @@ fn redis_out_of_memory_error_suspends_claims_immediately() {
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     redis.command(&["CONFIG", "SET", "maxmemory", "1"]);
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     proxy.wait_not_ready();
     latch.open();
     slow.response().expect(201, "", "executed");
@@ -157,22 +215,29 @@ fn redis_out_of_memory_error_suspends_claims_immediately() {
     proxy.send(&Req::pay("k2")).expect(201, "", "executed");
 }
 
-/// Deleting the store file stops all writes, as a failed sync does. Shutdown must not wait for writes that cannot
-/// succeed.
+/// Deleting the store file stops all writes, as a failed sync does. Shutdown must not wait for
+/// writes that cannot succeed.
 #[test]
 fn deleted_store_file_stops_writes_without_delaying_shutdown() {
     let latch = Latch::new();
     let upstream = upstream(10, &latch);
-    let mut proxy = Backend::Embedded.proxy(&upstream).set("server", "shutdown_grace = \"60s\"").start();
+    let mut proxy = Backend::Embedded
+        .proxy(&upstream)
+        .set("server", "shutdown_grace = \"60s\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     let mut slow = Req::pay("slow").begin(proxy.address());
     upstream.wait_executions(2);
     std::fs::remove_file(proxy.config.dir().join("records.db")).unwrap();
     proxy.wait_log_text("removed or replaced");
     proxy.wait_not_ready();
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: refused"));
+    proxy.wait_until("/readyz has the reason", || {
+        proxy.admin_get("/readyz").text().contains("store: refused")
+    });
     let metrics = proxy.admin_get("/metrics").text();
     let is_counted = |line: &&str| {
         line.starts_with("oncegate_store_errors_total{")
@@ -190,13 +255,18 @@ fn deleted_store_file_stops_writes_without_delaying_shutdown() {
 
 #[test]
 fn full_cache_accepts_new_keys_if_eviction_is_allowed() {
-    let redis = RedisServer::start_with(&["--maxmemory", "16mb", "--maxmemory-policy", "volatile-ttl"]);
+    let redis =
+        RedisServer::start_with(&["--maxmemory", "16mb", "--maxmemory-policy", "volatile-ttl"]);
     let filler = "x".repeat(100_000);
-    (0..200).for_each(|index| drop(redis.command(&["SET", &format!("cache:{index}"), &filler, "EX", "600"])));
+    (0..200).for_each(|index| {
+        drop(redis.command(&["SET", &format!("cache:{index}"), &filler, "EX", "600"]))
+    });
     assert!(!redis.command(&["INFO", "stats"]).contains("evicted_keys:0"));
     let latch = Latch::new();
     let upstream = upstream(1000, &latch);
-    let builder = Proxy::builder(&upstream).store(&redis.url()).set("store", "allow_eviction = true");
+    let builder = Proxy::builder(&upstream)
+        .store(&redis.url())
+        .set("store", "allow_eviction = true");
     let proxy = builder.route(LONG_RETENTION_ROUTE).start();
     // Losing a running claim to eviction must not suspend other keys.
     let mut slow = Req::pay("slow").begin(proxy.address());
@@ -208,5 +278,10 @@ fn full_cache_accepts_new_keys_if_eviction_is_allowed() {
     proxy.send(&Req::pay("k")).expect(201, "", "replayed");
     assert_eq!(upstream.executions_total(), 2);
     let (_, rows) = crate::support::doctor::doctor(&proxy.config.file());
-    assert!(rows.iter().any(|row| row.to_string().contains("which store.allow_eviction accepts")), "{rows:?}");
+    assert!(
+        rows.iter().any(|row| row
+            .to_string()
+            .contains("which store.allow_eviction accepts")),
+        "{rows:?}"
+    );
 }

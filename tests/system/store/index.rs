@@ -27,7 +27,12 @@ async fn indexed_redis() -> (RedisServer, Arc<Store>) {
 }
 
 fn entries(server: &RedisServer) -> usize {
-    server.command(&["ZLEXCOUNT", INDEX, "-", "(~"]).trim_start_matches(':').trim().parse().unwrap()
+    server
+        .command(&["ZLEXCOUNT", INDEX, "-", "(~"])
+        .trim_start_matches(':')
+        .trim()
+        .parse()
+        .unwrap()
 }
 
 #[tokio::test]
@@ -36,14 +41,31 @@ async fn completions_and_replays_leave_few_entries() {
     for number in 0..100 {
         execute(&store, &last(number, 1)).await;
     }
-    assert_eq!(entries(&server), 100 % 8, "a claim removes 8 earlier entries at a time");
+    assert_eq!(
+        entries(&server),
+        100 % 8,
+        "a claim removes 8 earlier entries at a time"
+    );
     // Another instance prunes what an idle or dead one left.
     assert_eq!(indexed(&*open_redis(&server).await).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
     for number in 0..100 {
-        expect_conflict(store.swap(&last(number, 1).id, Expect::Absent, &last(number, 2).acquire()).await).unwrap();
+        expect_conflict(
+            store
+                .swap(
+                    &last(number, 1).id,
+                    Expect::Absent,
+                    &last(number, 2).acquire(),
+                )
+                .await,
+        )
+        .unwrap();
     }
-    assert_eq!(entries(&server), 8, "the last batch waits for the next claim");
+    assert_eq!(
+        entries(&server),
+        8,
+        "the last batch waits for the next claim"
+    );
     assert_eq!(indexed(&store).await, Some(vec![]));
     assert_eq!(entries(&server), 0);
 }
@@ -52,7 +74,11 @@ async fn completions_and_replays_leave_few_entries() {
 async fn late_removal_keeps_a_new_claim_of_the_same_id() {
     let (server, store) = indexed_redis().await;
     let id = acquire(&store, &last(1, 1)).await;
-    expect_applied(store.swap(&id, Expect::HeldBy(token(1)), &Write::Delete).await);
+    expect_applied(
+        store
+            .swap(&id, Expect::HeldBy(token(1)), &Write::Delete)
+            .await,
+    );
     acquire(&*open_redis(&server).await, &last(1, 2)).await;
     for number in 2..40 {
         execute(&store, &last(number, 1)).await;
@@ -64,9 +90,17 @@ async fn late_removal_keeps_a_new_claim_of_the_same_id() {
 #[tokio::test]
 async fn duplicates_of_a_running_claim_do_not_hide_it_or_repeat_it() {
     let (_server, store) = indexed_redis().await;
-    let ids = [acquire(&store, &last(1, 1)).await, acquire(&store, &last(2, 1)).await];
+    let ids = [
+        acquire(&store, &last(1, 1)).await,
+        acquire(&store, &last(2, 1)).await,
+    ];
     for owner in 2..60 {
-        expect_conflict(store.swap(&ids[0], Expect::Absent, &last(1, owner).acquire()).await).unwrap();
+        expect_conflict(
+            store
+                .swap(&ids[0], Expect::Absent, &last(1, owner).acquire())
+                .await,
+        )
+        .unwrap();
         assert_eq!(indexed(&store).await, Some(ids.to_vec()));
     }
 }
@@ -77,7 +111,12 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
         &["DEL", INDEX][..],
         &["SET", INDEX, "not a sorted set"],
         &["ZADD", INDEX, "0", "00 is not a record ID"],
-        &["EVAL", r"redis.call('ZADD', KEYS[1], 0, '00\255')", "1", INDEX],
+        &[
+            "EVAL",
+            r"redis.call('ZADD', KEYS[1], 0, '00\255')",
+            "1",
+            INDEX,
+        ],
         &["ZADD", INDEX, "0", &"0".repeat(80)],
         &["ZADD", INDEX, "-1", "~"],
         &["ZADD", INDEX, "1", "0"],
@@ -91,9 +130,22 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
         let before = acquire(&store, &last(1, 1)).await;
         assert!(!server.command(fault).starts_with('-'), "{fault:?}");
         execute(&store, &last(2, 1)).await;
-        expect_conflict(store.swap(&last(2, 1).id, Expect::Absent, &last(2, 2).acquire()).await).unwrap();
+        expect_conflict(
+            store
+                .swap(&last(2, 1).id, Expect::Absent, &last(2, 2).acquire())
+                .await,
+        )
+        .unwrap();
         let during = acquire(&store, &last(3, 1)).await;
-        expect_applied(store.swap(&during, Expect::HeldBy(token(1)), &mark_unknown(&last(3, 1))).await);
+        expect_applied(
+            store
+                .swap(
+                    &during,
+                    Expect::HeldBy(token(1)),
+                    &mark_unknown(&last(3, 1)),
+                )
+                .await,
+        );
         // An instance that failed to add an entry tells the others in its next maintenance step.
         if fault.contains(&"-zadd") {
             assert_eq!(indexed(&store).await, None);
@@ -109,18 +161,33 @@ async fn index_failure_changes_no_swap_and_is_repaired() {
 
         server.command(&["ACL", "SETUSER", "default", "+@all", "allkeys"]);
         build_index(&store).await;
-        assert_eq!(indexed(&observer).await, Some(vec![before, during]), "{fault:?}");
+        assert_eq!(
+            indexed(&observer).await,
+            Some(vec![before, during]),
+            "{fault:?}"
+        );
     }
 }
 
 #[tokio::test]
 async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
     let (server, store) = indexed_redis().await;
-    let (open, done) = (acquire(&store, &last(1, 1)).await, acquire(&store, &last(2, 1)).await);
+    let (open, done) = (
+        acquire(&store, &last(1, 1)).await,
+        acquire(&store, &last(2, 1)).await,
+    );
     server.command(&["SET", INDEX, "not a sorted set"]);
     server.command(&["CONFIG", "SET", "maxmemory", "1"]);
     build_index(&store).await;
-    expect_applied(store.swap(&done, Expect::HeldBy(token(1)), &complete(&last(2, 1), "paid")).await);
+    expect_applied(
+        store
+            .swap(
+                &done,
+                Expect::HeldBy(token(1)),
+                &complete(&last(2, 1), "paid"),
+            )
+            .await,
+    );
     server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
     assert_eq!(indexed(&store).await, Some(vec![open]));
 }
@@ -128,7 +195,11 @@ async fn index_is_rebuilt_on_a_full_redis_and_listed_on_a_read_only_one() {
 #[tokio::test]
 async fn interrupted_rebuild_is_finished_by_another_instance() {
     let (server, store) = indexed_redis().await;
-    server.command(&["EVAL", "for i = 1, 40000 do redis.call('SET', 'other:' .. i, '') end", "0"]);
+    server.command(&[
+        "EVAL",
+        "for i = 1, 40000 do redis.call('SET', 'other:' .. i, '') end",
+        "0",
+    ]);
     let mut expected = Vec::new();
     for number in 0..40 {
         expected.push(acquire(&store, &last(number, 1)).await);
@@ -137,7 +208,10 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
     for _ in 0..2 {
         server.command(&["DEL", INDEX]);
         for _ in 0..2 {
-            assert_eq!(store.rebuild_index(false).await.unwrap(), IndexProgress::Rebuilding);
+            assert_eq!(
+                store.rebuild_index(false).await.unwrap(),
+                IndexProgress::Rebuilding
+            );
         }
         assert_eq!(indexed(&store).await, None);
     }
@@ -148,7 +222,9 @@ async fn interrupted_rebuild_is_finished_by_another_instance() {
 
 /// Opens a store on `cluster`, and returns it with the IDs of 30 claims.
 async fn claim_on(cluster: &RedisCluster) -> (Arc<Store>, Vec<RecordId>) {
-    let store = open(cluster_location(cluster, Credentials::default())).await.unwrap();
+    let store = open(cluster_location(cluster, Credentials::default()))
+        .await
+        .unwrap();
     build_index(&store).await;
     let mut ids = Vec::new();
     for number in 0..30 {
@@ -189,9 +265,21 @@ async fn index_survives_resharding() {
     for number in 32..50 {
         expected.push(acquire(&store, &claim(number, 1)).await);
     }
-    assert_eq!(indexed(&store).await.as_ref(), Some(&expected), "the index moves with its records");
+    assert_eq!(
+        indexed(&store).await.as_ref(),
+        Some(&expected),
+        "the index moves with its records"
+    );
     let moved = expected.remove(0);
-    expect_applied(store.swap(&moved, Expect::HeldBy(token(1)), &complete(&claim(0, 1), "paid")).await);
+    expect_applied(
+        store
+            .swap(
+                &moved,
+                Expect::HeldBy(token(1)),
+                &complete(&claim(0, 1), "paid"),
+            )
+            .await,
+    );
     store.rebuild_index(true).await.unwrap();
     expect_rebuilt(&store, &expected).await;
 }
@@ -204,7 +292,13 @@ async fn index_survives_a_failover() {
     let primaries = cluster.primaries();
     cluster.failover((0..6).find(|node| !primaries.contains(node)).unwrap());
     for mine in (30..50).map(|number| claim(number, 1)) {
-        poll_until(async || store.swap(&mine.id, Expect::Absent, &mine.acquire()).await.ok()).await;
+        poll_until(async || {
+            store
+                .swap(&mine.id, Expect::Absent, &mine.acquire())
+                .await
+                .ok()
+        })
+        .await;
         expected.push(mine.id);
     }
     expect_rebuilt(&store, &expected).await;

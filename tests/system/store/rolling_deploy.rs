@@ -1,4 +1,5 @@
-//! No deploy disturbs a client of an unchanged route: a refused one, a canary, a rollback or a key rotation.
+//! No deploy disturbs a client of an unchanged route: a refused one, a canary, a rollback or a key
+//! rotation.
 
 use crate::{
     all_stores::encryption::{KEY, OTHER, with_keys},
@@ -21,7 +22,10 @@ const CHECK: &str = "store configuration";
 const NEW_NAMESPACE: &str = "initialising a new namespace";
 
 fn order(key: &str) -> Req {
-    Req::post("/partners").auth("a").header("X-Partner", "p").key(key)
+    Req::post("/partners")
+        .auth("a")
+        .header("X-Partner", "p")
+        .key(key)
 }
 
 /// Asserts that `doctor` reports the changed route with this verdict.
@@ -31,16 +35,30 @@ fn expect_diagnosis(builder: &ProxyBuilder, verdict: &str) {
     let (code, rows) = doctor(&builder.file());
     let text = row(&rows, CHECK);
     assert_eq!(check_status(&rows, CHECK), verdict, "{text}");
-    assert!(text.contains("route `partners`: `scope` changes") && text.contains("can execute again"), "{text}");
-    assert!(verdict != "fail" || code == 1 && text.contains(ACCEPT_FLAG), "{code} {text}");
+    assert!(
+        text.contains("route `partners`: `scope` changes") && text.contains("can execute again"),
+        "{text}"
+    );
+    assert!(
+        verdict != "fail" || code == 1 && text.contains(ACCEPT_FLAG),
+        "{code} {text}"
+    );
 }
 
 fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream).store(url).set("store", "timeout = \"5s\"").route("name = \"pay\"\npath = \"/pay\"")
+    Proxy::builder(upstream)
+        .store(url)
+        .set("store", "timeout = \"5s\"")
+        .route("name = \"pay\"\npath = \"/pay\"")
 }
 
 /// Replaces one instance while the bystander keeps paying.
-fn replace(instances: &mut [Proxy; 2], index: usize, builder: &ProxyBuilder, bystander: &Bystander) {
+fn replace(
+    instances: &mut [Proxy; 2],
+    index: usize,
+    builder: &ProxyBuilder,
+    bystander: &Bystander,
+) {
     let _stopping = std::mem::replace(&mut instances[index], builder.start());
     bystander.set_targets(&instances.each_ref().map(Proxy::address));
     bystander.wait_payments(4);
@@ -52,34 +70,63 @@ fn deploy_and_roll_back(url: &str) {
     let new = old.clone().route(PARTNERS);
     let mut instances = [old.start(), old.start()];
     let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
-    instances[0].send(&order("before")).expect(201, "", "executed");
+    instances[0]
+        .send(&order("before"))
+        .expect(201, "", "executed");
 
     expect_diagnosis(&new, "fail");
     let (code, log) = new.start_expecting_exit();
-    assert!(code == 78 && log.contains("route `partners`: `scope` changes"), "{log}");
+    assert!(
+        code == 78 && log.contains("route `partners`: `scope` changes"),
+        "{log}"
+    );
 
     // A canary leaves the old instance alone, even on the changed route.
-    replace(&mut instances, 0, &new.clone().flag(ACCEPT_FLAG), &bystander);
-    instances[0].send(&order("canary")).expect(201, "", "executed");
-    instances[1].send(&order("before")).expect(201, "", "replayed");
-    instances[1].send(&order("during")).expect(201, "", "executed");
-    assert_eq!((instances[1].admin_get("/readyz").status, instances[1].log_count("record IDs")), (200, 0));
+    replace(
+        &mut instances,
+        0,
+        &new.clone().flag(ACCEPT_FLAG),
+        &bystander,
+    );
+    instances[0]
+        .send(&order("canary"))
+        .expect(201, "", "executed");
+    instances[1]
+        .send(&order("before"))
+        .expect(201, "", "replayed");
+    instances[1]
+        .send(&order("during"))
+        .expect(201, "", "executed");
+    assert_eq!(
+        (
+            instances[1].admin_get("/readyz").status,
+            instances[1].log_count("record IDs")
+        ),
+        (200, 0)
+    );
 
     // An old instance restarts during the canary, and then the deploy completes without the flag.
     replace(&mut instances, 1, &old, &bystander);
     instances[1].wait_log_text(ROLLBACK);
     replace(&mut instances, 1, &new, &bystander);
-    instances[1].send(&order("canary")).expect(201, "", "replayed");
+    instances[1]
+        .send(&order("canary"))
+        .expect(201, "", "replayed");
 
     expect_diagnosis(&old, "warn");
     for index in [0, 1] {
         replace(&mut instances, index, &old, &bystander);
     }
-    instances[0].wait_log("a warning", |event| event["level"] == "WARN" && event.to_string().contains(ROLLBACK));
+    instances[0].wait_log("a warning", |event| {
+        event["level"] == "WARN" && event.to_string().contains(ROLLBACK)
+    });
     for key in ["before", "during"] {
         instances[1].send(&order(key)).expect(201, "", "replayed");
     }
-    assert_eq!(["before", "during", "canary"].map(|key| upstream.executions(key)), [1, 1, 1]);
+    assert_eq!(
+        ["before", "during", "canary"].map(|key| upstream.executions(key)),
+        [1, 1, 1]
+    );
     bystander.finish(&upstream);
 }
 
@@ -99,25 +146,42 @@ fn rotate_encryption_key(backend: &Backend) {
     let mut instances = [step(&[KEY]).start(), step(&[KEY]).start()];
     let bystander = Bystander::start(&instances.each_ref().map(Proxy::address));
     let lost = Req::post("/lost").auth("a").key("order-1001");
-    instances[0].send(&lost).expect(502, "outcome-unknown", "unknown");
+    instances[0]
+        .send(&lost)
+        .expect(502, "outcome-unknown", "unknown");
     instances[0].send(&order("old")).expect(201, "", "executed");
     for keys in [[KEY, OTHER], [OTHER, KEY]] {
         for index in [0, 1] {
             replace(&mut instances, index, &step(&keys), &bystander);
-            instances[index].send(&order("old")).expect(201, "", "replayed");
-            instances[index].send(&lost).expect(409, "outcome-unknown", "unknown");
-            let listed = Req::get("/records?state=unknown").auth(ADMIN_TOKEN).send(instances[index].admin());
+            instances[index]
+                .send(&order("old"))
+                .expect(201, "", "replayed");
+            instances[index]
+                .send(&lost)
+                .expect(409, "outcome-unknown", "unknown");
+            let listed = Req::get("/records?state=unknown")
+                .auth(ADMIN_TOKEN)
+                .send(instances[index].admin());
             assert!(listed.text().contains("order-1001"), "{listed:?}");
         }
     }
     for index in [0, 1] {
         replace(&mut instances, index, &step(&[OTHER]), &bystander);
     }
-    // The old key was removed before these records expired. They are still found, so nothing executes again.
+    // The old key was removed before these records expired. They are still found, so nothing
+    // executes again.
     for request in [order("old"), lost] {
-        instances[0].send(&request).expect(409, "outcome-unknown", "unknown");
+        instances[0]
+            .send(&request)
+            .expect(409, "outcome-unknown", "unknown");
     }
-    assert_eq!((upstream.executions("old"), upstream.executions("order-1001")), (1, 1));
+    assert_eq!(
+        (
+            upstream.executions("old"),
+            upstream.executions("order-1001")
+        ),
+        (1, 1)
+    );
     bystander.finish(&upstream);
 }
 
@@ -148,9 +212,16 @@ fn doctor_compares(backend: &Backend) {
     let builder = backend.proxy(&upstream);
     builder.write();
     let finding = row(&doctor(&builder.file()).1, CHECK);
-    assert!(["warn", "new namespace", "oncegate migrate"].iter().all(|part| finding.contains(part)), "{finding}");
+    assert!(
+        ["warn", "new namespace", "oncegate migrate"]
+            .iter()
+            .all(|part| finding.contains(part)),
+        "{finding}"
+    );
     let proxy = builder.start();
-    proxy.wait_log("a warning", |event| event["level"] == "WARN" && event.to_string().contains(NEW_NAMESPACE));
+    proxy.wait_log("a warning", |event| {
+        event["level"] == "WARN" && event.to_string().contains(NEW_NAMESPACE)
+    });
     assert!(row(&doctor(&builder.file()).1, CHECK).contains("same record IDs"));
     expect_diagnosis(&builder.route(PARTNERS), "fail");
     proxy.send(&order("k")).expect(201, "", "executed");
@@ -159,9 +230,15 @@ fn doctor_compares(backend: &Backend) {
 #[test]
 fn only_the_first_start_in_a_namespace_logs_its_initialisation() {
     let (redis, upstream) = (RedisServer::start(), Upstream::payments());
-    for (namespace, count, status) in [("one", 1, "executed"), ("one", 0, "replayed"), ("two", 1, "executed")] {
+    for (namespace, count, status) in [
+        ("one", 1, "executed"),
+        ("one", 0, "replayed"),
+        ("two", 1, "executed"),
+    ] {
         let builder = Proxy::builder(&upstream).store(&redis.url());
-        let proxy = builder.set("store", &format!("namespace = {namespace:?}")).start();
+        let proxy = builder
+            .set("store", &format!("namespace = {namespace:?}"))
+            .start();
         assert_eq!(proxy.log_count(NEW_NAMESPACE), count);
         proxy.send(&order("k")).expect(201, "", status);
     }

@@ -20,8 +20,15 @@ fn records_are_distributed_across_nodes() {
     for key in &keys {
         proxy.send(&Req::pay(key)).expect(201, "", "replayed");
     }
-    let found: Vec<_> = cluster.nodes.iter().map(|node| node.record_keys().len()).collect();
-    assert!(found.iter().all(|count| *count > 0) && found.iter().sum::<usize>() == 30, "{found:?}");
+    let found: Vec<_> = cluster
+        .nodes
+        .iter()
+        .map(|node| node.record_keys().len())
+        .collect();
+    assert!(
+        found.iter().all(|count| *count > 0) && found.iter().sum::<usize>() == 30,
+        "{found:?}"
+    );
     // One seed node is enough to discover the cluster.
     let seed = format!("redis+cluster://127.0.0.1:{}", cluster.nodes[2].port());
     let other = proxy_on(&seed, &upstream).start();
@@ -35,15 +42,30 @@ fn records_are_distributed_across_nodes() {
 fn unknown_records_are_found_by_reference_on_every_node() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::start(execute_and_disconnect());
-    let proxy = proxy_on(&cluster.url(), &upstream).defaults("reference = [\"key\"]").start();
+    let proxy = proxy_on(&cluster.url(), &upstream)
+        .defaults("reference = [\"key\"]")
+        .start();
     for key in (10..40).map(|number| format!("order-{number}")) {
-        let problem = proxy.send(&Req::pay(&key)).expect(502, "outcome-unknown", "unknown").json();
+        let problem = proxy
+            .send(&Req::pay(&key))
+            .expect(502, "outcome-unknown", "unknown")
+            .json();
         let found = list_all(&proxy, &format!("state=unknown&search={key}"));
         // A scan can return a record twice.
-        assert!(found.iter().all(|record| record["id"] == problem["record_id"]), "{found:?}");
+        assert!(
+            found
+                .iter()
+                .all(|record| record["id"] == problem["record_id"]),
+            "{found:?}"
+        );
         assert_eq!(found[0]["references"]["key"], key);
     }
-    assert!(cluster.nodes.iter().all(|node| !node.record_keys().is_empty()));
+    assert!(
+        cluster
+            .nodes
+            .iter()
+            .all(|node| !node.record_keys().is_empty())
+    );
     assert_eq!(upstream.executions_total(), 30);
 }
 
@@ -51,12 +73,15 @@ fn unknown_records_are_found_by_reference_on_every_node() {
 fn killed_primary_fails_over_without_duplicates() {
     let mut cluster = RedisCluster::start(3, 1);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).set("store", "wait_replicas = 1").start();
+    let proxy = proxy_on(&cluster.url(), &upstream)
+        .set("store", "wait_replicas = 1")
+        .start();
     let load = under_load(&proxy, &upstream, || {
         cluster.nodes[1].kill();
         cluster.wait_healthy();
         let recovered = Instant::now();
-        // The promoted node cannot satisfy `wait_replicas` until the old primary rejoins as its replica.
+        // The promoted node cannot satisfy `wait_replicas` until the old primary rejoins as its
+        // replica.
         cluster.nodes[1].restart();
         cluster.wait_healthy();
         proxy.wait_ready();
@@ -72,7 +97,9 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     for number in 0..20 {
-        proxy.send(&Req::pay(&format!("before{number}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("before{number}")))
+            .expect(201, "", "executed");
     }
     let load = under_load(&proxy, &upstream, || {
         for node in 0..3 {
@@ -86,7 +113,9 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
     assert_eq!((load.unknown, proxy.log_count("data loss")), (0, 0));
     expect_replays(&proxy, &upstream, &load);
     for number in 0..20 {
-        proxy.send(&Req::pay(&format!("before{number}"))).expect(201, "", "replayed");
+        proxy
+            .send(&Req::pay(&format!("before{number}")))
+            .expect(201, "", "replayed");
     }
     assert_eq!(upstream.executions_total(), load.executed.len() + 20);
 }
@@ -95,16 +124,30 @@ fn slot_migration_under_load_causes_no_loss_or_duplicates() {
 fn node_outage_does_not_bypass_records_on_other_nodes() {
     let mut cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&cluster.url(), &upstream).defaults("store_down = \"bypass\"").start();
+    let proxy = proxy_on(&cluster.url(), &upstream)
+        .defaults("store_down = \"bypass\"")
+        .start();
     for number in 0..30 {
-        proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("k{number}")))
+            .expect(201, "", "executed");
     }
     let reachable = cluster.nodes[1].record_keys().len() + cluster.nodes[2].record_keys().len();
     cluster.nodes[0].kill();
     proxy.wait_not_ready();
-    let retries: Vec<_> = (0..30).map(|number| proxy.send(&Req::pay(&format!("k{number}")))).collect();
-    let count = |status: &str| retries.iter().filter(|retry| retry.idempotency_status() == status).count();
-    assert_eq!((count("replayed"), count("unprotected")), (reachable, 30 - reachable));
+    let retries: Vec<_> = (0..30)
+        .map(|number| proxy.send(&Req::pay(&format!("k{number}"))))
+        .collect();
+    let count = |status: &str| {
+        retries
+            .iter()
+            .filter(|retry| retry.idempotency_status() == status)
+            .count()
+    };
+    assert_eq!(
+        (count("replayed"), count("unprotected")),
+        (reachable, 30 - reachable)
+    );
     assert_eq!(upstream.executions_total(), 60 - reachable);
 }
 
@@ -118,13 +161,17 @@ fn unfinished_slot_migration_does_not_block_requests() {
     // As the first instance on this cluster, it creates the epochs.
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     for number in 0..12 {
-        proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "executed");
+        proxy
+            .send(&Req::pay(&format!("k{number}")))
+            .expect(201, "", "executed");
     }
     let slot = cluster.used_slots(owner).pop().unwrap();
     cluster.begin_slot_migration(slot, (owner + 1) % 3);
     assert_eq!(list_all(&proxy, "limit=500").len(), 12);
     for number in 0..12 {
-        proxy.send(&Req::pay(&format!("k{number}"))).expect(201, "", "replayed");
+        proxy
+            .send(&Req::pay(&format!("k{number}")))
+            .expect(201, "", "replayed");
     }
 }
 
@@ -135,9 +182,19 @@ fn node_outage_returns_503_only_for_its_keys() {
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     cluster.nodes[0].kill();
     proxy.wait_not_ready();
-    let statuses: Vec<_> = (0..30).map(|number| proxy.send(&Req::pay(&format!("k{number}"))).status).collect();
-    let count = |status| statuses.iter().filter(|response| **response == status).count();
-    assert!(count(503) > 0 && count(201) > 10 && count(503) + count(201) == 30, "{statuses:?}");
+    let statuses: Vec<_> = (0..30)
+        .map(|number| proxy.send(&Req::pay(&format!("k{number}"))).status)
+        .collect();
+    let count = |status| {
+        statuses
+            .iter()
+            .filter(|response| **response == status)
+            .count()
+    };
+    assert!(
+        count(503) > 0 && count(201) > 10 && count(503) + count(201) == 30,
+        "{statuses:?}"
+    );
     assert_eq!(upstream.executions_total(), count(201));
     cluster.nodes[0].restart();
     proxy.wait_ready();
@@ -147,12 +204,26 @@ fn node_outage_returns_503_only_for_its_keys() {
     assert_eq!(upstream.executions_total(), 30);
 }
 
-/// Asserts that the first `primaries` nodes each hold an equal share of the keys in `records`, within 10%.
+/// Asserts that the first `primaries` nodes each hold an equal share of the keys in `records`,
+/// within 10%.
 fn expect_equal_shares(cluster: &RedisCluster, primaries: usize, records: &HashSet<String>) {
-    let count = |node: &RedisServer| node.record_keys().iter().filter(|key| records.contains(*key)).count();
-    let (shares, equal): (Vec<_>, _) = (cluster.nodes.iter().map(count).collect(), records.len() / primaries);
+    let count = |node: &RedisServer| {
+        node.record_keys()
+            .iter()
+            .filter(|key| records.contains(*key))
+            .count()
+    };
+    let (shares, equal): (Vec<_>, _) = (
+        cluster.nodes.iter().map(count).collect(),
+        records.len() / primaries,
+    );
     assert_eq!(shares.iter().sum::<usize>(), records.len());
-    assert!(shares[..primaries].iter().all(|share| share.abs_diff(equal) * 10 <= equal), "{shares:?}");
+    assert!(
+        shares[..primaries]
+            .iter()
+            .all(|share| share.abs_diff(equal) * 10 <= equal),
+        "{shares:?}"
+    );
 }
 
 #[test]
@@ -162,12 +233,20 @@ fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
     let proxy = cluster_monitoring::proxy_on(&cluster.url(), &upstream).start();
     parallel(4, |client| {
         for number in 0..500 {
-            proxy.send_until_settled(&Req::pay(&format!("before{client}-{number}"))).expect(201, "", "executed");
+            proxy
+                .send_until_settled(&Req::pay(&format!("before{client}-{number}")))
+                .expect(201, "", "executed");
         }
     });
-    let records: HashSet<_> = cluster.nodes.iter().flat_map(RedisServer::record_keys).collect();
+    let records: HashSet<_> = cluster
+        .nodes
+        .iter()
+        .flat_map(RedisServer::record_keys)
+        .collect();
     expect_equal_shares(&cluster, 3, &records);
-    let load = under_load(&proxy, &upstream, || cluster.run_tool("rebalance", &["--cluster-use-empty-masters"]));
+    let load = under_load(&proxy, &upstream, || {
+        cluster.run_tool("rebalance", &["--cluster-use-empty-masters"])
+    });
     expect_equal_shares(&cluster, 4, &records);
     expect_replays(&proxy, &upstream, &load);
     assert_eq!((load.unknown, proxy.log_count("data loss")), (0, 0));
@@ -176,19 +255,31 @@ fn primaries_hold_equal_shares_before_and_after_a_rebalance_under_load() {
 
 #[test]
 fn data_imported_from_a_single_server_is_replayed() {
-    let (single, cluster, upstream) = (RedisServer::start(), RedisCluster::start(3, 0), Upstream::payments());
+    let (single, cluster, upstream) = (
+        RedisServer::start(),
+        RedisCluster::start(3, 0),
+        Upstream::payments(),
+    );
     let pay_all = |url: &str, status| {
         let proxy = proxy_on(url, &upstream).start();
         for number in 0..30 {
-            proxy.send_until_settled(&Req::pay(&format!("k{number}"))).expect(201, "", status);
+            proxy
+                .send_until_settled(&Req::pay(&format!("k{number}")))
+                .expect(201, "", status);
         }
         proxy
     };
     pay_all(&single.url(), "executed");
-    cluster.run_tool("import", &["--cluster-from", &format!("127.0.0.1:{}", single.port())]);
+    cluster.run_tool(
+        "import",
+        &["--cluster-from", &format!("127.0.0.1:{}", single.port())],
+    );
     let proxy = pay_all(&cluster.url(), "replayed");
     proxy.send(&Req::pay("new")).expect(201, "", "executed");
-    assert_eq!((upstream.executions_total(), proxy.log_count("data loss")), (31, 0));
+    assert_eq!(
+        (upstream.executions_total(), proxy.log_count("data loss")),
+        (31, 0)
+    );
 }
 
 #[test]
@@ -200,34 +291,57 @@ fn partitions_with_keys_on_two_nodes_work_normally() {
         let proxy = builder().start();
         let pay_all = |proxy: &Proxy, numbers: Range<usize>, status| {
             for number in numbers {
-                proxy.send_until_settled(&Req::pay(&format!("k{number}"))).expect(201, "", status);
+                proxy
+                    .send_until_settled(&Req::pay(&format!("k{number}")))
+                    .expect(201, "", status);
             }
         };
         pay_all(&proxy, 0..20, "executed");
         let slots = &cluster.partition_slots()[..32];
-        slots.iter().for_each(|slot| cluster.begin_slot_migration(*slot, 1));
-        for key in cluster.nodes[0].command(&["KEYS", moved]).lines().filter(|line| line.starts_with("oncegate:")) {
+        slots
+            .iter()
+            .for_each(|slot| cluster.begin_slot_migration(*slot, 1));
+        for key in cluster.nodes[0]
+            .command(&["KEYS", moved])
+            .lines()
+            .filter(|line| line.starts_with("oncegate:"))
+        {
             cluster.migrate_keys(0, 1, &[key]);
         }
         pay_all(&proxy, 20..40, "executed");
         let operator = builder().start();
         pay_all(&operator, 0..40, "replayed");
 
-        // The first instance expects its claims to exist after a reconnect, unless it finds their tombstones.
+        // The first instance expects its claims to exist after a reconnect, unless it finds their
+        // tombstones.
         for record in list_all(&operator, "limit=500") {
             let path = format!("/records/{}/release", record["id"].as_str().unwrap());
-            let release = Req::post(&path).auth(ADMIN_TOKEN).body("{\"reason\": \"a test\"}");
+            let release = Req::post(&path)
+                .auth(ADMIN_TOKEN)
+                .body("{\"reason\": \"a test\"}");
             assert_eq!(release.send(operator.admin()).status, 200);
         }
-        let tombstones = cluster.nodes.iter().map(|node| node.command(&["KEYS", "*:tombstone"]).matches('{').count());
+        let tombstones = cluster
+            .nodes
+            .iter()
+            .map(|node| node.command(&["KEYS", "*:tombstone"]).matches('{').count());
         assert_eq!(tombstones.sum::<usize>(), 40);
-        cluster.nodes.iter().for_each(|node| drop(node.command(&["CLIENT", "KILL", "TYPE", "normal"])));
+        cluster
+            .nodes
+            .iter()
+            .for_each(|node| drop(node.command(&["CLIENT", "KILL", "TYPE", "normal"])));
         pay_all(&proxy, 0..40, "executed");
-        slots.iter().for_each(|slot| cluster.finish_slot_migration(*slot, 1));
+        slots
+            .iter()
+            .for_each(|slot| cluster.finish_slot_migration(*slot, 1));
         pay_all(&proxy, 0..40, "replayed");
         pay_all(&operator, 40..60, "executed");
         assert_eq!(
-            (upstream.executions_total(), proxy.log_count("data loss"), operator.log_count("data loss")),
+            (
+                upstream.executions_total(),
+                proxy.log_count("data loss"),
+                operator.log_count("data loss")
+            ),
             (100, 0, 0)
         );
     }
@@ -239,9 +353,26 @@ fn wrong_topology_or_password_is_rejected_at_startup() {
     let single = RedisServer::start_with(&[]);
     let upstream = Upstream::payments();
     let (code, log) = proxy_on(&cluster.nodes[0].url(), &upstream).start_expecting_exit();
-    assert!(code == 69 && log.contains("redis+cluster://"), "{code}: {log}");
-    let (code, log) = proxy_on(&single.url().replace("redis://", "redis+cluster://"), &upstream).start_expecting_exit();
-    assert!(code == 69 && log.contains("not a cluster node"), "{code}: {log}");
-    let (code, log) = proxy_on(&cluster.url().replace("://", "://:wrong-canary@"), &upstream).start_expecting_exit();
-    assert!(code == 69 && log.contains("store.url") && !log.contains("wrong-canary"), "{code}: {log}");
+    assert!(
+        code == 69 && log.contains("redis+cluster://"),
+        "{code}: {log}"
+    );
+    let (code, log) = proxy_on(
+        &single.url().replace("redis://", "redis+cluster://"),
+        &upstream,
+    )
+    .start_expecting_exit();
+    assert!(
+        code == 69 && log.contains("not a cluster node"),
+        "{code}: {log}"
+    );
+    let (code, log) = proxy_on(
+        &cluster.url().replace("://", "://:wrong-canary@"),
+        &upstream,
+    )
+    .start_expecting_exit();
+    assert!(
+        code == 69 && log.contains("store.url") && !log.contains("wrong-canary"),
+        "{code}: {log}"
+    );
 }

@@ -6,30 +6,40 @@ use crate::support::redis_topology::RedisCluster;
 const KEYS: usize = 40;
 const INTERRUPTED: &str = "was interrupted, so records may be on a node";
 
-/// The missing records also look like a rollback. Its quarantine must not be what prevents the duplicates.
+/// The missing records also look like a rollback. Its quarantine must not be what prevents the
+/// duplicates.
 fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
     cluster_monitoring::proxy_on(url, upstream).set("store", "quarantine = \"1s\"")
 }
 
-/// Executes the keys, and moves the records of node 0, but not its epochs, to `to`. Returns their slots and number.
+/// Executes the keys, and moves the records of node 0, but not its epochs, to `to`. Returns their
+/// slots and number.
 fn begin_migrations(cluster: &RedisCluster, proxy: &Proxy, to: usize) -> (Vec<u16>, usize) {
     expect_all(proxy, "executed");
     let (slots, records) = (cluster.used_slots(0), cluster.nodes[0].record_keys());
-    slots.iter().for_each(|slot| cluster.begin_slot_migration(*slot, to));
-    records.iter().for_each(|record| cluster.migrate_keys(0, to, &[record]));
+    slots
+        .iter()
+        .for_each(|slot| cluster.begin_slot_migration(*slot, to));
+    records
+        .iter()
+        .for_each(|record| cluster.migrate_keys(0, to, &[record]));
     (slots, records.len())
 }
 
 fn expect_all(proxy: &Proxy, status: &str) {
     for key in 0..KEYS {
-        proxy.send_until_settled(&Req::pay(&format!("k{key}"))).expect(201, "", status);
+        proxy
+            .send_until_settled(&Req::pay(&format!("k{key}")))
+            .expect(201, "", status);
     }
 }
 
 /// Retries all keys until only the `moved` ones are refused. None may execute.
 fn expect_refused(proxy: &Proxy, upstream: &Upstream, moved: usize) {
     proxy.wait_until("the other records are replayed", || {
-        let replays = (0..KEYS).filter(|key| proxy.send(&Req::pay(&format!("k{key}"))).is_replay()).count();
+        let replays = (0..KEYS)
+            .filter(|key| proxy.send(&Req::pay(&format!("k{key}"))).is_replay())
+            .count();
         assert_eq!(upstream.executions_total(), KEYS);
         replays == KEYS - moved
     });
@@ -40,7 +50,9 @@ fn expect_repaired(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream) {
     cluster.run_tool("fix", &["--cluster-replace", "--cluster-yes"]);
     proxy.wait_ready();
     expect_all(proxy, "replayed");
-    proxy.send_until_settled(&Req::pay("new")).expect(201, "", "executed");
+    proxy
+        .send_until_settled(&Req::pay("new"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions_total(), KEYS + 1);
 }
 
@@ -53,7 +65,10 @@ fn failover_of_the_exporting_node_causes_no_duplicate() {
     let (_, moved) = begin_migrations(&cluster, &proxy, 1);
     cluster.failover(3);
     // Valkey replicates the state of a migration, so a failover does not interrupt it.
-    if cluster.nodes[3].command(&["CLUSTER", "NODES"]).contains("->-") {
+    if cluster.nodes[3]
+        .command(&["CLUSTER", "NODES"])
+        .contains("->-")
+    {
         expect_all(&proxy, "replayed");
         return;
     }
@@ -86,12 +101,20 @@ fn cancelled_migration_to_a_node_without_slots_causes_no_duplicate() {
     cluster.nodes[3].command(&["CONFIG", "RESETSTAT"]);
     after.wait_until("the keys are counted three more times", || {
         let stats = cluster.nodes[3].command(&["INFO", "commandstats"]);
-        let calls = stats.split_once("countkeysinslot:calls=").and_then(|(_, rest)| rest.split_once(','));
+        let calls = stats
+            .split_once("countkeysinslot:calls=")
+            .and_then(|(_, rest)| rest.split_once(','));
         calls.is_some_and(|(calls, _)| calls.parse::<usize>().unwrap() >= 3 * slots.len())
     });
     expect_refused(&after, &upstream, moved);
     for slot in &slots {
-        cluster.nodes[3].command(&["CLUSTER", "SETSLOT", &slot.to_string(), "IMPORTING", &cluster.id(0)]);
+        cluster.nodes[3].command(&[
+            "CLUSTER",
+            "SETSLOT",
+            &slot.to_string(),
+            "IMPORTING",
+            &cluster.id(0),
+        ]);
     }
     expect_repaired(&cluster, &after, &upstream);
 }

@@ -1,4 +1,5 @@
-//! Each cluster primary is monitored separately. Data loss, low memory or an outage suspends claims on that node only.
+//! Each cluster primary is monitored separately. Data loss, low memory or an outage suspends claims
+//! on that node only.
 
 use super::*;
 use crate::{
@@ -10,9 +11,13 @@ use crate::{
     },
 };
 
-/// These tests never wait for a lease to expire, so they can allow more time than the failover tests.
+/// These tests never wait for a lease to expire, so they can allow more time than the failover
+/// tests.
 pub(super) fn proxy_on(url: &str, upstream: &Upstream) -> ProxyBuilder {
-    Proxy::builder(upstream).store(url).set("store", "timeout = \"1s\"").defaults("lease = \"30s\"")
+    Proxy::builder(upstream)
+        .store(url)
+        .set("store", "timeout = \"1s\"")
+        .defaults("lease = \"30s\"")
 }
 
 fn tenant_request(key: &str) -> Req {
@@ -20,15 +25,30 @@ fn tenant_request(key: &str) -> Req {
 }
 
 /// Executes `count` new keys, alternating between `proxies`. Returns each key with its node.
-fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count: usize) -> Vec<(String, usize)> {
-    let counts = || cluster.nodes.iter().map(|node| node.record_keys().len()).collect::<Vec<_>>();
+fn execute_keys(
+    cluster: &RedisCluster,
+    proxies: &[&Proxy],
+    prefix: &str,
+    count: usize,
+) -> Vec<(String, usize)> {
+    let counts = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| node.record_keys().len())
+            .collect::<Vec<_>>()
+    };
     let mut before = counts();
     let keys = (0..count).map(|number| {
         let key = format!("{prefix}{number}");
         // Retry, because a busy machine can exceed `store.timeout`.
-        proxies[number % proxies.len()].send_until_settled(&tenant_request(&key)).expect(201, "", "executed");
+        proxies[number % proxies.len()]
+            .send_until_settled(&tenant_request(&key))
+            .expect(201, "", "executed");
         let now = counts();
-        let node = (0..now.len()).find(|node| now[*node] > before[*node]).unwrap();
+        let node = (0..now.len())
+            .find(|node| now[*node] > before[*node])
+            .unwrap();
         before = now;
         (key, node)
     });
@@ -36,16 +56,23 @@ fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count:
 }
 
 /// Asserts that new keys are rejected on the `suspended` nodes and executed on the others.
-fn expect_suspended(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream, prefix: &str, suspended: &[usize]) {
+fn expect_suspended(
+    cluster: &RedisCluster,
+    proxy: &Proxy,
+    upstream: &Upstream,
+    prefix: &str,
+    suspended: &[usize],
+) {
     let record_count = |node: usize| cluster.nodes[node].record_keys().len();
     let before: Vec<_> = suspended.iter().map(|node| record_count(*node)).collect();
     let mut rejected = 0;
     let started = Instant::now();
-    // Data loss triggers a new config check, which can suspend the other nodes for a second or two. Send batches until
-    // they accept about their share.
+    // Data loss triggers a new config check, which can suspend the other nodes for a second or two.
+    // Send batches until they accept about their share.
     let share = BATCH_SIZE * (cluster.nodes.len() - suspended.len()) / cluster.nodes.len();
     let is_open = loop {
-        let (more_rejected, executed) = send_batch(proxy, upstream, &format!("{prefix}{rejected}-"));
+        let (more_rejected, executed) =
+            send_batch(proxy, upstream, &format!("{prefix}{rejected}-"));
         rejected += more_rejected;
         if executed * 4 >= share * 3 || started.elapsed() > DEADLINE {
             break executed * 4 >= share * 3;
@@ -53,7 +80,10 @@ fn expect_suspended(cluster: &RedisCluster, proxy: &Proxy, upstream: &Upstream, 
     };
     assert_eq!(
         before,
-        suspended.iter().map(|node| record_count(*node)).collect::<Vec<_>>(),
+        suspended
+            .iter()
+            .map(|node| record_count(*node))
+            .collect::<Vec<_>>(),
         "a claim was written to a suspended node"
     );
     assert!(rejected > 0, "{prefix}: no key was rejected");
@@ -88,7 +118,10 @@ fn send_batch(proxy: &Proxy, upstream: &Upstream, prefix: &str) -> (usize, usize
 fn flush_quarantines_only_the_flushed_primary() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxies = [proxy_on(&cluster.url(), &upstream).start(), proxy_on(&cluster.url(), &upstream).start()];
+    let proxies = [
+        proxy_on(&cluster.url(), &upstream).start(),
+        proxy_on(&cluster.url(), &upstream).start(),
+    ];
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 30);
     let mut suspended = Vec::new();
     for flushed in [1, 0, 2] {
@@ -104,8 +137,16 @@ fn flush_quarantines_only_the_flushed_primary() {
                 }
                 assert_eq!(upstream.executions(key), 1, "{key}");
             }
-            expect_suspended(&cluster, proxy, &upstream, &format!("new{flushed}-{}-", proxy.port()), &suspended);
-            proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("data loss"));
+            expect_suspended(
+                &cluster,
+                proxy,
+                &upstream,
+                &format!("new{flushed}-{}-", proxy.port()),
+                &suspended,
+            );
+            proxy.wait_until("/readyz has the reason", || {
+                proxy.admin_get("/readyz").text().contains("data loss")
+            });
             let port = cluster.nodes[flushed].port().to_string();
             proxy.wait_log("an error that names the node", |event| {
                 let text = event.to_string();
@@ -123,31 +164,49 @@ fn empty_restart_quarantines_only_that_primary() {
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
     cluster.nodes[1].restart_empty();
     cluster.wait_healthy();
-    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    proxy.wait_until("data loss is detected", || {
+        proxy.admin_get("/readyz").text().contains("data loss")
+    });
     for (key, node) in &keys {
-        let (status, problem_type, idempotency_status) =
-            if *node == 1 { (503, "store-unavailable", "not-executed") } else { (201, "", "replayed") };
-        proxy.send(&tenant_request(key)).expect(status, problem_type, idempotency_status);
+        let (status, problem_type, idempotency_status) = if *node == 1 {
+            (503, "store-unavailable", "not-executed")
+        } else {
+            (201, "", "replayed")
+        };
+        proxy
+            .send(&tenant_request(key))
+            .expect(status, problem_type, idempotency_status);
     }
     expect_suspended(&cluster, &proxy, &upstream, "new", &[1]);
 }
 
-/// Simulates a lagging replica of node 2: the epochs exist, but the last claim is missing. `reconnect` gets the
-/// claim's slot, and must make the proxy use a new connection for it.
-fn lose_last_claim(replicas: usize, reconnect: impl FnOnce(&mut RedisCluster, u16)) -> (RedisCluster, Proxy, Upstream) {
+/// Simulates a lagging replica of node 2: the epochs exist, but the last claim is missing.
+/// `reconnect` gets the claim's slot, and must make the proxy use a new connection for it.
+fn lose_last_claim(
+    replicas: usize,
+    reconnect: impl FnOnce(&mut RedisCluster, u16),
+) -> (RedisCluster, Proxy, Upstream) {
     let mut cluster = RedisCluster::start(3, replicas);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 20);
     let (lost, _) = keys.iter().rfind(|(_, node)| *node == 2).unwrap();
     let ttl = |redis_key: &String| cluster.nodes[2].command(&["PEXPIRETIME", redis_key]);
-    let redis_key = cluster.nodes[2].record_keys().into_iter().max_by_key(ttl).unwrap();
+    let redis_key = cluster.nodes[2]
+        .record_keys()
+        .into_iter()
+        .max_by_key(ttl)
+        .unwrap();
     cluster.nodes[2].command(&["DEL", &redis_key]);
     let slot = cluster.slot(&redis_key);
     reconnect(&mut cluster, slot);
-    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    proxy.wait_until("data loss is detected", || {
+        proxy.admin_get("/readyz").text().contains("data loss")
+    });
     proxy.wait_log_text("rolled back acknowledged writes");
-    proxy.send(&tenant_request(lost)).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&tenant_request(lost))
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions(lost), 1);
     (cluster, proxy, upstream)
 }
@@ -165,14 +224,18 @@ fn promoted_replica_without_the_last_claim_is_quarantined() {
 
 #[test]
 fn last_claim_is_checked_again_after_clusterdown() {
-    // A restarted node replies CLUSTERDOWN at first, and may stop partway through a poll. Unassigning one slot has the
-    // same effect without depending on timing.
+    // A restarted node replies CLUSTERDOWN at first, and may stop partway through a poll.
+    // Unassigning one slot has the same effect without depending on timing.
     lose_last_claim(0, |cluster, slot| {
         let (node, slot) = (&cluster.nodes[2], slot.to_string());
         node.command(&["CONFIG", "RESETSTAT"]);
         assert_eq!(node.command(&["CLUSTER", "DELSLOTS", &slot]), "+OK\r\n");
         node.command(&["CLIENT", "KILL", "TYPE", "normal"]);
-        wait_for("a rejected read", || node.command(&["INFO", "errorstats"]).contains("CLUSTERDOWN").then_some(()));
+        wait_for("a rejected read", || {
+            node.command(&["INFO", "errorstats"])
+                .contains("CLUSTERDOWN")
+                .then_some(())
+        });
         assert_eq!(node.command(&["CLUSTER", "ADDSLOTS", &slot]), "+OK\r\n");
     });
 }
@@ -184,13 +247,23 @@ fn nearly_full_node_suspends_only_its_own_keys() {
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     let keys = execute_keys(&cluster, &[&proxy], "k", 12);
     let node = &cluster.nodes[0];
-    let filler =
-        (0..).map(|number| format!("filler{number}")).find(|name| cluster.owner(cluster.slot(name)) == 0).unwrap();
+    let filler = (0..)
+        .map(|number| format!("filler{number}"))
+        .find(|name| cluster.owner(cluster.slot(name)) == 0)
+        .unwrap();
     node.command(&["SETRANGE", &filler, "20971520", "x"]);
     let info = node.command(&["INFO", "memory"]);
-    let used: u64 = info.lines().find_map(|line| line.strip_prefix("used_memory:")).unwrap().trim().parse().unwrap();
+    let used: u64 = info
+        .lines()
+        .find_map(|line| line.strip_prefix("used_memory:"))
+        .unwrap()
+        .trim()
+        .parse()
+        .unwrap();
     node.command(&["CONFIG", "SET", "maxmemory", &(used * 10 / 9).to_string()]);
-    proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("store: full"));
+    proxy.wait_until("/readyz has the reason", || {
+        proxy.admin_get("/readyz").text().contains("store: full")
+    });
     proxy.wait_log("an error that names the setting", |event| {
         event["level"] == "ERROR" && event.to_string().contains("maxmemory")
     });
@@ -222,40 +295,68 @@ fn long_node_outage_affects_only_its_own_keys() {
         } else {
             response.expect(503, "store-unavailable", "not-executed");
         }
-        assert_eq!(upstream.executions(&key), usize::from(response.status == 201), "{key}");
+        assert_eq!(
+            upstream.executions(&key),
+            usize::from(response.status == 201),
+            "{key}"
+        );
         if late >= 5 {
             break;
         }
-        assert!(started.elapsed() < Duration::from_secs(30), "healthy nodes stopped accepting new keys");
+        assert!(
+            started.elapsed() < Duration::from_secs(30),
+            "healthy nodes stopped accepting new keys"
+        );
     }
     assert_eq!(upstream.executions_total(), executed);
     // An instance started during the outage also uses the healthy nodes.
-    let other = proxy_on(&cluster.url(), &upstream).skip_ready_wait().start();
+    let other = proxy_on(&cluster.url(), &upstream)
+        .skip_ready_wait()
+        .start();
     other.wait_until("a new key is accepted", || {
-        let key = format!("other{}", upstream.executions_total() * 1000 + started.elapsed().subsec_millis() as usize);
+        let key = format!(
+            "other{}",
+            upstream.executions_total() * 1000 + started.elapsed().subsec_millis() as usize
+        );
         other.send(&tenant_request(&key)).status == 201
     });
     cluster.nodes[down].restart();
     proxy.wait_ready();
-    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    assert!(
+        !mentions_data_loss(&proxy.log_text()),
+        "{}",
+        proxy.log_text()
+    );
 }
 
 #[test]
 fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
-    let proxies = [proxy_on(&cluster.url(), &upstream).start(), proxy_on(&cluster.url(), &upstream).start()];
+    let proxies = [
+        proxy_on(&cluster.url(), &upstream).start(),
+        proxy_on(&cluster.url(), &upstream).start(),
+    ];
     let mut keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 20);
     // Repeatedly migrate node 1's first partition, which holds its counters, and its last.
     let slots = cluster.partition_slots();
     for round in 0..3 {
         cluster.move_slot(slots[42 - round], 2);
         cluster.move_slot(slots[21 + round], 0);
-        keys.extend(execute_keys(&cluster, &[&proxies[0], &proxies[1]], &format!("r{round}-"), 9));
+        keys.extend(execute_keys(
+            &cluster,
+            &[&proxies[0], &proxies[1]],
+            &format!("r{round}-"),
+            9,
+        ));
     }
     for proxy in &proxies {
         proxy.wait_ready();
-        assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+        assert!(
+            !mentions_data_loss(&proxy.log_text()),
+            "{}",
+            proxy.log_text()
+        );
     }
     cluster.nodes[1].command(&["FLUSHALL"]);
     for (key, _) in &keys {
@@ -264,7 +365,13 @@ fn migrating_the_counter_neither_causes_nor_hides_data_loss() {
         assert_eq!(upstream.executions(key), 1, "{key}");
     }
     for proxy in &proxies {
-        expect_suspended(&cluster, proxy, &upstream, &format!("new-{}-", proxy.port()), &[1]);
+        expect_suspended(
+            &cluster,
+            proxy,
+            &upstream,
+            &format!("new-{}-", proxy.port()),
+            &[1],
+        );
     }
 }
 
@@ -277,12 +384,20 @@ fn promoted_replica_is_monitored_without_false_alarm() {
     cluster.failover(4);
     cluster.wait_healthy();
     for (key, _) in &keys {
-        proxy.send_until_settled(&tenant_request(key)).expect(201, "", "replayed");
+        proxy
+            .send_until_settled(&tenant_request(key))
+            .expect(201, "", "replayed");
     }
     for number in 0..12 {
-        proxy.send_until_settled(&tenant_request(&format!("after{number}"))).expect(201, "", "executed");
+        proxy
+            .send_until_settled(&tenant_request(&format!("after{number}")))
+            .expect(201, "", "executed");
     }
-    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    assert!(
+        !mentions_data_loss(&proxy.log_text()),
+        "{}",
+        proxy.log_text()
+    );
     cluster.nodes[4].command(&["FLUSHALL"]);
     let (mut rejected, before) = (0, upstream.executions_total());
     for (key, _) in &keys {
@@ -303,13 +418,24 @@ fn new_node_is_monitored_once_it_has_slots() {
     cluster.wait_healthy();
     proxy.wait_until("the new node has a record", || {
         let number = upstream.executions_total();
-        proxy.send_until_settled(&tenant_request(&format!("k{number}"))).expect(201, "", "executed");
+        proxy
+            .send_until_settled(&tenant_request(&format!("k{number}")))
+            .expect(201, "", "executed");
         !cluster.nodes[3].record_keys().is_empty()
     });
-    let keys: Vec<_> = (0..upstream.executions_total()).map(|number| format!("k{number}")).collect();
-    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    let keys: Vec<_> = (0..upstream.executions_total())
+        .map(|number| format!("k{number}"))
+        .collect();
+    assert!(
+        !mentions_data_loss(&proxy.log_text()),
+        "{}",
+        proxy.log_text()
+    );
     cluster.nodes[3].command(&["FLUSHALL"]);
-    let rejected = keys.iter().filter(|key| proxy.send(&tenant_request(key)).status == 503).count();
+    let rejected = keys
+        .iter()
+        .filter(|key| proxy.send(&tenant_request(key)).status == 503)
+        .count();
     assert!(rejected > 0);
     assert_eq!(upstream.executions_total(), keys.len());
 }
@@ -319,8 +445,9 @@ fn operator_release_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let (upstream, latch) = Upstream::with_latch();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
-    let mut clients: Vec<_> =
-        (0..6).map(|number| tenant_request(&format!("k{number}")).begin(proxy.address())).collect();
+    let mut clients: Vec<_> = (0..6)
+        .map(|number| tenant_request(&format!("k{number}")).begin(proxy.address()))
+        .collect();
     upstream.wait_requests(6);
     for redis_key in cluster.nodes.iter().flat_map(RedisServer::record_keys) {
         let record_id = redis_key.rsplit(':').next().unwrap().to_owned();
@@ -334,7 +461,12 @@ fn operator_release_is_not_data_loss() {
         client.response().expect(201, "", "executed");
     }
     execute_keys(&cluster, &[&proxy], "after", 9);
-    assert_eq!(proxy.log_count("data loss detected"), 0, "{}", proxy.log_text());
+    assert_eq!(
+        proxy.log_count("data loss detected"),
+        0,
+        "{}",
+        proxy.log_text()
+    );
 }
 
 #[test]
@@ -344,14 +476,18 @@ fn eviction_on_one_node_is_detected() {
     let proxy = proxy_on(&cluster.url(), &upstream).start();
     execute_keys(&cluster, &[&proxy], "k", 9);
     let node = &cluster.nodes[2];
-    let filler =
-        (0..).map(|number| format!("filler{number}")).find(|name| cluster.owner(cluster.slot(name)) == 2).unwrap();
+    let filler = (0..)
+        .map(|number| format!("filler{number}"))
+        .find(|name| cluster.owner(cluster.slot(name)) == 2)
+        .unwrap();
     node.command(&["CONFIG", "SET", "maxmemory-policy", "volatile-ttl"]);
     node.command(&["CONFIG", "SET", "maxmemory", "1mb"]);
     node.command(&["SET", &filler, "x", "PX", "100000"]);
     node.command(&["CONFIG", "SET", "maxmemory", "0"]);
     node.command(&["CONFIG", "SET", "maxmemory-policy", "noeviction"]);
     assert!(!node.command(&["INFO", "stats"]).contains("evicted_keys:0"));
-    proxy.wait_until("data loss is detected", || proxy.admin_get("/readyz").text().contains("data loss"));
+    proxy.wait_until("data loss is detected", || {
+        proxy.admin_get("/readyz").text().contains("data loss")
+    });
     expect_suspended(&cluster, &proxy, &upstream, "new", &[2]);
 }

@@ -1,5 +1,5 @@
-//! Cluster slots that move without their keys count as data loss and are quarantined on their new node. Slots that move
-//! with their keys are unaffected.
+//! Cluster slots that move without their keys count as data loss and are quarantined on their new
+//! node. Slots that move with their keys are unaffected.
 
 use super::{cluster_monitoring::proxy_on, *};
 use crate::{
@@ -8,13 +8,26 @@ use crate::{
 };
 
 /// Executes `count` new keys and returns them grouped by node.
-fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count: usize) -> Vec<Vec<String>> {
-    let counts = || cluster.nodes.iter().map(|node| node.record_keys().len()).collect::<Vec<_>>();
+fn execute_keys(
+    cluster: &RedisCluster,
+    proxies: &[&Proxy],
+    prefix: &str,
+    count: usize,
+) -> Vec<Vec<String>> {
+    let counts = || {
+        cluster
+            .nodes
+            .iter()
+            .map(|node| node.record_keys().len())
+            .collect::<Vec<_>>()
+    };
     let mut keys = vec![Vec::new(); cluster.nodes.len()];
     let mut before = counts();
     for number in 0..count {
         let key = format!("{prefix}{number}");
-        proxies[number % proxies.len()].send_until_settled(&Req::pay(&key)).expect(201, "", "executed");
+        proxies[number % proxies.len()]
+            .send_until_settled(&Req::pay(&key))
+            .expect(201, "", "executed");
         let now = counts();
         let node = (0..now.len()).find(|node| now[*node] > before[*node]);
         keys[node.expect("one node has a new record")].push(key);
@@ -23,14 +36,27 @@ fn execute_keys(cluster: &RedisCluster, proxies: &[&Proxy], prefix: &str, count:
     keys
 }
 
-/// Retries `keys` on all instances for `duration`, asserting that each retry gets 503 and is not executed.
-fn expect_quarantined(proxies: &[&Proxy], upstream: &Upstream, keys: &[String], duration: Duration) {
+/// Retries `keys` on all instances for `duration`, asserting that each retry gets 503 and is not
+/// executed.
+fn expect_quarantined(
+    proxies: &[&Proxy],
+    upstream: &Upstream,
+    keys: &[String],
+    duration: Duration,
+) {
     let started = Instant::now();
     while started.elapsed() < duration {
         for proxy in proxies {
             for key in keys {
-                proxy.send(&Req::pay(key)).expect(503, "store-unavailable", "not-executed");
-                assert_eq!(upstream.executions(key), 1, "{key} after {:?}", started.elapsed());
+                proxy
+                    .send(&Req::pay(key))
+                    .expect(503, "store-unavailable", "not-executed");
+                assert_eq!(
+                    upstream.executions(key),
+                    1,
+                    "{key} after {:?}",
+                    started.elapsed()
+                );
                 // Without a pause, this loop takes a whole core from the tests that run beside it.
                 thread::sleep(Duration::from_millis(10));
             }
@@ -41,7 +67,9 @@ fn expect_quarantined(proxies: &[&Proxy], upstream: &Upstream, keys: &[String], 
 fn expect_replayed(proxies: &[&Proxy], upstream: &Upstream, keys: &[String]) {
     for proxy in proxies {
         for key in keys {
-            proxy.send_until_settled(&Req::pay(key)).expect(201, "", "replayed");
+            proxy
+                .send_until_settled(&Req::pay(key))
+                .expect(201, "", "replayed");
             assert_eq!(upstream.executions(key), 1, "{key}");
         }
     }
@@ -49,18 +77,28 @@ fn expect_replayed(proxies: &[&Proxy], upstream: &Upstream, keys: &[String]) {
 
 /// Asserts that each instance logged data loss exactly once for each of `nodes`.
 fn expect_loss_reported(cluster: &RedisCluster, proxies: &[&Proxy], nodes: &[usize]) {
-    for (proxy, node) in proxies.iter().flat_map(|proxy| nodes.iter().map(move |node| (proxy, node))) {
+    for (proxy, node) in proxies
+        .iter()
+        .flat_map(|proxy| nodes.iter().map(move |node| (proxy, node)))
+    {
         let address = format!("127.0.0.1:{}", cluster.nodes[*node].port());
         let is_loss_event = |event: &serde_json::Value| {
             let text = event.to_string();
-            event["level"] == "ERROR" && text.contains(&address) && text.contains("new claims suspended")
+            event["level"] == "ERROR"
+                && text.contains(&address)
+                && text.contains("new claims suspended")
         };
         let event = proxy.wait_log("the loss", is_loss_event).to_string();
         assert!(mentions_data_loss(&event), "{event}");
         let events = proxy.log_lines();
-        let events = events.iter().filter_map(|line| serde_json::from_str(line).ok()).filter(is_loss_event);
+        let events = events
+            .iter()
+            .filter_map(|line| serde_json::from_str(line).ok())
+            .filter(is_loss_event);
         assert_eq!(events.count(), 1, "{}", proxy.log_text());
-        proxy.wait_until("/readyz has the reason", || proxy.admin_get("/readyz").text().contains("data loss"));
+        proxy.wait_until("/readyz has the reason", || {
+            proxy.admin_get("/readyz").text().contains("data loss")
+        });
     }
 }
 
@@ -76,13 +114,16 @@ fn reassign(cluster: &RedisCluster, lost: usize, slots: (usize, usize), to: usiz
 }
 
 fn start_two_proxies(url: &str, upstream: &Upstream) -> [Proxy; 2] {
-    [proxy_on(url, upstream).start(), proxy_on(url, upstream).start()]
+    [
+        proxy_on(url, upstream).start(),
+        proxy_on(url, upstream).start(),
+    ]
 }
 
 #[test]
 fn reassigned_slots_of_failed_primary_are_quarantined() {
-    // Either reassign all slots to one node at once, or wait and split them so that one node gets neither end of the
-    // range.
+    // Either reassign all slots to one node at once, or wait and split them so that one node gets
+    // neither end of the range.
     for late in [false, true] {
         let mut cluster = RedisCluster::start(3, 0);
         let upstream = Upstream::payments();
@@ -102,13 +143,20 @@ fn reassigned_slots_of_failed_primary_are_quarantined() {
         expect_replayed(&proxies, &upstream, &[&keys[1][..], &keys[2][..]].concat());
         expect_loss_reported(&cluster, &proxies, &[1]);
         // The quarantine also applies to an instance that starts later.
-        let other = proxy_on(&cluster.url(), &upstream).skip_ready_wait().start();
+        let other = proxy_on(&cluster.url(), &upstream)
+            .skip_ready_wait()
+            .start();
         expect_quarantined(&[&other], &upstream, &keys[0], Duration::from_secs(1));
         // The failed node returns empty and without slots.
         cluster.nodes[0].restart_empty();
         expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(3));
         let all = keys.concat();
-        assert_eq!(all.iter().filter(|key| upstream.executions(key) != 1).count(), 0);
+        assert_eq!(
+            all.iter()
+                .filter(|key| upstream.executions(key) != 1)
+                .count(),
+            0
+        );
     }
 }
 
@@ -125,7 +173,12 @@ fn loss_of_middle_slots_is_detected_without_traffic() {
     cluster.nodes[0].kill();
     reassign(&cluster, 0, (1, 5459), 2);
     // Background monitoring must detect the loss.
-    wait_for("the loss", || proxies.iter().any(|proxy| proxy.log_count("partitions that lost data") > 0).then_some(()));
+    wait_for("the loss", || {
+        proxies
+            .iter()
+            .any(|proxy| proxy.log_count("partitions that lost data") > 0)
+            .then_some(())
+    });
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(3));
     expect_loss_reported(&cluster, &proxies, &[2]);
 }
@@ -165,8 +218,11 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
     let keys = execute_keys(&cluster, &proxies, "k", 60);
     cluster.nodes[0].kill();
     wait_for("the other nodes to detect the failure", || {
-        let sees_failure =
-            |node: usize| cluster.nodes[node].command(&["CLUSTER", "INFO"]).contains("cluster_slots_fail:5461");
+        let sees_failure = |node: usize| {
+            cluster.nodes[node]
+                .command(&["CLUSTER", "INFO"])
+                .contains("cluster_slots_fail:5461")
+        };
         (sees_failure(1) && sees_failure(2)).then_some(())
     });
     cluster.reassign_orphaned_slots(1);
@@ -174,7 +230,11 @@ fn slots_repaired_by_redis_cli_are_quarantined() {
     expect_quarantined(&proxies, &upstream, &keys[0], Duration::from_secs(10));
     expect_replayed(&proxies, &upstream, &[&keys[1][..], &keys[2][..]].concat());
     // `redis-cli` distributes the slots arbitrarily, so the reported node varies.
-    assert!(proxies.iter().all(|proxy| proxy.log_count("partitions that lost data") > 0));
+    assert!(
+        proxies
+            .iter()
+            .all(|proxy| proxy.log_count("partitions that lost data") > 0)
+    );
 }
 
 #[test]
@@ -189,7 +249,12 @@ fn slots_taken_from_healthy_primary_without_keys_are_quarantined() {
     }
     // The old owner gives up slots that contain keys only to a node with a higher epoch.
     cluster.nodes[1].command(&["CLUSTER", "BUMPEPOCH"]);
-    wait_for("the slots to be reassigned", || slots.iter().all(|slot| cluster.owner(*slot) == 1).then_some(()));
+    wait_for("the slots to be reassigned", || {
+        slots
+            .iter()
+            .all(|slot| cluster.owner(*slot) == 1)
+            .then_some(())
+    });
     expect_quarantined(&[&proxy], &upstream, &keys[0], Duration::from_secs(4));
     expect_replayed(&[&proxy], &upstream, &[&keys[1][..], &keys[2][..]].concat());
 }
@@ -225,15 +290,26 @@ fn flush_of_exporting_node_is_detected_after_the_epoch_has_moved() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     let proxy = proxy_on(&cluster.url(), &upstream).start();
-    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
-    let from = cluster.nodes.iter().position(|node| !node.record_keys().is_empty()).unwrap();
+    proxy
+        .send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "executed");
+    let from = cluster
+        .nodes
+        .iter()
+        .position(|node| !node.record_keys().is_empty())
+        .unwrap();
     let (record, to) = (cluster.nodes[from].record_keys().remove(0), (from + 1) % 3);
     let (prefix, _) = record.rsplit_once(':').unwrap();
     cluster.begin_slot_migration(cluster.slot(&record), to);
     cluster.migrate_keys(from, to, &[&format!("{prefix}:epoch")]);
     cluster.nodes[from].command(&["FLUSHALL"]);
     proxy.wait_log_text("partitions that lost data");
-    expect_quarantined(&[&proxy], &upstream, &["k1".to_owned()], Duration::from_secs(1));
+    expect_quarantined(
+        &[&proxy],
+        &upstream,
+        &["k1".to_owned()],
+        Duration::from_secs(1),
+    );
 }
 
 #[test]
@@ -250,7 +326,9 @@ fn failover_after_slot_migration_is_not_data_loss() {
     wait_for("the replica to catch up", || {
         let offset = |node: usize, name: &str| {
             let info = cluster.nodes[node].command(&["INFO", "replication"]);
-            info.lines().find_map(|line| line.strip_prefix(name)).map(str::to_owned)
+            info.lines()
+                .find_map(|line| line.strip_prefix(name))
+                .map(str::to_owned)
         };
         (offset(0, "master_repl_offset:") == offset(3, "slave_repl_offset:")).then_some(())
     });
@@ -262,10 +340,16 @@ fn failover_after_slot_migration_is_not_data_loss() {
     cluster.wait_healthy();
     expect_replayed(&[&proxy], &upstream, &keys.concat());
     for number in 0..30 {
-        proxy.send_until_settled(&Req::pay(&format!("after{number}"))).expect(201, "", "executed");
+        proxy
+            .send_until_settled(&Req::pay(&format!("after{number}")))
+            .expect(201, "", "executed");
     }
     assert_eq!(proxy.log_count("lost data"), 0, "{}", proxy.log_text());
-    assert!(!mentions_data_loss(&proxy.log_text()), "{}", proxy.log_text());
+    assert!(
+        !mentions_data_loss(&proxy.log_text()),
+        "{}",
+        proxy.log_text()
+    );
     assert_eq!(upstream.executions_total(), 40 + 30);
 }
 
@@ -282,10 +366,13 @@ fn removing_a_drained_node_is_not_data_loss() {
             cluster.move_slot(*slot, to);
         }
         for number in 0..20 {
-            proxy.send_until_settled(&Req::pay(&format!("to{to}-{number}"))).expect(201, "", "executed");
+            proxy
+                .send_until_settled(&Req::pay(&format!("to{to}-{number}")))
+                .expect(201, "", "executed");
         }
     }
-    let map_is_known = |proxy: &Proxy| proxy.send_until_settled(&Req::pay(&keys[2][0])).status == 201;
+    let map_is_known =
+        |proxy: &Proxy| proxy.send_until_settled(&Req::pay(&keys[2][0])).status == 201;
     assert!(proxies.iter().all(map_is_known));
     thread::sleep(Duration::from_secs(4));
     cluster.nodes[3].kill();
@@ -308,12 +395,18 @@ fn node_emptied_while_no_instance_ran_is_quarantined() {
     cluster.nodes[1].restart_empty();
     cluster.wait_healthy();
     let started = Instant::now();
-    let proxies = [0, 1].map(|_| proxy_on(&cluster.url(), &upstream).skip_ready_wait().start());
+    let proxies = [0, 1].map(|_| {
+        proxy_on(&cluster.url(), &upstream)
+            .skip_ready_wait()
+            .start()
+    });
     let proxies = [&proxies[0], &proxies[1]];
     expect_quarantined(&proxies, &upstream, &keys[1], Duration::from_secs(8));
     expect_replayed(&proxies, &upstream, &[&keys[0][..], &keys[2][..]].concat());
     for proxy in proxies {
-        proxy.wait_until("data loss is reported", || proxy.admin_get("/readyz").text().contains("data loss"));
+        proxy.wait_until("data loss is reported", || {
+            proxy.admin_get("/readyz").text().contains("data loss")
+        });
         let address = format!("127.0.0.1:{}", cluster.nodes[1].port());
         proxy.wait_log("an error that names the node", |event| {
             event["level"] == "ERROR" && event.to_string().contains(&address)
@@ -328,8 +421,12 @@ fn simultaneous_start_on_new_cluster_is_not_data_loss() {
     let cluster = RedisCluster::start(3, 0);
     let upstream = Upstream::payments();
     // Three starting instances keep the machine busy, and a timeout would be logged as an error.
-    let builder =
-        || Proxy::builder(&upstream).store(&cluster.url()).set("store", "timeout = \"5s\"").defaults("lease = \"30s\"");
+    let builder = || {
+        Proxy::builder(&upstream)
+            .store(&cluster.url())
+            .set("store", "timeout = \"5s\"")
+            .defaults("lease = \"30s\"")
+    };
     let proxies = [0, 1, 2].map(|_| builder().skip_ready_wait().start());
     for proxy in &proxies {
         proxy.wait_ready();
@@ -345,7 +442,8 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
     let proxies = start_two_proxies(&cluster.url(), &upstream);
     let keys = execute_keys(&cluster, &[&proxies[0], &proxies[1]], "k", 40);
     let slots = cluster.used_slots(0);
-    // While one instance is suspended, the slots move to another node, lose their keys and move back.
+    // While one instance is suspended, the slots move to another node, lose their keys and move
+    // back.
     proxies[1].sigstop();
     for slot in &slots {
         cluster.move_slot(*slot, 3);
@@ -356,7 +454,8 @@ fn instance_with_stale_slot_map_respects_the_quarantine() {
         cluster.set_slots(node, &slots, 0);
     }
     cluster.nodes[0].command(&["CLUSTER", "BUMPEPOCH"]);
-    // This instance has already verified those partitions on that node, but its next claim detects the loss.
+    // This instance has already verified those partitions on that node, but its next claim detects
+    // the loss.
     expect_quarantined(&[&proxies[0]], &upstream, &keys[0], Duration::from_secs(3));
     proxies[0].wait_log("the loss", |event| {
         event["level"] == "ERROR" && event.to_string().contains("partitions that lost data")
@@ -383,7 +482,9 @@ fn second_instance_quarantines_only_the_lost_slots() {
     proxies[1].sigcont();
     expect_quarantined(&[proxies[1]], &upstream, &keys[0], Duration::from_secs(3));
     let before = cluster.nodes[1].record_keys().len();
-    let executed = (0..60).filter(|number| proxies[1].send(&Req::pay(&format!("new{number}"))).status == 201).count();
+    let executed = (0..60)
+        .filter(|number| proxies[1].send(&Req::pay(&format!("new{number}"))).status == 201)
+        .count();
     assert!(
         cluster.nodes[1].record_keys().len() > before,
         "{executed} of 60 executed, none on node 1\n{}",

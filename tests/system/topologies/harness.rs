@@ -45,9 +45,14 @@ fn a_replica_follows_its_primary() {
     redis.primary.command(&["SET", "a", "1"]);
     let wait_for_value = |replica: &RedisServer, value: &str| {
         let expected = format!("$1\r\n{value}\r\n");
-        wait_for("the replica to catch up", || (replica.command(&["GET", "a"]) == expected).then_some(()));
+        wait_for("the replica to catch up", || {
+            (replica.command(&["GET", "a"]) == expected).then_some(())
+        });
     };
-    redis.replicas.iter().for_each(|replica| wait_for_value(replica, "1"));
+    redis
+        .replicas
+        .iter()
+        .for_each(|replica| wait_for_value(replica, "1"));
     redis.replicas[0].pause();
     redis.primary.command(&["SET", "a", "2"]);
     wait_for_value(&redis.replicas[1], "2");
@@ -59,7 +64,12 @@ fn a_replica_follows_its_primary() {
 #[test]
 fn sentinels_promote_on_command_and_when_the_primary_dies() {
     let mut topology = Sentinels::start(1);
-    assert_eq!(topology.url().matches("127.0.0.1:").count(), 3, "{}", topology.url());
+    assert_eq!(
+        topology.url().matches("127.0.0.1:").count(),
+        3,
+        "{}",
+        topology.url()
+    );
     let first = topology.primary();
     topology.failover();
     let second = topology.primary();
@@ -75,7 +85,12 @@ fn sentinels_promote_on_command_and_when_the_primary_dies() {
 fn a_cluster_moves_slots_and_replaces_a_dead_primary() {
     let mut cluster = RedisCluster::start(3, 1);
     assert_eq!(cluster.primaries(), [0, 1, 2]);
-    assert_eq!(cluster.url().matches("127.0.0.1:").count(), 6, "{}", cluster.url());
+    assert_eq!(
+        cluster.url().matches("127.0.0.1:").count(),
+        6,
+        "{}",
+        cluster.url()
+    );
     let slot = cluster.slot("a");
     let (from, to) = (cluster.owner(slot), (cluster.owner(slot) + 1) % 3);
     cluster.nodes[from].command(&["SET", "a", "1"]);
@@ -88,7 +103,11 @@ fn a_cluster_moves_slots_and_replaces_a_dead_primary() {
     cluster.wait_replicated();
     cluster.nodes[1].kill();
     cluster.wait_healthy();
-    assert!(cluster.primaries().contains(&4), "{:?}", cluster.primaries());
+    assert!(
+        cluster.primaries().contains(&4),
+        "{:?}",
+        cluster.primaries()
+    );
     cluster.nodes[1].restart();
     cluster.wait_healthy();
 }

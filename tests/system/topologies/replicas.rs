@@ -1,4 +1,5 @@
-//! Tests `store.wait_replicas`: a claim or outcome counts as stored only once replicas acknowledge it.
+//! Tests `store.wait_replicas`: a claim or outcome counts as stored only once replicas acknowledge
+//! it.
 
 use super::*;
 use crate::support::redis_topology::{Replicated, wait_for};
@@ -10,7 +11,9 @@ fn proxy_with_wait(redis: &Replicated, upstream: &Upstream) -> ProxyBuilder {
 /// Asserts that `key` was not executed and that the record count returns to `before`.
 fn expect_claim_released(redis: &Replicated, upstream: &Upstream, key: &str, before: usize) {
     assert_eq!(upstream.executions(key), 0);
-    wait_for("the claim to be released", || (redis.primary.record_keys().len() == before).then_some(()));
+    wait_for("the claim to be released", || {
+        (redis.primary.record_keys().len() == before).then_some(())
+    });
 }
 
 #[test]
@@ -20,32 +23,53 @@ fn unreplicated_claim_returns_503_and_is_released() {
     let proxy = proxy_with_wait(&redis, &upstream).start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.replicas[0].pause();
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     expect_claim_released(&redis, &upstream, "k2", 1);
     proxy.wait_not_ready();
     proxy.wait_log_text("store.wait_replicas");
     // Replays do not need replicas.
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     for number in 0..10 {
-        proxy.send(&Req::pay(&format!("n{number}"))).expect(503, "store-unavailable", "not-executed");
+        proxy.send(&Req::pay(&format!("n{number}"))).expect(
+            503,
+            "store-unavailable",
+            "not-executed",
+        );
     }
     redis.replicas[0].resume();
     proxy.wait_ready();
-    proxy.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    proxy
+        .send_until_settled(&Req::pay("k2"))
+        .expect(201, "", "executed");
     redis.replicas[0].kill();
-    proxy.send(&Req::pay("k3")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k3"))
+        .expect(503, "store-unavailable", "not-executed");
     expect_claim_released(&redis, &upstream, "k3", 2);
     redis.replicas[0].restart();
     proxy.wait_ready();
-    proxy.send_until_settled(&Req::pay("k3")).expect(201, "", "executed");
-    assert_eq!((upstream.executions("k2"), upstream.executions("k3"), upstream.executions_total()), (1, 1, 3));
+    proxy
+        .send_until_settled(&Req::pay("k3"))
+        .expect(201, "", "executed");
+    assert_eq!(
+        (
+            upstream.executions("k2"),
+            upstream.executions("k3"),
+            upstream.executions_total()
+        ),
+        (1, 1, 3)
+    );
 }
 
 #[test]
 fn response_is_unrecorded_until_replicated() {
     let redis = Replicated::start(1);
     let (upstream, latch) = Upstream::with_latch();
-    let proxy = proxy_with_wait(&redis, &upstream).defaults("lease = \"30s\"").start();
+    let proxy = proxy_with_wait(&redis, &upstream)
+        .defaults("lease = \"30s\"")
+        .start();
     let mut client = Req::pay("k1").begin(proxy.address());
     upstream.wait_requests(1);
     redis.replicas[0].pause();
@@ -53,7 +77,9 @@ fn response_is_unrecorded_until_replicated() {
     client.response().expect(201, "", "unrecorded");
     redis.replicas[0].resume();
     proxy.wait_log_text("outcome stored after retrying");
-    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy
+        .send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -63,11 +89,17 @@ fn too_few_replicas_return_503_and_extra_replicas_warn() {
     let upstream = Upstream::payments();
     let one = proxy_with_wait(&redis, &upstream).start();
     one.wait_log_text("set store.wait_replicas to 2");
-    let three = proxy_on(&redis.url(), &upstream).set("store", "wait_replicas = 3").skip_ready_wait().start();
+    let three = proxy_on(&redis.url(), &upstream)
+        .set("store", "wait_replicas = 3")
+        .skip_ready_wait()
+        .start();
     three.wait_log_text("2 replicas are connected and store.wait_replicas is 3");
-    three.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    three
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     three.wait_not_ready();
-    one.send_until_settled(&Req::pay("k1")).expect(201, "", "executed");
+    one.send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -93,7 +125,9 @@ fn full_redis_still_replicates_outcomes() {
     latch.open();
     client.response().expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
-    proxy.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
 }
 
 #[test]
@@ -101,12 +135,17 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     let redis = Replicated::start(1);
     let upstream = Upstream::payments();
     let rejecting = proxy_with_wait(&redis, &upstream).start();
-    let bypassing = proxy_with_wait(&redis, &upstream).defaults("store_down = \"bypass\"").start();
+    let bypassing = proxy_with_wait(&redis, &upstream)
+        .defaults("store_down = \"bypass\"")
+        .start();
     rejecting.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.replicas[0].pause();
-    rejecting.send(&Req::pay("k2")).expect(503, "store-unavailable", "not-executed");
+    rejecting
+        .send(&Req::pay("k2"))
+        .expect(503, "store-unavailable", "not-executed");
     // A slow start also logs this message.
-    let unverified = || [&rejecting, &bypassing].map(|proxy| proxy.log_count("new claims suspended"));
+    let unverified =
+        || [&rejecting, &bypassing].map(|proxy| proxy.log_count("new claims suspended"));
     let unverified_at_start = unverified();
     // Continue for several health checks.
     let deadline = Instant::now() + Duration::from_secs(7);
@@ -117,8 +156,12 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
         rejecting.send(&Req::pay("k1")).expect(201, "", "replayed");
         bypassing.send(&Req::pay("k1")).expect(201, "", "replayed");
         let new = format!("n{number}");
-        rejecting.send(&Req::pay(&new)).expect(503, "store-unavailable", "not-executed");
-        bypassing.send(&Req::pay(&new)).expect(503, "store-unavailable", "not-executed");
+        rejecting
+            .send(&Req::pay(&new))
+            .expect(503, "store-unavailable", "not-executed");
+        bypassing
+            .send(&Req::pay(&new))
+            .expect(503, "store-unavailable", "not-executed");
         assert_eq!(upstream.executions(&new), 0);
         thread::sleep(Duration::from_millis(100));
     }
@@ -127,7 +170,9 @@ fn replays_work_and_nothing_is_bypassed_during_long_replica_outage() {
     assert_eq!(rejecting.log_count("store did not accept a claim"), 0);
     redis.replicas[0].resume();
     rejecting.wait_ready();
-    rejecting.send_until_settled(&Req::pay("k2")).expect(201, "", "executed");
+    rejecting
+        .send_until_settled(&Req::pay("k2"))
+        .expect(201, "", "executed");
 }
 
 #[test]
@@ -137,5 +182,9 @@ fn startup_and_doctor_warn_about_replicas_that_are_not_awaited() {
     let proxy = proxy_on(&redis.url(), &upstream).start();
     proxy.wait_log_text(warning);
     let (_, rows) = crate::support::doctor::doctor(&proxy.config.file());
-    assert!(rows.iter().any(|row| row["verdict"] == "warn" && row.to_string().contains(warning)), "{rows:?}");
+    assert!(
+        rows.iter()
+            .any(|row| row["verdict"] == "warn" && row.to_string().contains(warning)),
+        "{rows:?}"
+    );
 }

@@ -46,10 +46,18 @@ fn killed_primary_fails_over_without_duplicates() {
 
 #[test]
 fn proxy_leaves_old_primary_that_was_not_demoted() {
-    // Simulate a partition in which the old primary keeps its role and stays reachable from the proxy.
+    // Simulate a partition in which the old primary keeps its role and stays reachable from the
+    // proxy.
     let redis = Sentinels::start_with_primary_args(
         1,
-        &["--rename-command", "SLAVEOF", "", "--rename-command", "REPLICAOF", ""],
+        &[
+            "--rename-command",
+            "SLAVEOF",
+            "",
+            "--rename-command",
+            "REPLICAOF",
+            "",
+        ],
         &[],
     );
     let upstream = Upstream::payments();
@@ -60,17 +68,29 @@ fn proxy_leaves_old_primary_that_was_not_demoted() {
     let new = redis.primary();
     proxy.wait_log_text("report a new primary");
     let old = &redis.servers[old];
-    assert!(old.command(&["INFO", "replication"]).contains("role:master"));
-    // After the flush, only the new primary has the record. New keys may get 503: without `wait_replicas`, the failover
-    // can lose recent writes and start a quarantine.
+    assert!(
+        old.command(&["INFO", "replication"])
+            .contains("role:master")
+    );
+    // After the flush, only the new primary has the record. New keys may get 503: without
+    // `wait_replicas`, the failover can lose recent writes and start a quarantine.
     old.command(&["FLUSHALL"]);
-    proxy.send_until_settled(&Req::pay("k1")).expect(201, "", "replayed");
+    proxy
+        .send_until_settled(&Req::pay("k1"))
+        .expect(201, "", "replayed");
     for key in ["k2", "k3", "k4"] {
         let response = proxy.send(&Req::pay(key));
-        assert_eq!(upstream.executions(key), usize::from(response.status == 201), "{response:?}");
+        assert_eq!(
+            upstream.executions(key),
+            usize::from(response.status == 201),
+            "{response:?}"
+        );
     }
     assert_eq!(old.record_keys(), [""; 0]);
-    assert_eq!(redis.servers[new].record_keys().len(), upstream.executions_total());
+    assert_eq!(
+        redis.servers[new].record_keys().len(),
+        upstream.executions_total()
+    );
 }
 
 #[test]
@@ -78,12 +98,16 @@ fn demoted_primary_is_not_bypassed() {
     // Without a replica, the Sentinels keep naming the demoted server.
     let redis = Sentinels::start(0);
     let upstream = Upstream::payments();
-    let proxy = proxy_on(&redis.url(), &upstream).defaults("store_down = \"bypass\"").start();
+    let proxy = proxy_on(&redis.url(), &upstream)
+        .defaults("store_down = \"bypass\"")
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     redis.servers[0].command(&["REPLICAOF", "127.0.0.1", "1"]);
     redis.servers[0].command(&["CLIENT", "KILL", "TYPE", "normal"]);
     proxy.wait_log_text("not the primary");
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     assert_eq!(upstream.executions("k1"), 1);
 }
 
@@ -94,7 +118,9 @@ fn proxy_waits_for_sentinels_at_startup() {
     redis.sentinels.iter_mut().for_each(RedisServer::kill);
     let proxy = proxy_on(&redis.url(), &upstream).skip_ready_wait().start();
     proxy.wait_not_ready();
-    proxy.send(&Req::pay("k1")).expect(503, "store-unavailable", "not-executed");
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(503, "store-unavailable", "not-executed");
     redis.sentinels[0].restart();
     proxy.wait_ready();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
@@ -111,19 +137,31 @@ fn misconfiguration_is_rejected_at_startup() {
     let expect_startup_error = |builder: ProxyBuilder, part: &str| {
         let (code, log) = builder.start_expecting_exit();
         assert_eq!(code, 69, "{log}");
-        assert!(log.contains(part) && !log.contains("wrong-canary"), "{part}: {log}");
+        assert!(
+            log.contains(part) && !log.contains("wrong-canary"),
+            "{part}: {log}"
+        );
     };
     let builder = || proxy_on(&redis.url(), &upstream);
     let authenticated = || builder().set("store", "sentinel_auth = \":secret\"");
     expect_startup_error(builder(), "store.sentinel_auth");
-    expect_startup_error(builder().set("store", "sentinel_auth = \":wrong-canary\""), "store.sentinel_auth");
+    expect_startup_error(
+        builder().set("store", "sentinel_auth = \":wrong-canary\""),
+        "store.sentinel_auth",
+    );
     expect_startup_error(
         authenticated().store(&redis.url().replace("mymaster", "yourmaster")),
         "no primary called `yourmaster`",
     );
-    expect_startup_error(authenticated().store(&redis.url().replace("://", "://:wrong-canary@")), "password");
+    expect_startup_error(
+        authenticated().store(&redis.url().replace("://", "://:wrong-canary@")),
+        "password",
+    );
     let proxy = authenticated().start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
-    let server = format!("redis+sentinel://127.0.0.1:{}/mymaster", redis.servers[0].port());
+    let server = format!(
+        "redis+sentinel://127.0.0.1:{}/mymaster",
+        redis.servers[0].port()
+    );
     expect_startup_error(builder().store(&server), "not a Sentinel");
 }

@@ -1,4 +1,5 @@
-//! Tests the `rediss` schemes: server verification, client certificates and the related error messages.
+//! Tests the `rediss` schemes: server verification, client certificates and the related error
+//! messages.
 
 use super::*;
 use crate::support::{redis_topology::wait_for, tls::TestCa, upstream::refused_port};
@@ -7,7 +8,12 @@ use crate::support::{redis_topology::wait_for, tls::TestCa, upstream::refused_po
 fn start_tls_redis(authority: &TestCa, name: &str, auth_clients: &str) -> (RedisServer, String) {
     authority.issue("server", name);
     let path = |file: &str| authority.path(file).to_str().unwrap().to_owned();
-    let (port, cert, key, ca) = (refused_port().to_string(), path("server.crt"), path("server.key"), path("ca.crt"));
+    let (port, cert, key, ca) = (
+        refused_port().to_string(),
+        path("server.crt"),
+        path("server.key"),
+        path("ca.crt"),
+    );
     let redis = RedisServer::start_with(&[
         "--tls-port",
         &port,
@@ -43,12 +49,18 @@ fn server_certificate_must_be_trusted() {
     let trusting = proxy_with_tls(&url, &upstream, &ca).start();
     trusting.send(&Req::pay("k1")).expect(201, "", "executed");
     trusting.send(&Req::pay("k1")).expect(201, "", "replayed");
-    let large = Req::post("/pay").auth("a").key("k2").body(vec![b'x'; 200_000]);
+    let large = Req::post("/pay")
+        .auth("a")
+        .key("k2")
+        .body(vec![b'x'; 200_000]);
     trusting.send(&large).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
     expect_startup_error(&proxy_on(&url, &upstream), "store.tls.ca");
     let other = TestCa::new();
-    expect_startup_error(&proxy_with_tls(&url, &upstream, &format!("ca = {:?}", other.path("ca.crt"))), "store.tls.ca");
+    expect_startup_error(
+        &proxy_with_tls(&url, &upstream, &format!("ca = {:?}", other.path("ca.crt"))),
+        "store.tls.ca",
+    );
     let plain = url.replace("rediss://", "redis://");
     let proxy = proxy_on(&plain, &upstream).skip_ready_wait().start();
     proxy.wait_log_text("may require TLS: use rediss://");
@@ -60,11 +72,21 @@ fn certificate_for_another_name_needs_server_name() {
     let (redis, url) = start_tls_redis(&authority, "redis.internal", "no");
     let upstream = Upstream::payments();
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
-    expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.server_name");
-    let named = proxy_with_tls(&url, &upstream, &format!("{ca}, server_name = \"redis.internal\"")).start();
+    expect_startup_error(
+        &proxy_with_tls(&url, &upstream, &ca),
+        "store.tls.server_name",
+    );
+    let named = proxy_with_tls(
+        &url,
+        &upstream,
+        &format!("{ca}, server_name = \"redis.internal\""),
+    )
+    .start();
     named.send(&Req::pay("k1")).expect(201, "", "executed");
     let not_tls = redis.url().replace("redis://", "rediss://");
-    let proxy = proxy_with_tls(&not_tls, &upstream, &ca).skip_ready_wait().start();
+    let proxy = proxy_with_tls(&not_tls, &upstream, &ca)
+        .skip_ready_wait()
+        .start();
     proxy.wait_log_text("TLS port");
 }
 
@@ -76,12 +98,22 @@ fn client_certificate_is_sent_when_required() {
     authority.issue("proxy", "proxy.internal");
     let ca = format!("ca = {:?}", authority.path("ca.crt"));
     expect_startup_error(&proxy_with_tls(&url, &upstream, &ca), "store.tls.cert");
-    let pair = format!("{ca}, cert = {:?}, key = {:?}", authority.path("proxy.crt"), authority.path("proxy.key"));
+    let pair = format!(
+        "{ca}, cert = {:?}, key = {:?}",
+        authority.path("proxy.crt"),
+        authority.path("proxy.key")
+    );
     let authenticated = proxy_with_tls(&url, &upstream, &pair).start();
-    authenticated.send(&Req::pay("k1")).expect(201, "", "executed");
+    authenticated
+        .send(&Req::pay("k1"))
+        .expect(201, "", "executed");
     let untrusted = TestCa::new();
     untrusted.issue("proxy", "proxy.internal");
-    let pair = format!("{ca}, cert = {:?}, key = {:?}", untrusted.path("proxy.crt"), untrusted.path("proxy.key"));
+    let pair = format!(
+        "{ca}, cert = {:?}, key = {:?}",
+        untrusted.path("proxy.crt"),
+        untrusted.path("proxy.key")
+    );
     expect_startup_error(&proxy_with_tls(&url, &upstream, &pair), "store.tls.cert");
 }
 
@@ -92,17 +124,22 @@ fn missing_ca_file_is_a_config_error() {
     let builder = proxy_with_tls("rediss://127.0.0.1:1/0", &upstream, "ca = \"absent.pem\"");
     let (code, log) = builder.start_expecting_exit();
     assert_eq!(code, 78, "{log}");
-    assert!(log.contains("store.tls.ca") && log.contains("absent.pem"), "{log}");
+    assert!(
+        log.contains("store.tls.ca") && log.contains("absent.pem"),
+        "{log}"
+    );
     // The path is relative to the configuration file.
     std::fs::copy(authority.path("ca.crt"), builder.dir().join("absent.pem")).unwrap();
     builder.skip_ready_wait().start().wait_not_ready();
 }
 
-/// Returns the configuration lines that serve TLS on `port`, with a certificate that `authority` has issued.
+/// Returns the configuration lines that serve TLS on `port`, with a certificate that `authority`
+/// has issued.
 fn tls_lines(authority: &TestCa, port: u16) -> String {
     let [cert, key, ca] = ["server.crt", "server.key", "ca.crt"].map(|file| authority.path(file));
     format!(
-        "tls-port {port}\ntls-cert-file {cert:?}\ntls-key-file {key:?}\ntls-ca-cert-file {ca:?}\ntls-auth-clients no\n"
+        "tls-port {port}\ntls-cert-file {cert:?}\ntls-key-file {key:?}\ntls-ca-cert-file {ca:?}\n\
+         tls-auth-clients no\n"
     )
 }
 
@@ -110,7 +147,9 @@ fn tls_lines(authority: &TestCa, port: u16) -> String {
 fn expect_tls_without_settings(url: &str, authority: &TestCa) {
     let upstream = Upstream::payments();
     expect_startup_error(&proxy_on(url, &upstream), "store.tls.ca");
-    let proxy = proxy_on(url, &upstream).env("SSL_CERT_FILE", authority.path("ca.crt").to_str().unwrap()).start();
+    let proxy = proxy_on(url, &upstream)
+        .env("SSL_CERT_FILE", authority.path("ca.crt").to_str().unwrap())
+        .start();
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     proxy.send(&Req::pay("k1")).expect(201, "", "replayed");
     assert_eq!(upstream.executions("k1"), 1);
@@ -120,21 +159,38 @@ fn expect_tls_without_settings(url: &str, authority: &TestCa) {
 fn sentinel_scheme_uses_tls() {
     let (authority, port) = (TestCa::new(), refused_port());
     let (_redis, url) = start_tls_redis(&authority, "127.0.0.1", "no");
-    let primary = url.trim_start_matches("rediss://").trim_end_matches("/0").replace(':', " ");
+    let primary = url
+        .trim_start_matches("rediss://")
+        .trim_end_matches("/0")
+        .replace(':', " ");
     let monitor = format!("sentinel monitor mymaster {primary} 1");
-    let _sentinel = RedisServer::start_sentinel(&[&tls_lines(&authority, port), "tls-replication yes", &monitor]);
-    expect_tls_without_settings(&format!("rediss+sentinel://127.0.0.1:{port}/mymaster"), &authority);
+    let _sentinel = RedisServer::start_sentinel(&[
+        &tls_lines(&authority, port),
+        "tls-replication yes",
+        &monitor,
+    ]);
+    expect_tls_without_settings(
+        &format!("rediss+sentinel://127.0.0.1:{port}/mymaster"),
+        &authority,
+    );
 }
 
 #[test]
 fn cluster_scheme_uses_tls() {
     let (authority, port) = (TestCa::new(), refused_port());
     authority.issue("server", "127.0.0.1");
-    let cluster = format!("cluster-enabled yes\ntls-cluster yes\ncluster-port {}\n", refused_port());
+    let cluster = format!(
+        "cluster-enabled yes\ntls-cluster yes\ncluster-port {}\n",
+        refused_port()
+    );
     let file = authority.path("redis.conf");
     std::fs::write(&file, tls_lines(&authority, port) + &cluster).unwrap();
     let node = RedisServer::start_with(&["--include", file.to_str().unwrap()]);
     node.command(&["CLUSTER", "ADDSLOTSRANGE", "0", "16383"]);
-    wait_for("the cluster", || node.command(&["CLUSTER", "INFO"]).contains("cluster_state:ok").then_some(()));
+    wait_for("the cluster", || {
+        node.command(&["CLUSTER", "INFO"])
+            .contains("cluster_state:ok")
+            .then_some(())
+    });
     expect_tls_without_settings(&format!("rediss+cluster://127.0.0.1:{port}"), &authority);
 }

@@ -29,7 +29,8 @@ impl UpstreamIdentity {
     }
 }
 
-/// An unambiguous encoding of the identity in a verified client certificate. `Debug` omits this personal data.
+/// An unambiguous encoding of the identity in a verified client certificate. `Debug` omits this
+/// personal data.
 #[derive(Clone, PartialEq, Eq, derive_more::Debug)]
 #[debug("CertificateName(…)")]
 pub struct CertificateName(pub Arc<[u8]>);
@@ -58,7 +59,10 @@ pub enum ClaimValue {
 impl VerifiedToken {
     /// Returns the JWT claim `name`, if it is present and can identify a caller.
     pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
-        self.claims.iter().find(|(claim, _)| claim == name).map(|(_, value)| value)
+        self.claims
+            .iter()
+            .find(|(claim, _)| claim == name)
+            .map(|(_, value)| value)
     }
 }
 

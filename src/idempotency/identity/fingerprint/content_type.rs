@@ -1,4 +1,5 @@
-//! Parses `Content-Type` for fingerprinting. The header is hashed as sent, except for a multipart boundary.
+//! Parses `Content-Type` for fingerprinting. The header is hashed as sent, except for a multipart
+//! boundary.
 
 use http::{HeaderMap, header};
 
@@ -25,8 +26,11 @@ struct Multipart<'a> {
 
 impl<'a> ContentType<'a> {
     pub(super) fn from_headers(headers: &'a HeaderMap) -> Self {
-        let values: Vec<&[u8]> =
-            headers.get_all(header::CONTENT_TYPE).iter().map(|value| trim_ows(value.as_bytes())).collect();
+        let values: Vec<&[u8]> = headers
+            .get_all(header::CONTENT_TYPE)
+            .iter()
+            .map(|value| trim_ows(value.as_bytes()))
+            .collect();
         let multipart = match values.as_slice() {
             [value] => Multipart::parse(value),
             [] | [_, _, ..] => None,
@@ -34,23 +38,28 @@ impl<'a> ContentType<'a> {
         Self { values, multipart }
     }
 
-    /// Adds the content type to `digest`. A multipart type with a missing, repeated or malformed boundary is hashed as
-    /// sent.
+    /// Adds the content type to `digest`. A multipart type with a missing, repeated or malformed
+    /// boundary is hashed as sent.
     pub(super) fn hash_into(&self, digest: &mut Digest) {
         match &self.multipart {
-            Some(multipart) => digest.part(b"multipart").list(multipart.rest.iter().copied()),
+            Some(multipart) => digest
+                .part(b"multipart")
+                .list(multipart.rest.iter().copied()),
             None => digest.part(b"as sent").list(self.values.iter().copied()),
         };
     }
 
     /// Returns the boundary of a multipart type.
     pub(super) fn boundary(&self) -> Option<&[u8]> {
-        self.multipart.as_ref().map(|multipart| multipart.boundary.as_slice())
+        self.multipart
+            .as_ref()
+            .map(|multipart| multipart.boundary.as_slice())
     }
 
     /// Returns whether the content type is `application/x-www-form-urlencoded` or absent.
     ///
-    /// Other types must not be parsed as a form: the JSON strings `"1+1"` and `"1 1"` would become equal.
+    /// Other types must not be parsed as a form: the JSON strings `"1+1"` and `"1 1"` would become
+    /// equal.
     pub(super) fn may_be_form(&self) -> bool {
         match self.values.as_slice() {
             [] => true,
@@ -63,7 +72,10 @@ impl<'a> ContentType<'a> {
 impl<'a> Multipart<'a> {
     fn parse(value: &'a [u8]) -> Option<Self> {
         const PREFIX: &[u8] = b"multipart/";
-        if !essence(value).get(..PREFIX.len())?.eq_ignore_ascii_case(PREFIX) {
+        if !essence(value)
+            .get(..PREFIX.len())?
+            .eq_ignore_ascii_case(PREFIX)
+        {
             return None;
         }
         let mut rest = split_unquoted(value, b';')?;
@@ -75,8 +87,10 @@ impl<'a> Multipart<'a> {
         let equals = piece.iter().position(|&byte| byte == b'=')?;
         let (name, value) = (piece.get(..equals)?, piece.get(equals + 1..)?);
         let boundary = unquote(value)?;
-        // `is_boundary` ignores whitespace before `=`, but that is invalid, and parsers handle it inconsistently.
-        (name.eq_ignore_ascii_case(BOUNDARY) && is_valid_boundary(&boundary)).then_some(Self { rest, boundary })
+        // `is_boundary` ignores whitespace before `=`, but that is invalid, and parsers handle it
+        // inconsistently.
+        (name.eq_ignore_ascii_case(BOUNDARY) && is_valid_boundary(&boundary))
+            .then_some(Self { rest, boundary })
     }
 }
 
@@ -89,14 +103,22 @@ fn essence(value: &[u8]) -> &[u8] {
 
 /// Returns whether a lenient parser could treat `parameter` as the boundary.
 fn is_boundary(parameter: &[u8]) -> bool {
-    trim_ows(parameter.split(|&byte| byte == b'=').next().unwrap_or_default()).eq_ignore_ascii_case(BOUNDARY)
+    trim_ows(
+        parameter
+            .split(|&byte| byte == b'=')
+            .next()
+            .unwrap_or_default(),
+    )
+    .eq_ignore_ascii_case(BOUNDARY)
 }
 
 /// A boundary has 1 to 70 permitted characters and does not end in a space.
 fn is_valid_boundary(boundary: &[u8]) -> bool {
     (1..=70).contains(&boundary.len())
         && boundary.last() != Some(&b' ')
-        && boundary.iter().all(|byte| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte))
+        && boundary
+            .iter()
+            .all(|byte| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte))
 }
 
 #[cfg(test)]
@@ -110,13 +132,18 @@ mod tests {
     fn headers(lines: &[&str]) -> HeaderMap {
         let mut headers = HeaderMap::new();
         for line in lines {
-            headers.append("content-type", HeaderValue::from_bytes(line.as_bytes()).unwrap());
+            headers.append(
+                "content-type",
+                HeaderValue::from_bytes(line.as_bytes()).unwrap(),
+            );
         }
         headers
     }
 
     fn boundary(lines: &[&str]) -> Option<String> {
-        ContentType::from_headers(&headers(lines)).boundary().map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
+        ContentType::from_headers(&headers(lines))
+            .boundary()
+            .map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
     }
 
     fn hash(lines: &[&str]) -> [u8; 32] {
@@ -137,9 +164,18 @@ mod tests {
         ] {
             assert_eq!(boundary(&[line]).as_deref(), Some("abc"), "{line}");
         }
-        assert_eq!(boundary(&["multipart/form-data; boundary=\"a b:c\""]).as_deref(), Some("a b:c"));
-        assert_eq!(boundary(&["multipart/form-data; boundary=a=b"]).as_deref(), Some("a=b"));
-        assert_eq!(boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(70))]), Some("b".repeat(70)));
+        assert_eq!(
+            boundary(&["multipart/form-data; boundary=\"a b:c\""]).as_deref(),
+            Some("a b:c")
+        );
+        assert_eq!(
+            boundary(&["multipart/form-data; boundary=a=b"]).as_deref(),
+            Some("a=b")
+        );
+        assert_eq!(
+            boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(70))]),
+            Some("b".repeat(70))
+        );
     }
 
     #[test]
@@ -166,9 +202,18 @@ mod tests {
         ] {
             assert_eq!(boundary(&[line]), None, "{line}");
         }
-        assert_eq!(boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(71))]), None);
+        assert_eq!(
+            boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(71))]),
+            None
+        );
         assert_eq!(boundary(&[]), None);
-        assert_eq!(boundary(&["multipart/form-data; boundary=a", "multipart/form-data; boundary=a"]), None);
+        assert_eq!(
+            boundary(&[
+                "multipart/form-data; boundary=a",
+                "multipart/form-data; boundary=a"
+            ]),
+            None
+        );
     }
 
     #[test]
@@ -177,13 +222,19 @@ mod tests {
         assert_eq!(one, hash(&["multipart/form-data; boundary=b"]));
         assert_eq!(one, hash(&["multipart/form-data;boundary=\"c d\""]));
         assert_ne!(one, hash(&["multipart/mixed; boundary=a"]));
-        assert_ne!(one, hash(&["multipart/form-data; boundary=a; charset=utf-8"]));
+        assert_ne!(
+            one,
+            hash(&["multipart/form-data; boundary=a; charset=utf-8"])
+        );
         assert_ne!(one, hash(&["multipart/form-data"]));
     }
 
     #[test]
     fn ambiguous_boundary_is_hashed_as_sent() {
-        assert_ne!(hash(&["multipart/form-data; boundary=\"a"]), hash(&["multipart/form-data; boundary=\"b"]));
+        assert_ne!(
+            hash(&["multipart/form-data; boundary=\"a"]),
+            hash(&["multipart/form-data; boundary=\"b"])
+        );
         assert_ne!(
             hash(&["multipart/form-data; boundary=a; boundary=b"]),
             hash(&["multipart/form-data; boundary=b; boundary=a"])
@@ -192,15 +243,31 @@ mod tests {
 
     #[test]
     fn other_types_are_hashed_as_sent() {
-        assert_eq!(hash(&["text/plain; boundary=a"]), hash(&[" text/plain; boundary=a "]));
-        assert_ne!(hash(&["text/plain; boundary=a"]), hash(&["text/plain; boundary=b"]));
+        assert_eq!(
+            hash(&["text/plain; boundary=a"]),
+            hash(&[" text/plain; boundary=a "])
+        );
+        assert_ne!(
+            hash(&["text/plain; boundary=a"]),
+            hash(&["text/plain; boundary=b"])
+        );
         assert_ne!(hash(&["text/plain"]), hash(&["Text/plain"]));
-        assert_ne!(hash(&["text/plain;charset=utf-8"]), hash(&["text/plain; charset=utf-8"]));
+        assert_ne!(
+            hash(&["text/plain;charset=utf-8"]),
+            hash(&["text/plain; charset=utf-8"])
+        );
     }
 
     #[test]
     fn absent_empty_and_repeated_headers_differ() {
-        let hashes = [hash(&[]), hash(&[""]), hash(&["", ""]), hash(&["a", "b"]), hash(&["b", "a"]), hash(&["a, b"])];
+        let hashes = [
+            hash(&[]),
+            hash(&[""]),
+            hash(&["", ""]),
+            hash(&["a", "b"]),
+            hash(&["b", "a"]),
+            hash(&["a, b"]),
+        ];
         for (index, one) in hashes.iter().enumerate() {
             assert!(!hashes[..index].contains(one), "{index}");
         }
@@ -211,10 +278,15 @@ mod tests {
         let may_be_form = |lines: &[&str]| ContentType::from_headers(&headers(lines)).may_be_form();
         assert!(may_be_form(&[]));
         assert!(may_be_form(&["application/x-www-form-urlencoded"]));
-        assert!(may_be_form(&["Application/X-WWW-Form-URLencoded ; charset=utf-8"]));
+        assert!(may_be_form(&[
+            "Application/X-WWW-Form-URLencoded ; charset=utf-8"
+        ]));
         assert!(!may_be_form(&["application/json"]));
         assert!(!may_be_form(&[""]));
-        assert!(!may_be_form(&["application/x-www-form-urlencoded", "application/x-www-form-urlencoded"]));
+        assert!(!may_be_form(&[
+            "application/x-www-form-urlencoded",
+            "application/x-www-form-urlencoded"
+        ]));
     }
 
     proptest! {

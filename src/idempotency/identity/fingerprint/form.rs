@@ -1,4 +1,5 @@
-//! Normalizes `application/x-www-form-urlencoded` bodies (WHATWG URL §5.1, without the lossy conversion to text).
+//! Normalizes `application/x-www-form-urlencoded` bodies (WHATWG URL §5.1, without the lossy
+//! conversion to text).
 
 use std::borrow::Cow;
 
@@ -11,15 +12,23 @@ pub(super) struct Pair<'a> {
     pub(super) value: Option<Cow<'a, [u8]>>,
 }
 
-/// Returns the fields of `body`, stably sorted by name. Skips names in `ignore` and empty fields (`a=1&&b=2`).
+/// Returns the fields of `body`, stably sorted by name. Skips names in `ignore` and empty fields
+/// (`a=1&&b=2`).
 ///
 /// Returns `None` on a malformed escape, because decoders interpret those differently.
 pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a>>> {
     let mut pairs = Vec::new();
-    for field in body.split(|&byte| byte == b'&').filter(|field| !field.is_empty()) {
+    for field in body
+        .split(|&byte| byte == b'&')
+        .filter(|field| !field.is_empty())
+    {
         let mut halves = field.splitn(2, |&byte| byte == b'=');
         let name = decode(halves.next()?)?;
-        let value = if let Some(value) = halves.next() { Some(decode(value)?) } else { None };
+        let value = if let Some(value) = halves.next() {
+            Some(decode(value)?)
+        } else {
+            None
+        };
         if !ignore.iter().any(|ignored| ignored.as_bytes() == &*name) {
             pairs.push(Pair { name, value });
         }
@@ -61,7 +70,12 @@ mod tests {
         Some(
             pairs
                 .into_iter()
-                .map(|pair| (pair.name.into_owned(), pair.value.map(|value| value.into_owned())))
+                .map(|pair| {
+                    (
+                        pair.name.into_owned(),
+                        pair.value.map(|value| value.into_owned()),
+                    )
+                })
                 .collect(),
         )
     }
@@ -76,7 +90,10 @@ mod tests {
 
     #[test]
     fn pairs_are_decoded() {
-        assert_eq!(decoded("a=1&b=x+y%20z%26%3D"), [pair(b"a", b"1"), pair(b"b", b"x y z&=")]);
+        assert_eq!(
+            decoded("a=1&b=x+y%20z%26%3D"),
+            [pair(b"a", b"1"), pair(b"b", b"x y z&=")]
+        );
         assert_eq!(decoded("%61%2b=%C3%A9"), [pair(b"a+", "é".as_bytes())]);
         assert_eq!(decoded("a=b=c"), [pair(b"a", b"b=c")]);
         assert_eq!(decoded("=1"), [pair(b"", b"1")]);
@@ -87,7 +104,12 @@ mod tests {
         assert_eq!(decoded("b=1&a=2"), decoded("a=2&b=1"));
         assert_eq!(
             decoded("c=3&a=2&b=9&a=1"),
-            [pair(b"a", b"2"), pair(b"a", b"1"), pair(b"b", b"9"), pair(b"c", b"3")]
+            [
+                pair(b"a", b"2"),
+                pair(b"a", b"1"),
+                pair(b"b", b"9"),
+                pair(b"c", b"3")
+            ]
         );
         assert_ne!(decoded("a=1&a=2"), decoded("a=2&a=1"));
     }
@@ -123,7 +145,17 @@ mod tests {
 
     #[test]
     fn malformed_escape_is_rejected() {
-        for body in ["a=%", "a=%4", "a=%4g", "a=%g4", "%", "a=1&b=%zz&c=3", "a=%+1", "a=%%20", "a=%&4"] {
+        for body in [
+            "a=%",
+            "a=%4",
+            "a=%4g",
+            "a=%g4",
+            "%",
+            "a=1&b=%zz&c=3",
+            "a=%+1",
+            "a=%%20",
+            "a=%&4",
+        ] {
             assert_eq!(read(body.as_bytes(), &[]), None, "{body}");
         }
     }

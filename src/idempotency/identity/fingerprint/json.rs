@@ -1,8 +1,9 @@
 //! Canonicalizes JSON bodies (RFC 8259) for hashing.
 //!
-//! Member order, whitespace and string escapes are normalized. Numbers are copied byte for byte, because converting
-//! them to `f64` would make distinct large IDs equal. Input with duplicate members, trailing text, a byte order mark or
-//! excessive nesting has no canonical form and is compared raw.
+//! Member order, whitespace and string escapes are normalized. Numbers are copied byte for byte,
+//! because converting them to `f64` would make distinct large IDs equal. Input with duplicate
+//! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
+//! compared raw.
 
 use crate::idempotency::message::JsonPointer;
 
@@ -11,17 +12,23 @@ const MAX_DEPTH: usize = 128;
 
 /// Returns the canonical form of `body`, or `None` if it has none.
 ///
-/// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid JSON. Invalid
-/// pointers have no effect.
+/// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid
+/// JSON. Invalid pointers have no effect.
 ///
-/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag, such as `#` for a number
-/// and `"` for a string. A string ends with 0xFF, which occurs neither in UTF-8 nor in an encoded lone surrogate. A
-/// number ends at the next tag.
+/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag, such
+/// as `#` for a number and `"` for a string. A string ends with 0xFF, which occurs neither in UTF-8
+/// nor in an encoded lone surrogate. A number ends at the next tag.
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     std::str::from_utf8(body).ok()?;
-    let pointers: Vec<JsonPointer> = ignore.iter().filter_map(|text| JsonPointer::parse(text).ok()).collect();
+    let pointers: Vec<JsonPointer> = ignore
+        .iter()
+        .filter_map(|text| JsonPointer::parse(text).ok())
+        .collect();
     let paths: Vec<&[String]> = pointers.iter().map(JsonPointer::segments).collect();
-    let mut reader = Canonicalizer { rest: body, out: Vec::with_capacity(body.len() + 1) };
+    let mut reader = Canonicalizer {
+        rest: body,
+        out: Vec::with_capacity(body.len() + 1),
+    };
     reader.value(0, &paths)?;
     // The empty pointer selects the whole document.
     if paths.iter().any(|path| path.is_empty()) {
@@ -31,7 +38,8 @@ pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
     reader.rest.is_empty().then_some(reader.out)
 }
 
-/// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is no canonical form.
+/// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is
+/// no canonical form.
 struct Canonicalizer<'a> {
     rest: &'a [u8],
     out: Vec<u8>,
@@ -46,7 +54,8 @@ struct Member {
 }
 
 impl Canonicalizer<'_> {
-    /// Reads a value at nesting level `depth`. `active` holds the rest of each pointer that matches the path so far.
+    /// Reads a value at nesting level `depth`. `active` holds the rest of each pointer that matches
+    /// the path so far.
     fn value(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
         self.skip_whitespace();
         match self.rest.first()? {
@@ -91,20 +100,29 @@ impl Canonicalizer<'_> {
         let (ignored, nested) = match_pointers(active, |segment| segment.as_bytes() == name);
         self.expect(b':')?;
         self.value(depth + 1, &nested)?;
-        Some(Member { start, value_start, end: self.out.len(), ignored })
+        Some(Member {
+            start,
+            value_start,
+            end: self.out.len(),
+            ignored,
+        })
     }
 
-    /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns `None` if any name is
-    /// duplicated, even an ignored one.
+    /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns
+    /// `None` if any name is duplicated, even an ignored one.
     fn sort(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
         let out = &self.out;
         let name = |member: &Member| out.get(member.start..member.value_start);
-        let in_order = members.iter().all(|member| !member.ignored) && members.is_sorted_by(|a, b| name(a) < name(b));
+        let in_order = members.iter().all(|member| !member.ignored)
+            && members.is_sorted_by(|a, b| name(a) < name(b));
         if in_order {
             return Some(());
         }
         members.sort_unstable_by(|a, b| name(a).cmp(&name(b)));
-        if members.windows(2).any(|pair| matches!(pair, [a, b] if name(a) == name(b))) {
+        if members
+            .windows(2)
+            .any(|pair| matches!(pair, [a, b] if name(a) == name(b)))
+        {
             return None;
         }
         let mut sorted = Vec::with_capacity(out.len() - start);
@@ -123,8 +141,10 @@ impl Canonicalizer<'_> {
             let mut index = 0_usize;
             loop {
                 let start = self.out.len();
-                // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member name.
-                let is_index = |segment: &str| segment.parse() == Ok(index) && segment == index.to_string();
+                // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member
+                // name.
+                let is_index =
+                    |segment: &str| segment.parse() == Ok(index) && segment == index.to_string();
                 let (ignored, nested) = match_pointers(active, is_index);
                 self.value(depth + 1, &nested)?;
                 if ignored {
@@ -141,13 +161,16 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    /// Reads and unescapes a string. A lone surrogate is written as three bytes (WTF-8) instead of U+FFFD, so that
-    /// different surrogates stay distinct.
+    /// Reads and unescapes a string. A lone surrogate is written as three bytes (WTF-8) instead of
+    /// U+FFFD, so that different surrogates stay distinct.
     fn string(&mut self) -> Option<()> {
         self.rest = self.rest.strip_prefix(b"\"")?;
         self.out.push(b'"');
         loop {
-            let plain = self.rest.iter().position(|&byte| byte == b'"' || byte == b'\\' || byte < b' ')?;
+            let plain = self
+                .rest
+                .iter()
+                .position(|&byte| byte == b'"' || byte == b'\\' || byte < b' ')?;
             let (text, rest) = self.rest.split_at(plain);
             self.out.extend_from_slice(text);
             let (&next, rest) = rest.split_first()?;
@@ -176,9 +199,9 @@ impl Canonicalizer<'_> {
             b'u' => {
                 let code = self.code_unit()?;
                 let code = match code {
-                    0xD800..=0xDBFF => {
-                        self.low_surrogate().map_or(code, |low| 0x1_0000 + ((code - 0xD800) << 10) + low)
-                    }
+                    0xD800..=0xDBFF => self
+                        .low_surrogate()
+                        .map_or(code, |low| 0x1_0000 + ((code - 0xD800) << 10) + low),
                     _ => code,
                 };
                 write_code_point(&mut self.out, code);
@@ -205,7 +228,9 @@ impl Canonicalizer<'_> {
     fn code_unit(&mut self) -> Option<u32> {
         let (digits, rest) = self.rest.split_at_checked(4)?;
         self.rest = rest;
-        digits.iter().try_fold(0, |code, &digit| Some(code << 4 | char::from(digit).to_digit(16)?))
+        digits.iter().try_fold(0, |code, &digit| {
+            Some(code << 4 | char::from(digit).to_digit(16)?)
+        })
     }
 
     /// Copies a number verbatim, so `1`, `1.0` and `1e0` all differ.
@@ -247,18 +272,29 @@ impl Canonicalizer<'_> {
     }
 }
 
-/// Matches the `active` pointers against a child value. Returns whether one of them selects the child, and the pointers
-/// that continue into it.
-fn match_pointers<'p>(active: &[&'p [String]], matches: impl Fn(&str) -> bool) -> (bool, Vec<&'p [String]>) {
-    let matching = active.iter().filter_map(|path| path.split_first()).filter(|(segment, _)| matches(segment));
+/// Matches the `active` pointers against a child value. Returns whether one of them selects the
+/// child, and the pointers that continue into it.
+fn match_pointers<'p>(
+    active: &[&'p [String]],
+    matches: impl Fn(&str) -> bool,
+) -> (bool, Vec<&'p [String]>) {
+    let matching = active
+        .iter()
+        .filter_map(|path| path.split_first())
+        .filter(|(segment, _)| matches(segment));
     let nested: Vec<_> = matching.map(|(_, rest)| rest).collect();
     (nested.iter().any(|rest| rest.is_empty()), nested)
 }
 
 /// Returns the length of the number at the start of `text` (RFC 8259 §6).
 fn number_length(text: &[u8]) -> Option<usize> {
-    let digits =
-        |from: usize| text.get(from..).unwrap_or_default().iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let digits = |from: usize| {
+        text.get(from..)
+            .unwrap_or_default()
+            .iter()
+            .take_while(|byte| byte.is_ascii_digit())
+            .count()
+    };
     let mut at = usize::from(text.first() == Some(&b'-'));
     at += match text.get(at)? {
         b'0' => 1,
@@ -285,8 +321,14 @@ fn number_length(text: &[u8]) -> Option<usize> {
 fn write_code_point(out: &mut Vec<u8>, code: u32) {
     match char::from_u32(code) {
         Some(text) => out.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes()),
-        None => out
-            .extend([0xE0 | code >> 12, 0x80 | code >> 6 & 0x3F, 0x80 | code & 0x3F].map(|byte| byte.to_le_bytes()[0])),
+        None => out.extend(
+            [
+                0xE0 | code >> 12,
+                0x80 | code >> 6 & 0x3F,
+                0x80 | code & 0x3F,
+            ]
+            .map(|byte| byte.to_le_bytes()[0]),
+        ),
     }
 }
 

@@ -41,13 +41,19 @@ impl Request {
     }
 
     fn body(self, body: impl AsRef<[u8]>) -> Self {
-        Self { body: body.as_ref().to_vec(), ..self }
+        Self {
+            body: body.as_ref().to_vec(),
+            ..self
+        }
     }
 
     fn fingerprint(&self, rules: &FingerprintRules) -> Fingerprint {
         let mut headers = HeaderMap::new();
         for (name, value) in &self.headers {
-            headers.append(HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).unwrap());
+            headers.append(
+                HeaderName::from_static(name),
+                HeaderValue::from_bytes(value.as_bytes()).unwrap(),
+            );
         }
         let head = RequestHead {
             method: &Method::from_bytes(self.method.as_bytes()).unwrap(),
@@ -64,12 +70,19 @@ impl Request {
 }
 
 fn rules(body: BodyFormat) -> FingerprintRules {
-    FingerprintRules { body, ignore: Vec::new(), headers: Vec::new() }
+    FingerprintRules {
+        body,
+        ignore: Vec::new(),
+        headers: Vec::new(),
+    }
 }
 
 fn rules_with_headers(names: &[&'static str]) -> FingerprintRules {
     FingerprintRules {
-        headers: names.iter().map(|name| HeaderName::from_static(name)).collect(),
+        headers: names
+            .iter()
+            .map(|name| HeaderName::from_static(name))
+            .collect(),
         ..rules(BodyFormat::Raw)
     }
 }
@@ -81,23 +94,41 @@ fn assert_all_different(fingerprints: impl IntoIterator<Item = Fingerprint>) {
     }
 }
 
-const FORMATS: [BodyFormat; 5] =
-    [BodyFormat::Raw, BodyFormat::Json, BodyFormat::Form, BodyFormat::Multipart, BodyFormat::None];
+const FORMATS: [BodyFormat; 5] = [
+    BodyFormat::Raw,
+    BodyFormat::Json,
+    BodyFormat::Form,
+    BodyFormat::Multipart,
+    BodyFormat::None,
+];
 
 // Method, target and headers
 
 #[test]
 fn fingerprint_is_deterministic() {
     for form in FORMATS {
-        assert_eq!(request().fingerprint(&rules(form)), request().fingerprint(&rules(form)), "{form:?}");
+        assert_eq!(
+            request().fingerprint(&rules(form)),
+            request().fingerprint(&rules(form)),
+            "{form:?}"
+        );
     }
 }
 
 #[test]
 fn fingerprint_is_stable_across_versions() {
     // If these change, retries that span an upgrade are rejected with 422.
-    let hex = |fingerprint: Fingerprint| fingerprint.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
-    assert_eq!(FORMATS.map(|form| hex(request().fingerprint(&rules(form)))), GOLDEN);
+    let hex = |fingerprint: Fingerprint| {
+        fingerprint
+            .0
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect::<String>()
+    };
+    assert_eq!(
+        FORMATS.map(|form| hex(request().fingerprint(&rules(form)))),
+        GOLDEN
+    );
 }
 
 const GOLDEN: [&str; 5] = [
@@ -112,16 +143,56 @@ const GOLDEN: [&str; 5] = [
 fn covers_method_authority_path_query_and_body() {
     assert_all_different([
         request().raw(),
-        Request { method: "PATCH".into(), ..request() }.raw(),
-        Request { authority: "api2.example".into(), ..request() }.raw(),
-        Request { target: "/pay2?a=1".into(), ..request() }.raw(),
-        Request { target: "/pay?a=2".into(), ..request() }.raw(),
-        Request { target: "/pay?a=1&b=2".into(), ..request() }.raw(),
-        Request { target: "/pay?".into(), ..request() }.raw(),
-        Request { target: "/pay".into(), ..request() }.raw(),
-        Request { target: "/pay//?a=1".into(), ..request() }.raw(),
-        Request { target: "/pay?a=1/".into(), ..request() }.raw(),
-        Request { target: "/p%61y?a=1".into(), ..request() }.raw(),
+        Request {
+            method: "PATCH".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            authority: "api2.example".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay2?a=1".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay?a=2".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay?a=1&b=2".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay?".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay//?a=1".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/pay?a=1/".into(),
+            ..request()
+        }
+        .raw(),
+        Request {
+            target: "/p%61y?a=1".into(),
+            ..request()
+        }
+        .raw(),
         request().body("").raw(),
         request().body(" ").raw(),
     ]);
@@ -129,16 +200,45 @@ fn covers_method_authority_path_query_and_body() {
 
 #[test]
 fn trailing_slash_is_ignored() {
-    assert_eq!(request().raw(), Request { target: "/pay/?a=1".into(), ..request() }.raw());
+    assert_eq!(
+        request().raw(),
+        Request {
+            target: "/pay/?a=1".into(),
+            ..request()
+        }
+        .raw()
+    );
 }
 
 #[test]
 fn authority_case_and_default_port_are_ignored() {
-    for authority in ["API.example", "api.example:80", "Api.Example:443", "api.example:"] {
-        assert_eq!(request().raw(), Request { authority: authority.into(), ..request() }.raw(), "{authority}");
+    for authority in [
+        "API.example",
+        "api.example:80",
+        "Api.Example:443",
+        "api.example:",
+    ] {
+        assert_eq!(
+            request().raw(),
+            Request {
+                authority: authority.into(),
+                ..request()
+            }
+            .raw(),
+            "{authority}"
+        );
     }
-    let fingerprint = |authority: &str| Request { authority: authority.into(), ..request() }.raw();
-    assert_eq!(fingerprint("[2001:DB8::80]:80"), fingerprint("[2001:db8::80]"));
+    let fingerprint = |authority: &str| {
+        Request {
+            authority: authority.into(),
+            ..request()
+        }
+        .raw()
+    };
+    assert_eq!(
+        fingerprint("[2001:DB8::80]:80"),
+        fingerprint("[2001:db8::80]")
+    );
     assert_all_different([
         fingerprint("api.example"),
         fingerprint("api.example:8080"),
@@ -146,7 +246,11 @@ fn authority_case_and_default_port_are_ignored() {
         fingerprint("api.example:081"),
         fingerprint(""),
     ]);
-    assert_all_different([fingerprint("[2001:db8::80]"), fingerprint("[2001:db8:]"), fingerprint("[2001:db8::]")]);
+    assert_all_different([
+        fingerprint("[2001:db8::80]"),
+        fingerprint("[2001:db8:]"),
+        fingerprint("[2001:db8::]"),
+    ]);
 }
 
 #[test]
@@ -156,17 +260,31 @@ fn covers_method_override_headers() {
         all.push(request().header(name, "").raw());
         all.push(request().header(name, "DELETE").raw());
         all.push(request().header(name, "delete").raw());
-        all.push(request().header(name, "DELETE").header(name, "DELETE").raw());
+        all.push(
+            request()
+                .header(name, "DELETE")
+                .header(name, "DELETE")
+                .raw(),
+        );
         all.push(request().header(name, "DELETE, DELETE").raw());
     }
     assert_all_different(all);
 }
 
-const METHOD_OVERRIDES: [&str; 3] = ["x-http-method-override", "x-http-method", "x-method-override"];
+const METHOD_OVERRIDES: [&str; 3] = [
+    "x-http-method-override",
+    "x-http-method",
+    "x-method-override",
+];
 
 /// Spellings with underscores, which CGI treats as method override headers.
-const ALIASES: [&str; 5] =
-    ["x_http_method_override", "x_http_method", "x_method_override", "x-http_method-override", "x-http_method"];
+const ALIASES: [&str; 5] = [
+    "x_http_method_override",
+    "x_http_method",
+    "x_method_override",
+    "x-http_method-override",
+    "x-http_method",
+];
 
 #[test]
 fn covers_underscore_aliases_of_method_overrides() {
@@ -176,16 +294,38 @@ fn covers_underscore_aliases_of_method_overrides() {
         all.push(request().header(name, "").raw());
         all.push(request().header(name, "PUT").raw());
         all.push(request().header(name, "PUT").header(name, "PUT").raw());
-        all.push(request().header("x-http-method", "PUT").header(name, "PUT").raw());
+        all.push(
+            request()
+                .header("x-http-method", "PUT")
+                .header(name, "PUT")
+                .raw(),
+        );
     }
-    all.push(request().header("x_http_method", "PUT").header("x_method_override", "PATCH").raw());
+    all.push(
+        request()
+            .header("x_http_method", "PUT")
+            .header("x_method_override", "PATCH")
+            .raw(),
+    );
     assert_all_different(all);
     // Header order and similar but unrelated names are ignored.
     assert_eq!(
-        request().header("x_http_method", "PUT").header("x_method_override", "PATCH").raw(),
-        request().header("x_method_override", "PATCH").header("x_http_method", "PUT").raw(),
+        request()
+            .header("x_http_method", "PUT")
+            .header("x_method_override", "PATCH")
+            .raw(),
+        request()
+            .header("x_method_override", "PATCH")
+            .header("x_http_method", "PUT")
+            .raw(),
     );
-    assert_eq!(request().raw(), request().header("x_http_methods", "PUT").header("x_method", "PUT").raw());
+    assert_eq!(
+        request().raw(),
+        request()
+            .header("x_http_methods", "PUT")
+            .header("x_method", "PUT")
+            .raw()
+    );
 }
 
 #[test]
@@ -193,9 +333,14 @@ fn overriding_methods_returns_every_list_element() {
     let overrides = |lines: &[(&'static str, &str)]| {
         let mut headers = HeaderMap::new();
         for (name, value) in lines {
-            headers.append(HeaderName::from_static(name), HeaderValue::from_str(value).unwrap());
+            headers.append(
+                HeaderName::from_static(name),
+                HeaderValue::from_str(value).unwrap(),
+            );
         }
-        let mut methods: Vec<String> = overriding_methods(&headers).map(|method| method.to_string()).collect();
+        let mut methods: Vec<String> = overriding_methods(&headers)
+            .map(|method| method.to_string())
+            .collect();
         methods.sort_unstable();
         methods.join(" ")
     };
@@ -213,37 +358,69 @@ fn overriding_methods_returns_every_list_element() {
             assert_eq!(overrides(&[(name, value)]), methods, "{name}: {value}");
         }
         assert_eq!(
-            overrides(&[(name, "PUT"), (name, "POST"), ("x-method-override", "PATCH")]),
+            overrides(&[
+                (name, "PUT"),
+                (name, "POST"),
+                ("x-method-override", "PATCH")
+            ]),
             "PATCH POST PUT",
             "{name}"
         );
     }
-    assert_eq!(overrides(&[("x-http-methods", "POST"), ("method-override", "POST"), ("x.http.method", "POST")]), "");
+    assert_eq!(
+        overrides(&[
+            ("x-http-methods", "POST"),
+            ("method-override", "POST"),
+            ("x.http.method", "POST")
+        ]),
+        ""
+    );
 }
 
 #[test]
 fn covers_content_type_except_boundary() {
     assert_all_different(
-        ["application/json", "application/json; charset=utf-8", "application/JSON", "text/plain"]
-            .map(|it| request().content_type(it).raw()),
+        [
+            "application/json",
+            "application/json; charset=utf-8",
+            "application/JSON",
+            "text/plain",
+        ]
+        .map(|it| request().content_type(it).raw()),
     );
-    let multipart =
-        |boundary: &str| request().content_type(&format!("multipart/form-data; boundary={boundary}")).body("x");
+    let multipart = |boundary: &str| {
+        request()
+            .content_type(&format!("multipart/form-data; boundary={boundary}"))
+            .body("x")
+    };
     for form in FORMATS {
-        assert_eq!(multipart("a").fingerprint(&rules(form)), multipart("b").fingerprint(&rules(form)), "{form:?}");
+        assert_eq!(
+            multipart("a").fingerprint(&rules(form)),
+            multipart("b").fingerprint(&rules(form)),
+            "{form:?}"
+        );
     }
 }
 
 #[test]
 fn covers_content_encoding() {
     let encoded = |coding: &str| request().header("content-encoding", coding).raw();
-    assert_all_different([request().raw(), encoded(""), encoded("identity"), encoded("gzip"), encoded("br")]);
+    assert_all_different([
+        request().raw(),
+        encoded(""),
+        encoded("identity"),
+        encoded("gzip"),
+        encoded("br"),
+    ]);
 }
 
 #[test]
 fn other_headers_are_ignored() {
-    let other =
-        request().header("user-agent", "x").header("authorization", "y").header("date", "z").header("cookie", "c=1");
+    let other = request()
+        .header("user-agent", "x")
+        .header("authorization", "y")
+        .header("date", "z")
+        .header("cookie", "c=1");
     assert_eq!(request().raw(), other.header("idempotency-key", "k").raw());
 }
 
@@ -256,10 +433,19 @@ fn covers_configured_headers() {
         request().header("prefer", "").fingerprint(&listed),
         request().header("if-match", "a").fingerprint(&listed),
         request().header("prefer", "a").fingerprint(&listed),
-        request().header("if-match", "a").header("if-match", "b").fingerprint(&listed),
-        request().header("if-match", "b").header("if-match", "a").fingerprint(&listed),
+        request()
+            .header("if-match", "a")
+            .header("if-match", "b")
+            .fingerprint(&listed),
+        request()
+            .header("if-match", "b")
+            .header("if-match", "a")
+            .fingerprint(&listed),
         request().header("if-match", "a, b").fingerprint(&listed),
-        request().header("if-match", "a").header("prefer", "b").fingerprint(&listed),
+        request()
+            .header("if-match", "a")
+            .header("prefer", "b")
+            .fingerprint(&listed),
     ]);
 }
 
@@ -267,7 +453,10 @@ fn covers_configured_headers() {
 fn order_of_configured_headers_is_ignored() {
     let request = request().header("if-match", "a").header("prefer", "b");
     let one = request.fingerprint(&rules_with_headers(&["if-match", "prefer"]));
-    assert_eq!(one, request.fingerprint(&rules_with_headers(&["prefer", "if-match", "prefer"])));
+    assert_eq!(
+        one,
+        request.fingerprint(&rules_with_headers(&["prefer", "if-match", "prefer"]))
+    );
 }
 
 #[test]
@@ -277,7 +466,10 @@ fn whitespace_around_values_is_ignored() {
         request().header("prefer", "a").fingerprint(&listed),
         request().header("prefer", " a\t").fingerprint(&listed)
     );
-    assert_eq!(request().content_type("a/b").raw(), request().content_type(" a/b ").raw());
+    assert_eq!(
+        request().content_type("a/b").raw(),
+        request().content_type(" a/b ").raw()
+    );
 }
 
 #[test]
@@ -289,22 +481,47 @@ fn debug_output_shows_no_digest() {
 
 #[test]
 fn raw_bodies_are_compared_byte_for_byte() {
-    assert_ne!(request().body(r#"{"a":1}"#).raw(), request().body(r#"{"a": 1}"#).raw());
+    assert_ne!(
+        request().body(r#"{"a":1}"#).raw(),
+        request().body(r#"{"a": 1}"#).raw()
+    );
 }
 
 #[test]
 fn format_none_ignores_body() {
     let none = rules(BodyFormat::None);
-    assert_eq!(request().fingerprint(&none), request().body("other").fingerprint(&none));
-    assert_ne!(request().fingerprint(&none), Request { target: "/other".into(), ..request() }.fingerprint(&none));
+    assert_eq!(
+        request().fingerprint(&none),
+        request().body("other").fingerprint(&none)
+    );
+    assert_ne!(
+        request().fingerprint(&none),
+        Request {
+            target: "/other".into(),
+            ..request()
+        }
+        .fingerprint(&none)
+    );
 }
 
 #[test]
 fn json_bodies_are_canonicalized() {
     let json = rules(BodyFormat::Json);
-    let one = request().body(r#"{"amount":1.0,"to":"x"}"#).fingerprint(&json);
-    assert_eq!(one, request().body("{ \"to\": \"\\u0078\",\n \"amount\": 1.0 }").fingerprint(&json));
-    assert_ne!(one, request().body(r#"{"amount":1,"to":"x"}"#).fingerprint(&json));
+    let one = request()
+        .body(r#"{"amount":1.0,"to":"x"}"#)
+        .fingerprint(&json);
+    assert_eq!(
+        one,
+        request()
+            .body("{ \"to\": \"\\u0078\",\n \"amount\": 1.0 }")
+            .fingerprint(&json)
+    );
+    assert_ne!(
+        one,
+        request()
+            .body(r#"{"amount":1,"to":"x"}"#)
+            .fingerprint(&json)
+    );
 }
 
 #[test]
@@ -317,8 +534,16 @@ fn invalid_json_is_compared_raw() {
         ("", " "),
         ("<a/>", "<a />"),
     ] {
-        assert_ne!(request().body(one).fingerprint(&json), request().body(two).fingerprint(&json), "{one}");
-        assert_eq!(request().body(one).fingerprint(&json), request().body(one).fingerprint(&json), "{one}");
+        assert_ne!(
+            request().body(one).fingerprint(&json),
+            request().body(two).fingerprint(&json),
+            "{one}"
+        );
+        assert_eq!(
+            request().body(one).fingerprint(&json),
+            request().body(one).fingerprint(&json),
+            "{one}"
+        );
     }
 }
 
@@ -326,56 +551,114 @@ fn invalid_json_is_compared_raw() {
 fn raw_body_cannot_collide_with_canonical_body() {
     let json = rules(BodyFormat::Json);
     let canonical = super::json::canonical(&request().body, &[]).unwrap();
-    assert_ne!(request().fingerprint(&json), request().body(canonical).fingerprint(&json));
+    assert_ne!(
+        request().fingerprint(&json),
+        request().body(canonical).fingerprint(&json)
+    );
     assert_ne!(request().fingerprint(&json), request().raw());
 }
 
 #[test]
 fn ignored_json_members_are_omitted() {
-    let json = FingerprintRules { ignore: vec!["/meta/sent_at".into()], ..rules(BodyFormat::Json) };
-    let one = request().body(r#"{"a":1,"meta":{"sent_at":1}}"#).fingerprint(&json);
-    assert_eq!(one, request().body(r#"{"a":1,"meta":{"sent_at":2}}"#).fingerprint(&json));
-    assert_ne!(one, request().body(r#"{"a":2,"meta":{"sent_at":1}}"#).fingerprint(&json));
+    let json = FingerprintRules {
+        ignore: vec!["/meta/sent_at".into()],
+        ..rules(BodyFormat::Json)
+    };
+    let one = request()
+        .body(r#"{"a":1,"meta":{"sent_at":1}}"#)
+        .fingerprint(&json);
+    assert_eq!(
+        one,
+        request()
+            .body(r#"{"a":1,"meta":{"sent_at":2}}"#)
+            .fingerprint(&json)
+    );
+    assert_ne!(
+        one,
+        request()
+            .body(r#"{"a":2,"meta":{"sent_at":1}}"#)
+            .fingerprint(&json)
+    );
 }
 
 const FORM: &str = "application/x-www-form-urlencoded";
 
 #[test]
 fn forms_are_compared_by_their_pairs() {
-    let form = FingerprintRules { ignore: vec!["t".into()], ..rules(BodyFormat::Form) };
-    let one = request().content_type(FORM).body("b=x+y&a=1&t=1").fingerprint(&form);
-    assert_eq!(one, request().content_type(FORM).body("t=2&a=1&b=x%20y").fingerprint(&form));
-    assert_ne!(one, request().content_type(FORM).body("a=1&b=xy").fingerprint(&form));
-    assert_ne!(one, request().content_type(FORM).body("a=1&a=1&b=x+y").fingerprint(&form));
+    let form = FingerprintRules {
+        ignore: vec!["t".into()],
+        ..rules(BodyFormat::Form)
+    };
+    let one = request()
+        .content_type(FORM)
+        .body("b=x+y&a=1&t=1")
+        .fingerprint(&form);
+    assert_eq!(
+        one,
+        request()
+            .content_type(FORM)
+            .body("t=2&a=1&b=x%20y")
+            .fingerprint(&form)
+    );
+    assert_ne!(
+        one,
+        request()
+            .content_type(FORM)
+            .body("a=1&b=xy")
+            .fingerprint(&form)
+    );
+    assert_ne!(
+        one,
+        request()
+            .content_type(FORM)
+            .body("a=1&a=1&b=x+y")
+            .fingerprint(&form)
+    );
 }
 
 #[test]
 fn invalid_form_is_compared_raw() {
     let form = rules(BodyFormat::Form);
-    let fingerprint =
-        |content_type: &str, body: &str| request().content_type(content_type).body(body).fingerprint(&form);
-    assert_ne!(fingerprint(FORM, "a=%zz&b=1"), fingerprint(FORM, "b=1&a=%zz"));
+    let fingerprint = |content_type: &str, body: &str| {
+        request()
+            .content_type(content_type)
+            .body(body)
+            .fingerprint(&form)
+    };
+    assert_ne!(
+        fingerprint(FORM, "a=%zz&b=1"),
+        fingerprint(FORM, "b=1&a=%zz")
+    );
     assert_ne!(
         fingerprint("application/json", r#"{"sum":"1+1"}"#),
         fingerprint("application/json", r#"{"sum":"1 1"}"#)
     );
-    assert_ne!(fingerprint("text/plain", "b&a"), fingerprint("text/plain", "a&b"));
+    assert_ne!(
+        fingerprint("text/plain", "b&a"),
+        fingerprint("text/plain", "a&b")
+    );
 }
 
 #[test]
 fn form_field_boundaries_are_significant() {
     let form = rules(BodyFormat::Form);
     let fingerprint = |body: &str| request().content_type(FORM).body(body).fingerprint(&form);
-    assert_all_different(["a=bc", "ab=c", "abc=", "abc", "a=b&c=", "a=b&c", "a=b%26c"].map(fingerprint));
+    assert_all_different(
+        ["a=bc", "ab=c", "abc=", "abc", "a=b&c=", "a=b&c", "a=b%26c"].map(fingerprint),
+    );
 }
 
 fn multipart(boundary: &str, parts: &[&str]) -> Request {
     let mut body = String::new();
     for part in parts {
-        body += &format!("--{boundary}\r\nContent-Disposition: form-data; name=\"f\"\r\n\r\n{part}\r\n");
+        body += &format!(
+            "--{boundary}\r\nContent-Disposition: form-data; name=\"f\"\r\n\r\n{part}\r\n"
+        );
     }
     body += &format!("--{boundary}--\r\n");
-    request().content_type(&format!("multipart/form-data; boundary={boundary}")).body(body)
+    request()
+        .content_type(&format!("multipart/form-data; boundary={boundary}"))
+        .body(body)
 }
 
 #[test]
@@ -383,7 +666,10 @@ fn multipart_bodies_are_compared_without_the_boundary() {
     let form = rules(BodyFormat::Multipart);
     let one = multipart("aaaa", &["1", "2"]).fingerprint(&form);
     assert_eq!(one, multipart("bbbb", &["1", "2"]).fingerprint(&form));
-    assert_ne!(multipart("aaaa", &["1", "2"]).raw(), multipart("bbbb", &["1", "2"]).raw());
+    assert_ne!(
+        multipart("aaaa", &["1", "2"]).raw(),
+        multipart("bbbb", &["1", "2"]).raw()
+    );
     assert_all_different([
         one,
         multipart("aaaa", &["2", "1"]).fingerprint(&form),
@@ -412,7 +698,10 @@ fn covers_multipart_preamble_and_epilogue() {
 #[test]
 fn invalid_multipart_is_compared_raw() {
     let form = rules(BodyFormat::Multipart);
-    let (one, two) = (multipart("aaaa", &["1 --aaaa"]), multipart("bbbb", &["1 --bbbb"]));
+    let (one, two) = (
+        multipart("aaaa", &["1 --aaaa"]),
+        multipart("bbbb", &["1 --bbbb"]),
+    );
     assert_ne!(one.fingerprint(&form), two.fingerprint(&form));
     assert_eq!(one.fingerprint(&form), one.fingerprint(&form));
     let (one, two) = (request().body("{\"a\":1}"), request().body("{\"a\": 1}"));
@@ -422,9 +711,17 @@ fn invalid_multipart_is_compared_raw() {
 #[test]
 fn same_bytes_with_different_boundary_differ() {
     let body = "--a\r\n\r\n1\r\n--b\r\n\r\n2\r\n--b--\r\n--a--\r\n";
-    let with_boundary =
-        |boundary: &str| request().content_type(&format!("multipart/form-data; boundary={boundary}")).body(body);
-    for form in [BodyFormat::Raw, BodyFormat::Json, BodyFormat::Form, BodyFormat::Multipart] {
+    let with_boundary = |boundary: &str| {
+        request()
+            .content_type(&format!("multipart/form-data; boundary={boundary}"))
+            .body(body)
+    };
+    for form in [
+        BodyFormat::Raw,
+        BodyFormat::Json,
+        BodyFormat::Form,
+        BodyFormat::Multipart,
+    ] {
         assert_ne!(
             with_boundary("a").fingerprint(&rules(form)),
             with_boundary("b").fingerprint(&rules(form)),
@@ -437,11 +734,26 @@ fn same_bytes_with_different_boundary_differ() {
 fn compressed_body_is_compared_raw() {
     for coding in ["gzip", "identity, gzip", "GZIP", "br"] {
         for (form, one, two) in [
-            (BodyFormat::Json, request().body("{}"), request().body("{ }")),
-            (BodyFormat::Form, request().content_type(FORM).body("a&b"), request().content_type(FORM).body("b&a")),
-            (BodyFormat::Multipart, multipart("aaaa", &["1"]), multipart("bbbb", &["1"])),
+            (
+                BodyFormat::Json,
+                request().body("{}"),
+                request().body("{ }"),
+            ),
+            (
+                BodyFormat::Form,
+                request().content_type(FORM).body("a&b"),
+                request().content_type(FORM).body("b&a"),
+            ),
+            (
+                BodyFormat::Multipart,
+                multipart("aaaa", &["1"]),
+                multipart("bbbb", &["1"]),
+            ),
         ] {
-            let [one, two] = [one, two].map(|it| it.header("content-encoding", coding).fingerprint(&rules(form)));
+            let [one, two] = [one, two].map(|it| {
+                it.header("content-encoding", coding)
+                    .fingerprint(&rules(form))
+            });
             assert_ne!(one, two, "{coding} {form:?}");
         }
     }
@@ -450,16 +762,20 @@ fn compressed_body_is_compared_raw() {
 #[test]
 fn identity_encoded_body_is_parsed() {
     for coding in ["identity", "Identity", "", "identity, identity"] {
-        let [one, two] = ["{}", "{ }"]
-            .map(|body| request().body(body).header("content-encoding", coding).fingerprint(&rules(BodyFormat::Json)));
+        let [one, two] = ["{}", "{ }"].map(|body| {
+            request()
+                .body(body)
+                .header("content-encoding", coding)
+                .fingerprint(&rules(BodyFormat::Json))
+        });
         assert_eq!(one, two, "{coding}");
     }
 }
 
 // Boundaries between hashed parts
 
-/// Headers of the generated requests. `request_from_parts` takes the method, a value for each of these, then the
-/// authority, path, query and body.
+/// Headers of the generated requests. `request_from_parts` takes the method, a value for each of
+/// these, then the authority, path, query and body.
 const HEADERS: [&str; 8] = [
     "x-http-method-override",
     "x-http-method",
@@ -474,7 +790,9 @@ const HEADERS: [&str; 8] = [
 fn request_from_parts(parts: &[String]) -> Request {
     let (method, rest) = parts.split_first().unwrap();
     let (values, rest) = rest.split_at(HEADERS.len());
-    let [authority, path, query, body] = rest else { unreachable!("four parts follow the header values") };
+    let [authority, path, query, body] = rest else {
+        unreachable!("four parts follow the header values")
+    };
     Request {
         method: method.clone(),
         authority: authority.clone(),

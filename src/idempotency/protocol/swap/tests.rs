@@ -1,5 +1,5 @@
-//! Tests for `RecordSlot::swap`: single transitions, the full transition table, timing, and invariants over random
-//! sequences of writes.
+//! Tests for `RecordSlot::swap`: single transitions, the full transition table, timing, and
+//! invariants over random sequences of writes.
 
 use std::{sync::LazyLock, time::Duration};
 
@@ -8,7 +8,9 @@ use http::StatusCode;
 use proptest::prelude::*;
 
 use super::*;
-use crate::idempotency::{Claim, Disposition, Policy, StoredBody, StoredResponse, UnknownReason, samples};
+use crate::idempotency::{
+    Claim, Disposition, Policy, StoredBody, StoredResponse, UnknownReason, samples,
+};
 
 const LEASE: Duration = Duration::from_secs(30);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
@@ -18,8 +20,11 @@ const OTHER: u8 = 2;
 
 fn claim(owner: u8) -> Claim {
     // Cached, because building a policy would dominate the run time of the property test.
-    static POLICY: LazyLock<Policy> =
-        LazyLock::new(|| Policy { lease: LEASE, retention: RETENTION, ..samples::policy() });
+    static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy {
+        lease: LEASE,
+        retention: RETENTION,
+        ..samples::policy()
+    });
     samples::claim(owner, &POLICY)
 }
 
@@ -32,7 +37,10 @@ fn response(owner: u8) -> StoredResponse {
     StoredResponse {
         status: Some(StatusCode::CREATED),
         headers: Vec::new(),
-        body: StoredBody::Full { bytes: Bytes::from(vec![owner]), trailers: Vec::new() },
+        body: StoredBody::Full {
+            bytes: Bytes::from(vec![owner]),
+            trailers: Vec::new(),
+        },
     }
 }
 
@@ -49,13 +57,20 @@ fn complete(owner: u8) -> Write {
 }
 
 fn mark_unknown(owner: u8) -> Write {
-    claim(owner).finish(Disposition::Unknown { reason: UnknownReason::ResponseLost, response: None })
+    claim(owner).finish(Disposition::Unknown {
+        reason: UnknownReason::ResponseLost,
+        response: None,
+    })
 }
 
 /// Returns the write that aborts a takeover and restores the record of `owner`.
 fn restore(owner: u8) -> Write {
     let previous = Some(Box::new(claim(owner).record(State::Claimed)));
-    Claim { previous, ..claim(MINE) }.finish(Disposition::Release)
+    Claim {
+        previous,
+        ..claim(MINE)
+    }
+    .finish(Disposition::Release)
 }
 
 /// Time of the first write. Nonzero, so that arithmetic mistakes are not masked.
@@ -66,7 +81,10 @@ fn after(idle: Duration) -> StoreTime {
 }
 
 fn slot_with(write: &Write) -> RecordSlot {
-    RecordSlot::new(write.record().expect("a write with a record").clone(), START)
+    RecordSlot::new(
+        write.record().expect("a write with a record").clone(),
+        START,
+    )
 }
 
 fn claimed(owner: u8) -> RecordSlot {
@@ -94,23 +112,38 @@ fn written_at(slot: &RecordSlot) -> StoreTime {
 #[test]
 fn absent_record_can_be_claimed() {
     let mut slot = RecordSlot::default();
-    assert_eq!(slot.swap(Expect::Absent, &claim_write(MINE), START), SwapResult::Applied);
-    assert_eq!(slot, RecordSlot::new(claim(MINE).record(State::Claimed), START));
+    assert_eq!(
+        slot.swap(Expect::Absent, &claim_write(MINE), START),
+        SwapResult::Applied
+    );
+    assert_eq!(
+        slot,
+        RecordSlot::new(claim(MINE).record(State::Claimed), START)
+    );
 }
 
 #[test]
 fn holder_renews_live_claim() {
     let mut slot = claimed(MINE);
     let now = after(LEASE / 3);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), now), SwapResult::Applied);
-    assert_eq!(slot, RecordSlot::new(claim(MINE).record(State::Claimed), now));
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), now),
+        SwapResult::Applied
+    );
+    assert_eq!(
+        slot,
+        RecordSlot::new(claim(MINE).record(State::Claimed), now)
+    );
 }
 
 #[test]
 fn holder_releases_claim() {
     let mut slot = claimed(MINE);
     let write = claim(MINE).finish(Disposition::Release);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, START), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &write, START),
+        SwapResult::Applied
+    );
     assert_eq!(slot, RecordSlot::default());
 }
 
@@ -118,16 +151,31 @@ fn holder_releases_claim() {
 fn holder_completes_claim() {
     let mut slot = claimed(MINE);
     let now = after(TICK);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now), SwapResult::Applied);
-    assert_eq!(slot, RecordSlot::new(claim(MINE).record(State::Completed(response(MINE))), now));
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now),
+        SwapResult::Applied
+    );
+    assert_eq!(
+        slot,
+        RecordSlot::new(claim(MINE).record(State::Completed(response(MINE))), now)
+    );
 }
 
 #[test]
 fn lost_response_marks_claim_unknown() {
     let mut slot = claimed(MINE);
     let now = after(TICK);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &mark_unknown(MINE), now), SwapResult::Applied);
-    assert_eq!(state(&slot), Some(State::Unknown { reason: UnknownReason::ResponseLost, response: None }));
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &mark_unknown(MINE), now),
+        SwapResult::Applied
+    );
+    assert_eq!(
+        state(&slot),
+        Some(State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None
+        })
+    );
     assert_eq!(written_at(&slot), now);
 }
 
@@ -135,57 +183,115 @@ fn lost_response_marks_claim_unknown() {
 fn any_instance_can_mark_expired_lease_unknown() {
     let mut slot = claimed(OTHER);
     let now = after(LEASE + TICK);
-    let current = slot.get(now).expect("the record is retained after its lease expires");
+    let current = slot
+        .get(now)
+        .expect("the record is retained after its lease expires");
     assert_eq!(
-        slot.swap(Expect::OutcomeUnknown(token(OTHER)), &Write::MarkUnknown(current.record.with_lease_expired()), now),
+        slot.swap(
+            Expect::OutcomeUnknown(token(OTHER)),
+            &Write::MarkUnknown(current.record.with_lease_expired()),
+            now
+        ),
         SwapResult::Applied
     );
-    let expected = claim(OTHER).record(State::Unknown { reason: UnknownReason::LeaseExpired, response: None });
+    let expected = claim(OTHER).record(State::Unknown {
+        reason: UnknownReason::LeaseExpired,
+        response: None,
+    });
     assert_eq!(slot, RecordSlot::new(expected, now));
 }
 
 #[test]
 fn late_response_completes_expired_claim() {
     let mut slot = claimed(MINE);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), after(LEASE + TICK)), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(
+            Expect::HeldBy(token(MINE)),
+            &complete(MINE),
+            after(LEASE + TICK)
+        ),
+        SwapResult::Applied
+    );
     assert_eq!(state(&slot), Some(State::Completed(response(MINE))));
 }
 
 #[test]
 fn late_response_completes_unknown_record() {
     let mut slot = unknown(MINE);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), after(LEASE * 5)), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(
+            Expect::HeldBy(token(MINE)),
+            &complete(MINE),
+            after(LEASE * 5)
+        ),
+        SwapResult::Applied
+    );
     assert_eq!(state(&slot), Some(State::Completed(response(MINE))));
 }
 
 #[test]
 fn operator_completes_unknown_record() {
     let mut slot = unknown(OTHER);
-    assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &complete(OTHER), START), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(
+            Expect::OutcomeUnknown(token(OTHER)),
+            &complete(OTHER),
+            START
+        ),
+        SwapResult::Applied
+    );
     assert_eq!(state(&slot), Some(State::Completed(response(OTHER))));
 }
 
 #[test]
 fn holder_or_operator_deletes_unknown_record() {
-    for expect in [Expect::HeldBy(token(MINE)), Expect::OutcomeUnknown(token(MINE)), Expect::AnyState(token(MINE))] {
+    for expect in [
+        Expect::HeldBy(token(MINE)),
+        Expect::OutcomeUnknown(token(MINE)),
+        Expect::AnyState(token(MINE)),
+    ] {
         let mut slot = unknown(MINE);
-        assert_eq!(slot.swap(expect, &Write::Delete, START), SwapResult::Applied, "{expect:?}");
+        assert_eq!(
+            slot.swap(expect, &Write::Delete, START),
+            SwapResult::Applied,
+            "{expect:?}"
+        );
         assert_eq!(slot.entry, None, "{expect:?}");
     }
 }
 
 #[test]
 fn expired_claim_and_unknown_record_can_be_taken_over() {
-    for (mut slot, now) in [(claimed(OTHER), after(LEASE + TICK)), (unknown(OTHER), START)] {
-        assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(MINE), now), SwapResult::Applied);
-        assert_eq!(slot.entry, RecordSlot::new(claim(MINE).record(State::Claimed), now).entry);
+    for (mut slot, now) in [
+        (claimed(OTHER), after(LEASE + TICK)),
+        (unknown(OTHER), START),
+    ] {
+        assert_eq!(
+            slot.swap(
+                Expect::OutcomeUnknown(token(OTHER)),
+                &claim_write(MINE),
+                now
+            ),
+            SwapResult::Applied
+        );
+        assert_eq!(
+            slot.entry,
+            RecordSlot::new(claim(MINE).record(State::Claimed), now).entry
+        );
     }
 }
 
 #[test]
 fn second_takeover_conflicts() {
     let mut slot = unknown(OTHER);
-    assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(MINE), START), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(
+            Expect::OutcomeUnknown(token(OTHER)),
+            &claim_write(MINE),
+            START
+        ),
+        SwapResult::Applied
+    );
     let current = slot.get(START);
     assert_eq!(
         slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(3), START),
@@ -197,30 +303,56 @@ fn second_takeover_conflicts() {
 #[test]
 fn aborted_takeover_restores_previous_record() {
     let stored = Some(response(OTHER));
-    let bad_gateway = claim(OTHER)
-        .record(State::Unknown { reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY), response: stored });
-    for (previous, restored) in [(claim(OTHER).record(State::Claimed), None), (bad_gateway.clone(), Some(bad_gateway))]
-    {
+    let bad_gateway = claim(OTHER).record(State::Unknown {
+        reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+        response: stored,
+    });
+    for (previous, restored) in [
+        (claim(OTHER).record(State::Claimed), None),
+        (bad_gateway.clone(), Some(bad_gateway)),
+    ] {
         let now = after(LEASE + TICK);
         let mut slot = RecordSlot::new(previous.clone(), START);
-        let mine = Claim { previous: Some(Box::new(previous.clone())), ..claim(MINE) };
-        assert_eq!(slot.swap(Expect::OutcomeUnknown(token(OTHER)), &mine.acquire(), now), SwapResult::Applied);
+        let mine = Claim {
+            previous: Some(Box::new(previous.clone())),
+            ..claim(MINE)
+        };
+        assert_eq!(
+            slot.swap(Expect::OutcomeUnknown(token(OTHER)), &mine.acquire(), now),
+            SwapResult::Applied
+        );
         let release = mine.release();
-        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now), SwapResult::Applied);
-        assert_eq!(slot.entry, RecordSlot::new(restored.unwrap_or_else(|| previous.with_lease_expired()), now).entry);
+        assert_eq!(
+            slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now),
+            SwapResult::Applied
+        );
+        assert_eq!(
+            slot.entry,
+            RecordSlot::new(
+                restored.unwrap_or_else(|| previous.with_lease_expired()),
+                now
+            )
+            .entry
+        );
         // Repeating the release conflicts with the restored record.
-        let SwapResult::Conflict { current } = slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now) else {
+        let SwapResult::Conflict { current } =
+            slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now)
+        else {
             panic!("the record was restored twice");
         };
         assert!(release.is_already_released(current.as_ref()) && release.is_release());
         // The original claim holder can still store its outcome.
-        assert_eq!(slot.swap(Expect::HeldBy(token(OTHER)), &complete(OTHER), now), SwapResult::Applied);
+        assert_eq!(
+            slot.swap(Expect::HeldBy(token(OTHER)), &complete(OTHER), now),
+            SwapResult::Applied
+        );
     }
 }
 
 #[test]
 fn release_is_needed_until_the_record_is_gone_or_restored() {
-    // The last columns tell whether the write is obsolete with no record, the claim of `MINE`, and that of `OTHER`.
+    // The last columns tell whether the write is obsolete with no record, the claim of `MINE`, and
+    // that of `OTHER`.
     for (write, is_release, is_obsolete) in [
         (Write::Delete, true, [true, false, false]),
         (restore(OTHER), true, [true, false, true]),
@@ -230,7 +362,11 @@ fn release_is_needed_until_the_record_is_gone_or_restored() {
     ] {
         assert_eq!(write.is_release(), is_release, "{write:?}");
         let slots = [RecordSlot::default(), claimed(MINE), claimed(OTHER)];
-        assert_eq!(slots.map(|slot| write.is_already_released(slot.get(START).as_ref())), is_obsolete, "{write:?}");
+        assert_eq!(
+            slots.map(|slot| write.is_already_released(slot.get(START).as_ref())),
+            is_obsolete,
+            "{write:?}"
+        );
     }
 }
 
@@ -245,11 +381,21 @@ fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
     use WriteKind::*;
     for (kinds, expected) in [
         (&[Claim, Takeover][..], (true, true)),
-        (&[Completion, MarkUnknown, MarkExpired, Resolution], (true, false)),
-        (&[Renewal, Release, Restore, OperatorRelease, Purge], (false, false)),
+        (
+            &[Completion, MarkUnknown, MarkExpired, Resolution],
+            (true, false),
+        ),
+        (
+            &[Renewal, Release, Restore, OperatorRelease, Purge],
+            (false, false),
+        ),
     ] {
         for kind in kinds {
-            assert_eq!((kind.needs_replication(), kind.starts_execution()), expected, "{kind:?}");
+            assert_eq!(
+                (kind.needs_replication(), kind.starts_execution()),
+                expected,
+                "{kind:?}"
+            );
         }
     }
 }
@@ -257,11 +403,22 @@ fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
 #[test]
 fn only_operator_deletes_completed_record() {
     let mut slot = completed(MINE);
-    for expect in [Expect::Absent, Expect::HeldBy(token(MINE)), Expect::OutcomeUnknown(token(MINE))] {
+    for expect in [
+        Expect::Absent,
+        Expect::HeldBy(token(MINE)),
+        Expect::OutcomeUnknown(token(MINE)),
+    ] {
         let current = slot.get(START);
-        assert_eq!(slot.swap(expect, &Write::Delete, START), SwapResult::Conflict { current }, "{expect:?}");
+        assert_eq!(
+            slot.swap(expect, &Write::Delete, START),
+            SwapResult::Conflict { current },
+            "{expect:?}"
+        );
     }
-    assert_eq!(slot.swap(Expect::AnyState(token(MINE)), &Write::Delete, START), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(Expect::AnyState(token(MINE)), &Write::Delete, START),
+        SwapResult::Applied
+    );
     assert_eq!(slot.entry, None);
 }
 
@@ -270,7 +427,10 @@ fn holder_recreates_lost_record() {
     for write in [renew(MINE), complete(MINE), mark_unknown(MINE)] {
         let mut slot = RecordSlot::default();
         let expected = slot_with(&write);
-        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, START), SwapResult::Recreated);
+        assert_eq!(
+            slot.swap(Expect::HeldBy(token(MINE)), &write, START),
+            SwapResult::Recreated
+        );
         assert_eq!(slot, expected);
     }
 }
@@ -290,7 +450,11 @@ fn initial_slots() -> Vec<(&'static str, RecordSlot, StoreTime)> {
             ("unknown", unknown(owner), after(LEASE)),
             ("completed", completed(owner), after(LEASE * 3)),
         ] {
-            all.push((Box::leak(format!("{name}, {owner_name}").into_boxed_str()), slot, now));
+            all.push((
+                Box::leak(format!("{name}, {owner_name}").into_boxed_str()),
+                slot,
+                now,
+            ));
         }
     }
     all
@@ -298,8 +462,9 @@ fn initial_slots() -> Vec<(&'static str, RecordSlot, StoreTime)> {
 
 /// The expected result for each initial state (rows), precondition (columns) and write.
 ///
-/// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`), Delete (`D`) and Restore
-/// (`S`). All preconditions use the token `MINE`. Results are `P` applied, `R` recreated, `K` no-op and `.` conflict.
+/// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`),
+/// Delete (`D`) and Restore (`S`). All preconditions use the token `MINE`. Results are `P` applied,
+/// `R` recreated, `K` no-op and `.` conflict.
 #[rustfmt::skip]
 const TABLE: [(&str, &str, &str, &str, &str); 15] = [
     //                           Absent    HeldBy    Unknown   AnyState
@@ -324,11 +489,23 @@ const TABLE: [(&str, &str, &str, &str, &str); 15] = [
 #[test]
 fn expect_unreadable_always_conflicts() {
     for (name, before, now) in initial_slots() {
-        for write in [claim_write(MINE), renew(MINE), complete(MINE), mark_unknown(MINE), Write::Delete, restore(OTHER)]
-        {
+        for write in [
+            claim_write(MINE),
+            renew(MINE),
+            complete(MINE),
+            mark_unknown(MINE),
+            Write::Delete,
+            restore(OTHER),
+        ] {
             let mut slot = before.clone();
             let result = slot.swap(Expect::Unreadable, &write, now);
-            assert_eq!(result, SwapResult::Conflict { current: before.get(now) }, "{name}");
+            assert_eq!(
+                result,
+                SwapResult::Conflict {
+                    current: before.get(now)
+                },
+                "{name}"
+            );
             assert_eq!(slot, before, "{name}");
         }
     }
@@ -347,28 +524,49 @@ fn all_transitions_match_table() {
             (Expect::OutcomeUnknown(token(MINE)), row.3),
             (Expect::AnyState(token(MINE)), row.4),
         ] {
-            let writes =
-                [claim_write(MINE), renew(MINE), complete(MINE), mark_unknown(MINE), Write::Delete, restore(OTHER)];
+            let writes = [
+                claim_write(MINE),
+                renew(MINE),
+                complete(MINE),
+                mark_unknown(MINE),
+                Write::Delete,
+                restore(OTHER),
+            ];
             assert_eq!(codes.len(), writes.len());
             for (write, code) in writes.into_iter().zip(codes.chars()) {
                 let case = format!("{write:?} expecting {expect:?} on {name}");
                 let mut slot = before.clone();
-                let written =
-                    write.record().map_or_else(RecordSlot::default, |record| RecordSlot::new(record.clone(), now));
+                let written = write.record().map_or_else(RecordSlot::default, |record| {
+                    RecordSlot::new(record.clone(), now)
+                });
                 let result = slot.swap(expect, &write, now);
                 let (expected_result, expected_slot) = match code {
                     'P' => (SwapResult::Applied, written),
                     'R' => (SwapResult::Recreated, written),
                     'K' => (SwapResult::Applied, before.clone()),
-                    '.' => (SwapResult::Conflict { current: before.get(now) }, before.clone()),
+                    '.' => (
+                        SwapResult::Conflict {
+                            current: before.get(now),
+                        },
+                        before.clone(),
+                    ),
                     other => panic!("invalid result code {other} in TABLE"),
                 };
-                // A write ends someone else's claim unless it comes from the holder or keeps the record unknown.
+                // A write ends someone else's claim unless it comes from the holder or keeps the
+                // record unknown.
                 let ends_claim = code == 'P'
                     && !matches!(expect, Expect::Absent | Expect::HeldBy(_))
                     && !matches!(write, Write::MarkUnknown(_));
-                assert_eq!(slot.tombstones, Vec::from_iter(ends_claim.then(|| token(MINE))), "{case}");
-                assert_eq!((result, slot.entry), (expected_result, expected_slot.entry), "{case}");
+                assert_eq!(
+                    slot.tombstones,
+                    Vec::from_iter(ends_claim.then(|| token(MINE))),
+                    "{case}"
+                );
+                assert_eq!(
+                    (result, slot.entry),
+                    (expected_result, expected_slot.entry),
+                    "{case}"
+                );
                 checked += 1;
             }
         }
@@ -382,7 +580,10 @@ fn all_transitions_match_table() {
 fn record_expires_exactly_at_retention() {
     let slot = completed(MINE);
     let last = after(RETENTION - TICK);
-    assert_eq!(slot.get(last).map(|current| current.idle), Some(RETENTION - TICK));
+    assert_eq!(
+        slot.get(last).map(|current| current.idle),
+        Some(RETENTION - TICK)
+    );
     assert_eq!(slot.get(after(RETENTION)), None);
 }
 
@@ -390,10 +591,18 @@ fn record_expires_exactly_at_retention() {
 fn expired_record_can_be_claimed() {
     for slot in [claimed(OTHER), unknown(OTHER), completed(OTHER)] {
         for (now, expected) in [
-            (after(RETENTION - TICK), SwapResult::Conflict { current: slot.get(after(RETENTION - TICK)) }),
+            (
+                after(RETENTION - TICK),
+                SwapResult::Conflict {
+                    current: slot.get(after(RETENTION - TICK)),
+                },
+            ),
             (after(RETENTION), SwapResult::Applied),
         ] {
-            assert_eq!(slot.clone().swap(Expect::Absent, &claim_write(MINE), now), expected);
+            assert_eq!(
+                slot.clone().swap(Expect::Absent, &claim_write(MINE), now),
+                expected
+            );
         }
     }
 }
@@ -401,16 +610,41 @@ fn expired_record_can_be_claimed() {
 #[test]
 fn lease_expires_strictly_after_its_duration() {
     let slot = claimed(OTHER);
-    assert!(!slot.get(after(LEASE)).expect("the claim").is_outcome_unknown());
-    assert!(slot.get(after(LEASE + TICK)).expect("the claim").is_outcome_unknown());
+    assert!(
+        !slot
+            .get(after(LEASE))
+            .expect("the claim")
+            .is_outcome_unknown()
+    );
+    assert!(
+        slot.get(after(LEASE + TICK))
+            .expect("the claim")
+            .is_outcome_unknown()
+    );
 
-    let take_over = |now| slot.clone().swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(MINE), now);
-    assert_eq!(take_over(after(LEASE)), SwapResult::Conflict { current: slot.get(after(LEASE)) });
+    let take_over = |now| {
+        slot.clone().swap(
+            Expect::OutcomeUnknown(token(OTHER)),
+            &claim_write(MINE),
+            now,
+        )
+    };
+    assert_eq!(
+        take_over(after(LEASE)),
+        SwapResult::Conflict {
+            current: slot.get(after(LEASE))
+        }
+    );
     assert_eq!(take_over(after(LEASE + TICK)), SwapResult::Applied);
 
     let renewal = |now| claimed(MINE).swap(Expect::HeldBy(token(MINE)), &renew(MINE), now);
     assert_eq!(renewal(after(LEASE)), SwapResult::Applied);
-    assert_eq!(renewal(after(LEASE + TICK)), SwapResult::Conflict { current: claimed(MINE).get(after(LEASE + TICK)) });
+    assert_eq!(
+        renewal(after(LEASE + TICK)),
+        SwapResult::Conflict {
+            current: claimed(MINE).get(after(LEASE + TICK))
+        }
+    );
 }
 
 #[test]
@@ -418,39 +652,99 @@ fn unknown_for_requires_minimum_age() {
     let settle = LEASE * 2;
     // The age starts at lease expiry for a claim, and at the last write for an unknown record.
     for (slot, since) in [(claimed(OTHER), LEASE), (unknown(OTHER), Duration::ZERO)] {
-        let take_over = |now| slot.clone().swap(Expect::UnknownFor(token(OTHER), settle), &claim_write(MINE), now);
+        let take_over = |now| {
+            slot.clone().swap(
+                Expect::UnknownFor(token(OTHER), settle),
+                &claim_write(MINE),
+                now,
+            )
+        };
         let early = after(since + settle - TICK);
-        assert_eq!(take_over(early), SwapResult::Conflict { current: slot.get(early) });
+        assert_eq!(
+            take_over(early),
+            SwapResult::Conflict {
+                current: slot.get(early)
+            }
+        );
         assert_eq!(take_over(after(since + settle)), SwapResult::Applied);
-        let wrong_token =
-            slot.clone().swap(Expect::UnknownFor(token(MINE), settle), &claim_write(MINE), after(since + settle));
-        assert_eq!(wrong_token, SwapResult::Conflict { current: slot.get(after(since + settle)) });
+        let wrong_token = slot.clone().swap(
+            Expect::UnknownFor(token(MINE), settle),
+            &claim_write(MINE),
+            after(since + settle),
+        );
+        assert_eq!(
+            wrong_token,
+            SwapResult::Conflict {
+                current: slot.get(after(since + settle))
+            }
+        );
         // `UnknownFor` allows only a takeover.
-        for write in [renew(OTHER), complete(OTHER), mark_unknown(OTHER), Write::Delete] {
-            let result = slot.clone().swap(Expect::UnknownFor(token(OTHER), settle), &write, after(since + settle));
-            assert_eq!(result, SwapResult::Conflict { current: slot.get(after(since + settle)) });
+        for write in [
+            renew(OTHER),
+            complete(OTHER),
+            mark_unknown(OTHER),
+            Write::Delete,
+        ] {
+            let result = slot.clone().swap(
+                Expect::UnknownFor(token(OTHER), settle),
+                &write,
+                after(since + settle),
+            );
+            assert_eq!(
+                result,
+                SwapResult::Conflict {
+                    current: slot.get(after(since + settle))
+                }
+            );
         }
     }
     // Marking the record unknown resets the age, even if the lease expired earlier.
     let mut slot = claimed(OTHER);
     let late = after(LEASE + settle);
-    assert_eq!(slot.swap(Expect::HeldBy(token(OTHER)), &mark_unknown(OTHER), late), SwapResult::Applied);
-    let conflict = SwapResult::Conflict { current: slot.get(late) };
-    assert_eq!(slot.swap(Expect::UnknownFor(token(OTHER), settle), &claim_write(MINE), late), conflict);
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(OTHER)), &mark_unknown(OTHER), late),
+        SwapResult::Applied
+    );
+    let conflict = SwapResult::Conflict {
+        current: slot.get(late),
+    };
+    assert_eq!(
+        slot.swap(
+            Expect::UnknownFor(token(OTHER), settle),
+            &claim_write(MINE),
+            late
+        ),
+        conflict
+    );
     // Live, completed and absent records never match, even with a minimum age of zero.
     for slot in [claimed(OTHER), completed(OTHER), RecordSlot::default()] {
-        let result =
-            slot.clone().swap(Expect::UnknownFor(token(OTHER), Duration::ZERO), &claim_write(MINE), after(LEASE));
-        assert_eq!(result, SwapResult::Conflict { current: slot.get(after(LEASE)) });
+        let result = slot.clone().swap(
+            Expect::UnknownFor(token(OTHER), Duration::ZERO),
+            &claim_write(MINE),
+            after(LEASE),
+        );
+        assert_eq!(
+            result,
+            SwapResult::Conflict {
+                current: slot.get(after(LEASE))
+            }
+        );
     }
 }
 
 #[test]
 fn expired_lease_does_not_free_key() {
-    for now in [after(LEASE + TICK), after(LEASE * 100), after(RETENTION - TICK)] {
+    for now in [
+        after(LEASE + TICK),
+        after(LEASE * 100),
+        after(RETENTION - TICK),
+    ] {
         let mut slot = claimed(OTHER);
         let current = slot.get(now);
-        assert_eq!(slot.swap(Expect::Absent, &claim_write(MINE), now), SwapResult::Conflict { current });
+        assert_eq!(
+            slot.swap(Expect::Absent, &claim_write(MINE), now),
+            SwapResult::Conflict { current }
+        );
     }
 }
 
@@ -458,10 +752,17 @@ fn expired_lease_does_not_free_key() {
 fn renewal_restarts_lease_and_retention() {
     let mut slot = claimed(MINE);
     let renewed = after(LEASE);
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), renewed), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), renewed),
+        SwapResult::Applied
+    );
     let lease_end = StoreTime(renewed.0 + LEASE);
     assert!(!slot.get(lease_end).expect("the claim").is_outcome_unknown());
-    assert!(slot.get(StoreTime(lease_end.0 + TICK)).expect("the claim").is_outcome_unknown());
+    assert!(
+        slot.get(StoreTime(lease_end.0 + TICK))
+            .expect("the claim")
+            .is_outcome_unknown()
+    );
     assert!(slot.get(after(RETENTION)).is_some());
     assert_eq!(slot.get(StoreTime(renewed.0 + RETENTION)), None);
 }
@@ -471,7 +772,10 @@ fn state_change_restarts_retention() {
     let finished = after(RETENTION - TICK);
     for write in [complete(MINE), mark_unknown(MINE)] {
         let mut slot = claimed(MINE);
-        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &write, finished), SwapResult::Applied);
+        assert_eq!(
+            slot.swap(Expect::HeldBy(token(MINE)), &write, finished),
+            SwapResult::Applied
+        );
         assert!(slot.get(StoreTime(finished.0 + RETENTION - TICK)).is_some());
         assert_eq!(slot.get(StoreTime(finished.0 + RETENTION)), None);
     }
@@ -484,9 +788,18 @@ fn replays_and_repeated_completions_do_not_extend_retention() {
     for minutes in 1..100 {
         let now = after(Duration::from_secs(60 * minutes));
         let current = slot.get(now);
-        assert_eq!(current.as_ref().map(|current| current.idle), Some(Duration::from_secs(60 * minutes)));
-        assert_eq!(slot.swap(Expect::Absent, &claim_write(OTHER), now), SwapResult::Conflict { current });
-        assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now), SwapResult::Applied);
+        assert_eq!(
+            current.as_ref().map(|current| current.idle),
+            Some(Duration::from_secs(60 * minutes))
+        );
+        assert_eq!(
+            slot.swap(Expect::Absent, &claim_write(OTHER), now),
+            SwapResult::Conflict { current }
+        );
+        assert_eq!(
+            slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now),
+            SwapResult::Applied
+        );
     }
     assert_eq!(slot, before);
     assert_eq!(slot.get(after(RETENTION)), None);
@@ -494,9 +807,18 @@ fn replays_and_repeated_completions_do_not_extend_retention() {
 
 #[test]
 fn record_uses_its_own_lease_and_retention() {
-    let long = Claim { lease: LEASE * 10, retention: RETENTION * 7, ..claim(OTHER) };
+    let long = Claim {
+        lease: LEASE * 10,
+        retention: RETENTION * 7,
+        ..claim(OTHER)
+    };
     let slot = RecordSlot::new(long.record(State::Claimed), START);
-    assert!(!slot.get(after(LEASE * 10)).expect("the claim").is_outcome_unknown());
+    assert!(
+        !slot
+            .get(after(LEASE * 10))
+            .expect("the claim")
+            .is_outcome_unknown()
+    );
     assert!(slot.get(after(RETENTION)).is_some());
     assert_eq!(slot.get(after(RETENTION * 7)), None);
 }
@@ -514,21 +836,41 @@ fn holder_cannot_overwrite_completion() {
     let mut slot = completed(MINE);
     let before = slot.clone();
     let other_response = claim(MINE).finish(Disposition::Complete(response(99)));
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &other_response, after(TICK)), SwapResult::Applied);
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &other_response, after(TICK)),
+        SwapResult::Applied
+    );
     assert_eq!(slot, before);
 }
 
 #[test]
 fn only_holder_can_overwrite_unknown_reason() {
-    let mut slot = slot_with(&Write::MarkUnknown(claim(MINE).record(State::Claimed).with_lease_expired()));
+    let mut slot = slot_with(&Write::MarkUnknown(
+        claim(MINE).record(State::Claimed).with_lease_expired(),
+    ));
     let stored = Some(response(MINE));
     let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let own = claim(MINE).finish(Disposition::Unknown { reason, response: stored.clone() });
-    assert_eq!(slot.swap(Expect::HeldBy(token(MINE)), &own, START), SwapResult::Applied);
+    let own = claim(MINE).finish(Disposition::Unknown {
+        reason,
+        response: stored.clone(),
+    });
+    assert_eq!(
+        slot.swap(Expect::HeldBy(token(MINE)), &own, START),
+        SwapResult::Applied
+    );
     let current = slot.get(START);
     let mark_expired = Write::MarkUnknown(claim(MINE).record(State::Claimed).with_lease_expired());
-    assert_eq!(slot.swap(Expect::OutcomeUnknown(token(MINE)), &mark_expired, START), SwapResult::Conflict { current });
-    assert_eq!(state(&slot), Some(State::Unknown { reason, response: stored }));
+    assert_eq!(
+        slot.swap(Expect::OutcomeUnknown(token(MINE)), &mark_expired, START),
+        SwapResult::Conflict { current }
+    );
+    assert_eq!(
+        state(&slot),
+        Some(State::Unknown {
+            reason,
+            response: stored
+        })
+    );
 }
 
 // Random sequences of writes
@@ -552,7 +894,8 @@ fn any_expect() -> impl Strategy<Value = Expect> {
     })
 }
 
-/// Generates realistic swaps: the written record has the expected token, except in a takeover or restore.
+/// Generates realistic swaps: the written record has the expected token, except in a takeover or
+/// restore.
 fn any_step() -> impl Strategy<Value = Step> {
     let elapsed = prop_oneof![
         4 => Just(Duration::ZERO),
@@ -566,7 +909,8 @@ fn any_step() -> impl Strategy<Value = Step> {
         let owner = match (expect, kind) {
             (Expect::HeldBy(token) | Expect::AnyState(token), _) => token.0[0],
             (Expect::OutcomeUnknown(token) | Expect::UnknownFor(token, _), 1..) => token.0[0],
-            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), 0) | (Expect::Absent | Expect::Unreadable, _) => owner,
+            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), 0)
+            | (Expect::Absent | Expect::Unreadable, _) => owner,
         };
         let write = match kind {
             0 => claim_write(owner),
@@ -576,12 +920,19 @@ fn any_step() -> impl Strategy<Value = Step> {
             4 => restore(owner % 3 + 1),
             _ => Write::Delete,
         };
-        Step { elapsed, expect, write }
+        Step {
+            elapsed,
+            expect,
+            write,
+        }
     })
 }
 
 fn is_operator_delete(step: &Step) -> bool {
-    matches!((step.expect, &step.write), (Expect::AnyState(_), Write::Delete))
+    matches!(
+        (step.expect, &step.write),
+        (Expect::AnyState(_), Write::Delete)
+    )
 }
 
 /// Returns the writer's own token, if the step creates a claim or is made by a claim holder.
@@ -589,7 +940,10 @@ fn writer_token(step: &Step) -> Option<ClaimToken> {
     match step.expect {
         Expect::HeldBy(token) => Some(token),
         Expect::Absent => step.write.record().map(|record| record.token),
-        Expect::OutcomeUnknown(_) | Expect::UnknownFor(..) | Expect::AnyState(_) | Expect::Unreadable => None,
+        Expect::OutcomeUnknown(_)
+        | Expect::UnknownFor(..)
+        | Expect::AnyState(_)
+        | Expect::Unreadable => None,
     }
 }
 
@@ -657,21 +1011,42 @@ fn only_matching_claim_and_late_completion_need_response() {
         ..written(&complete(owner))
     };
     let found = same(OTHER);
-    assert!(claim_write(MINE).needs_response(&found), "needed for replay");
-    assert!(complete(MINE).needs_response(&found), "needed for comparison with an operator's resolution");
+    assert!(
+        claim_write(MINE).needs_response(&found),
+        "needed for replay"
+    );
+    assert!(
+        complete(MINE).needs_response(&found),
+        "needed for comparison with an operator's resolution"
+    );
     for write in [renew(MINE), mark_unknown(MINE), Write::Delete] {
         assert!(!write.needs_response(&found), "{write:?}");
     }
     for write in [claim_write(MINE), complete(MINE)] {
-        assert!(!write.needs_response(&same(MINE)), "the writer's own record: {write:?}");
+        assert!(
+            !write.needs_response(&same(MINE)),
+            "the writer's own record: {write:?}"
+        );
         assert!(
             !write.needs_response(&written(&claim_write(OTHER)))
                 && !write.needs_response(&written(&mark_unknown(OTHER))),
             "{write:?}"
         );
     }
-    let another = Record { fingerprint: crate::idempotency::Fingerprint([0xFF; 32]), ..found.clone() };
-    assert!(!claim_write(MINE).needs_response(&another), "another request");
-    let another = Record { caller: crate::idempotency::CallerTag([0xFF; 32]), ..found };
-    assert!(!claim_write(MINE).needs_response(&another), "another caller");
+    let another = Record {
+        fingerprint: crate::idempotency::Fingerprint([0xFF; 32]),
+        ..found.clone()
+    };
+    assert!(
+        !claim_write(MINE).needs_response(&another),
+        "another request"
+    );
+    let another = Record {
+        caller: crate::idempotency::CallerTag([0xFF; 32]),
+        ..found
+    };
+    assert!(
+        !claim_write(MINE).needs_response(&another),
+        "another caller"
+    );
 }

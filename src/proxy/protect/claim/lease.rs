@@ -17,8 +17,8 @@ use crate::{
 /// The lease on one claim.
 pub(super) struct Lease {
     duration: Duration,
-    /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The lease cannot have started
-    /// earlier.
+    /// When the last acknowledged claim or renewal was sent, in milliseconds since boot. The lease
+    /// cannot have started earlier.
     confirmed_at: AtomicU64,
     /// Whether a write for this claim was never acknowledged, so that it could be applied later.
     delayed_write: AtomicBool,
@@ -27,11 +27,15 @@ pub(super) struct Lease {
 impl Lease {
     /// Creates the lease for a claim that is sent to the store no earlier than `sent_at`.
     pub(super) fn new(duration: Duration, sent_at: BootTime) -> Self {
-        Self { duration, confirmed_at: AtomicU64::new(sent_at.as_millis()), delayed_write: AtomicBool::new(false) }
+        Self {
+            duration,
+            confirmed_at: AtomicU64::new(sent_at.as_millis()),
+            delayed_write: AtomicBool::new(false),
+        }
     }
 
-    /// Returns whether less than half the lease has passed since the last confirmation, so that sending the request is
-    /// safe. This detects a process that was paused after claiming.
+    /// Returns whether less than half the lease has passed since the last confirmation, so that
+    /// sending the request is safe. This detects a process that was paused after claiming.
     pub(super) fn is_fresh(&self) -> bool {
         BootTime::from_millis(self.confirmed_at.load(Relaxed)).elapsed() < self.duration / 2
     }
@@ -56,7 +60,8 @@ pub(super) struct Renewer<'a> {
 }
 
 impl Renewer<'_> {
-    /// Until `work` completes, renews three times per lease period, and whenever a duplicate finds the record missing.
+    /// Until `work` completes, renews three times per lease period, and whenever a duplicate finds
+    /// the record missing.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         let interval = self.claim.lease / 3;
         let mut delay = interval;
@@ -71,7 +76,8 @@ impl Renewer<'_> {
             let renewal = tokio::select! {
                 renewal = &mut pending => renewal,
                 output = &mut work => {
-                    // Process the store's reply before the outcome is written. This takes at most one store timeout.
+                    // Process the store's reply before the outcome is written. This takes at most
+                    // one store timeout.
                     pending.await;
                     return output;
                 }
@@ -79,7 +85,8 @@ impl Renewer<'_> {
             delay = match renewal {
                 Renewal::Renewed => interval,
                 Renewal::Failed => (interval / 4).max(Duration::from_millis(50)),
-                // An expired claim cannot be renewed, although its owner can still store an outcome.
+                // An expired claim cannot be renewed, although its owner can still store an
+                // outcome.
                 Renewal::Lost => Duration::MAX,
             };
         }
@@ -87,7 +94,14 @@ impl Renewer<'_> {
 
     async fn renew(&self) -> Renewal {
         let sent_at = BootTime::now();
-        let renewed = self.store.swap(&self.claim.id, Expect::HeldBy(self.claim.token), &self.claim.renew()).await;
+        let renewed = self
+            .store
+            .swap(
+                &self.claim.id,
+                Expect::HeldBy(self.claim.token),
+                &self.claim.renew(),
+            )
+            .await;
         if matches!(renewed, Err(StoreError::Indeterminate(_))) {
             self.lease.set_delayed_write();
         }
@@ -102,8 +116,8 @@ impl Renewer<'_> {
                 self.route_metrics.record(RouteEvent::Recreation);
                 tracing::error!(
                     record_id = %self.claim.id, route = %self.claim.route,
-                    "renewal recreated a missing claim: either the store lost data, possibly including other keys, \
-                     or an operator released the key during execution"
+                    "renewal recreated a missing claim: either the store lost data, possibly \
+                     including other keys, or an operator released the key during execution"
                 );
                 self.in_flight.state().confirm_renewal();
                 Renewal::Renewed
@@ -114,18 +128,21 @@ impl Renewer<'_> {
                 match current {
                     Some(current) if current.record.token == self.claim.token => tracing::warn!(
                         %record_id, %route,
-                        "lease expired during execution; retries see an unknown outcome until the response arrives"
+                        "lease expired during execution; retries see an unknown outcome until the \
+                         response arrives"
                     ),
                     Some(_) => {
                         self.in_flight.mark_claim_lost();
                         tracing::warn!(%record_id, %route, "claim was taken over or resolved during execution");
                     }
-                    // The store declines to recreate a missing claim only if an operator released it.
+                    // The store declines to recreate a missing claim only if an operator released
+                    // it.
                     None => {
                         self.in_flight.mark_claim_lost();
                         tracing::warn!(
                             %record_id, %route,
-                            "an operator released the key during execution; the lease is no longer renewed"
+                            "an operator released the key during execution; the lease is no longer \
+                             renewed"
                         );
                     }
                 }
@@ -186,10 +203,23 @@ mod tests {
     /// Stores [`claim`], then renews it with `token`.
     async fn renew(lease: &Lease, token: ClaimToken) -> Renewal {
         let store = memory_store().await;
-        store.swap(&claim().id, Expect::Absent, &claim().acquire()).await.unwrap();
+        store
+            .swap(&claim().id, Expect::Absent, &claim().acquire())
+            .await
+            .unwrap();
         let claim = &Claim { token, ..claim() };
-        let in_flight = &Arc::new(InFlightTable::default()).register(claim.id, ClaimKind::New).unwrap();
-        Renewer { store: &store, claim, lease, route_metrics: &Metrics::new().no_route(), in_flight }.renew().await
+        let in_flight = &Arc::new(InFlightTable::default())
+            .register(claim.id, ClaimKind::New)
+            .unwrap();
+        Renewer {
+            store: &store,
+            claim,
+            lease,
+            route_metrics: &Metrics::new().no_route(),
+            in_flight,
+        }
+        .renew()
+        .await
     }
 
     #[test]
@@ -201,9 +231,15 @@ mod tests {
     #[tokio::test]
     async fn only_successful_renewal_refreshes_lease() {
         let lease = Lease::new(LEASE, time_ago(LEASE));
-        assert!(matches!(renew(&lease, ClaimToken([9; 16])).await, Renewal::Lost));
+        assert!(matches!(
+            renew(&lease, ClaimToken([9; 16])).await,
+            Renewal::Lost
+        ));
         assert!(!lease.is_fresh());
-        assert!(matches!(renew(&lease, claim().token).await, Renewal::Renewed));
+        assert!(matches!(
+            renew(&lease, claim().token).await,
+            Renewal::Renewed
+        ));
         assert!(lease.is_fresh());
     }
 
@@ -212,7 +248,10 @@ mod tests {
         let lease = Lease::new(LEASE, BootTime::now());
         assert!(!lease.may_have_delayed_write());
         lease.set_delayed_write();
-        assert!(matches!(renew(&lease, claim().token).await, Renewal::Renewed));
+        assert!(matches!(
+            renew(&lease, claim().token).await,
+            Renewal::Renewed
+        ));
         assert!(lease.may_have_delayed_write());
     }
 }

@@ -1,5 +1,6 @@
-//! The background writes that end a claim: retries of failed outcome writes, and releases. A release is repeated in
-//! case a delayed write recreates the claim. Outcomes that conflict with the stored record are logged.
+//! The background writes that end a claim: retries of failed outcome writes, and releases. A
+//! release is repeated in case a delayed write recreates the claim. Outcomes that conflict with the
+//! stored record are logged.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,13 +19,22 @@ use crate::{
 
 const MIN_DELAY: Duration = Duration::from_millis(50);
 
-/// Retries an outcome write until the store replies or the shutdown grace period expires, then drops `guards`,
-/// which hold the write's memory reservations and the key's in-flight entry.
+/// Retries an outcome write until the store replies or the shutdown grace period expires, then
+/// drops `guards`, which hold the write's memory reservations and the key's in-flight entry.
 ///
-/// While the store rejects the write or is busy, the lease is renewed so that client retries still get `in-progress`.
-pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: Write, guards: impl Send + 'static) {
-    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-    // Copy the response, so that a long retry does not keep the upstream connection's buffers allocated.
+/// While the store rejects the write or is busy, the lease is renewed so that client retries still
+/// get `in-progress`.
+pub(super) fn retry_in_background(
+    proxy: &Arc<Proxy>,
+    claim: Claim,
+    mut write: Write,
+    guards: impl Send + 'static,
+) {
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+        return;
+    };
+    // Copy the response, so that a long retry does not keep the upstream connection's buffers
+    // allocated.
     if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
         record.detach_response();
     }
@@ -37,8 +47,8 @@ pub(super) fn retry_in_background(proxy: &Arc<Proxy>, claim: Claim, mut write: W
             () = proxy.shutdown.reached(Phase::GraceExpired) => {
                 tracing::error!(
                     record_id = %claim.id, route = %claim.route,
-                    "shutting down before the store recovered; this outcome was not stored and becomes unknown when \
-                     its lease expires"
+                    "shutting down before the store recovered; this outcome was not stored and \
+                     becomes unknown when its lease expires"
                 );
             }
         }
@@ -56,37 +66,50 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(max_delay);
         match store.swap(&claim.id, expect, &write).await {
-            Ok(SwapResult::Applied) => return tracing::info!(record_id = %claim.id, "outcome stored after retrying"),
+            Ok(SwapResult::Applied) => {
+                return tracing::info!(record_id = %claim.id, "outcome stored after retrying");
+            }
             Ok(SwapResult::Recreated) => return log_recreated(claim),
-            // This claim was already completed or released, for example before its task panicked. Releasing a takeover
-            // restores the record that it replaced, `claim.previous`.
-            Ok(SwapResult::Conflict { current: Some(stored) })
-                if stored.record.token == claim.token
-                    || claim.previous.as_ref().is_some_and(|replaced| replaced.token == stored.record.token) =>
+            // This claim was already completed or released, for example before its task panicked.
+            // Releasing a takeover restores the record that it replaced, `claim.previous`.
+            Ok(SwapResult::Conflict {
+                current: Some(stored),
+            }) if stored.record.token == claim.token
+                || claim
+                    .previous
+                    .as_ref()
+                    .is_some_and(|replaced| replaced.token == stored.record.token) =>
             {
                 return tracing::info!(record_id = %claim.id, "outcome was already stored");
             }
-            Ok(SwapResult::Conflict { current: stored }) => return log_late_outcome(claim, &write, stored.as_ref()),
+            Ok(SwapResult::Conflict { current: stored }) => {
+                return log_late_outcome(claim, &write, stored.as_ref());
+            }
             // A store that is too full or too busy for a response may still accept a renewal.
             Err(error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy)) => {
                 let now = Instant::now();
-                if now >= next_renewal && store.swap(&claim.id, expect, &claim.renew()).await.is_ok() {
+                if now >= next_renewal
+                    && store.swap(&claim.id, expect, &claim.renew()).await.is_ok()
+                {
                     next_renewal = now + claim.lease / 3;
                 }
-                // A busy store is making progress. Backing off would leave it idle once its queue is empty.
+                // A busy store is making progress. Backing off would leave it idle once its queue
+                // is empty.
                 if matches!(error, StoreError::Busy) {
                     delay = MIN_DELAY;
                 }
             }
-            // The store has permanently stopped accepting writes. Retrying would only delay shutdown.
+            // The store has permanently stopped accepting writes. Retrying would only delay
+            // shutdown.
             Err(error @ StoreError::Frozen(_)) => {
                 return tracing::error!(
                     record_id = %claim.id, route = %claim.route, %error,
-                    "store no longer accepts writes; this outcome was not stored and becomes unknown when its lease \
-                     expires"
+                    "store no longer accepts writes; this outcome was not stored and becomes \
+                     unknown when its lease expires"
                 );
             }
-            // The conflicting record does not currently fit in the memory budget, or was just deleted.
+            // The conflicting record does not currently fit in the memory budget, or was just
+            // deleted.
             Err(StoreError::NotLoaded(_)) => {}
             // Retry without a renewal, which would probably fail in the same way.
             Err(
@@ -103,13 +126,13 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
 pub(super) fn log_recreated(claim: &Claim) {
     tracing::error!(
         record_id = %claim.id, route = %claim.route,
-        "outcome write recreated a missing record: either the store lost data, possibly including other keys, or an \
-         operator or probe released the key although the operation may have run"
+        "outcome write recreated a missing record: either the store lost data, possibly including \
+         other keys, or an operator or probe released the key although the operation may have run"
     );
 }
 
-/// Logs an outcome that was not stored because its claim was replaced. Uses the audit log if the outcome contradicts
-/// the stored record, or if the operation may have run twice.
+/// Logs an outcome that was not stored because its claim was replaced. Uses the audit log if the
+/// outcome contradicts the stored record, or if the operation may have run twice.
 pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
     let (record_id, route) = (&claim.id, &claim.route);
     let outcome = describe(written.record());
@@ -124,23 +147,25 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
         LateOutcome::Consistent => {
             tracing::info!(
                 %record_id, %route, outcome, stored_outcome,
-                "request finished after its claim was replaced; its outcome is consistent with the stored record"
+                "request finished after its claim was replaced; its outcome is consistent with the \
+                 stored record"
             );
         }
         LateOutcome::WronglyMarkedExecuted(resolver) => tracing::error!(
             target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
-            "{resolver} resolved this operation as executed, but it was not; release the record so that a retry can \
-             execute it"
+            "{resolver} resolved this operation as executed, but it was not; release the record so \
+             that a retry can execute it"
         ),
         LateOutcome::ResponseDiffers(resolver) => tracing::error!(
             target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
-            "{resolver} resolved this operation with a response that differs from the upstream's; retries receive \
-             the resolved response"
+            "{resolver} resolved this operation with a response that differs from the upstream's; \
+             retries receive the resolved response"
         ),
         LateOutcome::MayHaveRunTwice => tracing::error!(
             target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
             current_token = ?current.token,
-            "another request replaced this claim before its outcome was stored; the operation may have run twice"
+            "another request replaced this claim before its outcome was stored; the operation may \
+             have run twice"
         ),
     }
 }
@@ -158,14 +183,20 @@ fn describe(record: Option<&Record>) -> String {
     }
 }
 
-/// Releases a claim in a background task, retrying until the store replies. The operation must not have executed under
-/// this claim. If the claim replaced another record (`Claim::previous`), that record is restored.
+/// Releases a claim in a background task, retrying until the store replies. The operation must not
+/// have executed under this claim. If the claim replaced another record (`Claim::previous`), that
+/// record is restored.
 ///
-/// Shutdown waits only for the store's first reply. If a delayed write recreates the claim after the process exits, the
-/// claim becomes an unknown outcome when its lease expires.
+/// Shutdown waits only for the store's first reply. If a delayed write recreates the claim after
+/// the process exits, the claim becomes an unknown outcome when its lease expires.
 pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
-    let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-    let release = PendingRelease { proxy: Arc::clone(proxy), claim };
+    let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+        return;
+    };
+    let release = PendingRelease {
+        proxy: Arc::clone(proxy),
+        claim,
+    };
     // A release has no response, so only the task's overhead is reserved.
     let memory = proxy.memory.reserve_for_retry(0);
     let shutdown = proxy.shutdown.clone();
@@ -191,14 +222,22 @@ impl PendingRelease {
         let mut delay = MIN_DELAY;
         loop {
             let store = &self.proxy.store;
-            match store.swap(&self.claim.id, Expect::HeldBy(self.claim.token), &self.claim.release()).await {
+            match store
+                .swap(
+                    &self.claim.id,
+                    Expect::HeldBy(self.claim.token),
+                    &self.claim.release(),
+                )
+                .await
+            {
                 Ok(SwapResult::Applied | SwapResult::Recreated) => {
                     tracing::info!(record_id = %self.claim.id, "released an unused claim");
                     return;
                 }
                 // The claim was never written, is still in transit, or lost to another claim.
                 Ok(SwapResult::Conflict { .. }) => return,
-                // The store has stopped accepting writes. The claim becomes an unknown outcome when its lease expires.
+                // The store has stopped accepting writes. The claim becomes an unknown outcome when
+                // its lease expires.
                 Err(StoreError::Frozen(_)) => return,
                 Err(error) => {
                     tracing::debug!(record_id = %self.claim.id, %error, "failed to release a claim; retrying")
@@ -209,8 +248,8 @@ impl PendingRelease {
         }
     }
 
-    /// Repeats the release after one lease period. The claim may have been sent several times, and a delayed copy could
-    /// recreate it after the first release.
+    /// Repeats the release after one lease period. The claim may have been sent several times, and
+    /// a delayed copy could recreate it after the first release.
     async fn repeat_after_lease(self) {
         tokio::time::sleep(self.claim.lease).await;
         // Boxed to keep the sleeping task small.
@@ -228,27 +267,55 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn retried_write_ends_and_leaves_the_record_of_a_restored_or_other_claim() {
-        let unknown = || Disposition::Unknown { reason: UnknownReason::InternalError, response: None };
+        let unknown = || Disposition::Unknown {
+            reason: UnknownReason::InternalError,
+            response: None,
+        };
         for is_restored in [true, false] {
             let fixture = Fixture::new(head()).await;
             let (proxy, policy) = (&fixture.context.proxy, &fixture.route().policy);
             let other = samples::claim(2, policy);
             let stored = other.finish(unknown());
-            proxy.store.swap(&other.id, Expect::HeldBy(other.token), &stored).await.unwrap();
-            let previous = stored.record().filter(|_| is_restored).cloned().map(Box::new);
-            let claim = Claim { previous, ..samples::claim(1, policy) };
+            proxy
+                .store
+                .swap(&other.id, Expect::HeldBy(other.token), &stored)
+                .await
+                .unwrap();
+            let previous = stored
+                .record()
+                .filter(|_| is_restored)
+                .cloned()
+                .map(Box::new);
+            let claim = Claim {
+                previous,
+                ..samples::claim(1, policy)
+            };
             for write in [claim.finish(unknown()), Write::Delete] {
                 retry_in_background(proxy, claim.clone(), write, ());
             }
             proxy.outcome_tasks.close();
-            tokio::time::timeout(claim.lease, proxy.outcome_tasks.wait()).await.unwrap();
-            assert_eq!(proxy.store.read(&other.id).await.unwrap().map(|found| found.record).as_ref(), stored.record());
+            tokio::time::timeout(claim.lease, proxy.outcome_tasks.wait())
+                .await
+                .unwrap();
+            assert_eq!(
+                proxy
+                    .store
+                    .read(&other.id)
+                    .await
+                    .unwrap()
+                    .map(|found| found.record)
+                    .as_ref(),
+                stored.record()
+            );
         }
     }
 
     #[test]
     fn records_without_an_outcome_are_described() {
-        let unknown = State::Unknown { reason: UnknownReason::ResponseLost, response: None };
+        let unknown = State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
         assert_eq!(describe(Some(&record(State::Claimed))), "claimed");
         assert_eq!(describe(Some(&record(unknown))), "unknown, response_lost");
     }

@@ -1,9 +1,9 @@
 //! Streams the rest of a protected response whose body is not stored.
 //!
-//! The outcome has already been written, and the upstream is read only as fast as the client reads. If the client
-//! disconnects, the rest is read and discarded for up to `max_execution`, so that an upstream that is still working is
-//! not interrupted. At most `upstream.max_connections` large responses, and as many slow ones, are drained at once on
-//! each route. Further ones are aborted.
+//! The outcome has already been written, and the upstream is read only as fast as the client reads.
+//! If the client disconnects, the rest is read and discarded for up to `max_execution`, so that an
+//! upstream that is still working is not interrupted. At most `upstream.max_connections` large
+//! responses, and as many slow ones, are drained at once on each route. Further ones are aborted.
 
 use std::{
     pin::Pin,
@@ -42,8 +42,8 @@ pub(super) struct StreamingBody {
     rest: Option<UpstreamBody>,
     /// Why the body is not stored. Selects the drain limit.
     reason: NotStored,
-    /// Released when the body ends or the client disconnects, so that an abandoned endless stream does not hold a
-    /// permit.
+    /// Released when the body ends or the client disconnects, so that an abandoned endless stream
+    /// does not hold a permit.
     running: Option<RunningGuard>,
     record_id: RecordId,
     route: RouteName,
@@ -54,12 +54,16 @@ pub(super) struct StreamingBody {
 }
 
 impl StreamingBody {
-    /// Estimates the memory that a streaming response holds while its client is not reading. `reserved` is what it
-    /// already holds in the memory budget, apart from the frames that it yields.
+    /// Estimates the memory that a streaming response holds while its client is not reading.
+    /// `reserved` is what it already holds in the memory budget, apart from the frames that it
+    /// yields.
     pub(super) fn memory(reserved: usize) -> StreamingMemory {
         /// The data that is read ahead of a stalled client: three upstream read buffers of 64 KiB.
         const READ_AHEAD_BYTES: usize = 192 << 10;
-        StreamingMemory { reserved, buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES }
+        StreamingMemory {
+            reserved,
+            buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES,
+        }
     }
 
     /// Returns a body that yields what `buffer` has after `offset` bytes, and then the unread part.
@@ -70,7 +74,13 @@ impl StreamingBody {
         reason: NotStored,
         running: RunningGuard,
     ) -> Body {
-        let Execution { proxy, config, route, record_id, .. } = execution;
+        let Execution {
+            proxy,
+            config,
+            route,
+            record_id,
+            ..
+        } = execution;
         let (shutdown, prefix) = (proxy.shutdown.clone(), buffer.take_bytes().slice(offset..));
         let body = Self {
             prefix: buffer.reservation.attach_to(prefix),
@@ -92,13 +102,20 @@ impl StreamingBody {
         if !prefix.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(prefix))));
         }
-        let Some(rest) = &mut self.rest else { return Poll::Ready(None) };
+        let Some(rest) = &mut self.rest else {
+            return Poll::Ready(None);
+        };
         match Pin::new(rest).poll_frame(cx) {
-            Poll::Pending => {
-                self.grace_expired.as_mut().poll(cx).map(|()| Some(Err("the proxy is shutting down".into())))
-            }
+            Poll::Pending => self
+                .grace_expired
+                .as_mut()
+                .poll(cx)
+                .map(|()| Some(Err("the proxy is shutting down".into()))),
             Poll::Ready(Some(Err(error))) => {
-                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Body);
+                self.proxy
+                    .metrics
+                    .upstream_failures
+                    .inc(metrics::UpstreamPhase::Body);
                 tracing::warn!(
                     record_id = %self.record_id, route = %self.route, %error,
                     "upstream response body was truncated while streaming"
@@ -120,10 +137,16 @@ impl http_body::Body for StreamingBody {
     type Data = Bytes;
     type Error = BoxError;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = self.poll_next(cx);
         // hyper does not poll a body of known length again after its last byte.
-        let has_ended = self.rest.as_ref().is_none_or(http_body::Body::is_end_stream);
+        let has_ended = self
+            .rest
+            .as_ref()
+            .is_none_or(http_body::Body::is_end_stream);
         if has_ended || matches!(polled, Poll::Ready(None | Some(Err(_)))) {
             self.rest = None;
             self.running = None;
@@ -134,12 +157,23 @@ impl http_body::Body for StreamingBody {
 
 impl Drop for StreamingBody {
     fn drop(&mut self) {
-        let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else { return };
-        let upstream::Settings { max_connections, max_execution, .. } = *self.config.upstream.settings();
-        let Some(permit) = self.proxy.abandoned.try_acquire(&self.route, self.reason, max_connections) else {
+        let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else {
+            return;
+        };
+        let upstream::Settings {
+            max_connections,
+            max_execution,
+            ..
+        } = *self.config.upstream.settings();
+        let Some(permit) =
+            self.proxy
+                .abandoned
+                .try_acquire(&self.route, self.reason, max_connections)
+        else {
             return tracing::info!(
                 record_id = %self.record_id, route = %self.route,
-                "aborted an upstream response after its client disconnected; too many responses are being drained"
+                "aborted an upstream response after its client disconnected; too many responses \
+                 are being drained"
             );
         };
         let proxy = Arc::clone(&self.proxy);
@@ -174,7 +208,10 @@ mod tests {
             config: Arc::clone(&fixture.context.config),
             grace_expired: Box::pin(std::future::pending()),
         };
-        assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap(), "last");
+        assert_eq!(
+            body.frame().await.unwrap().unwrap().into_data().unwrap(),
+            "last"
+        );
         assert!(body.frame().await.is_none());
         drop(body);
         assert!(fixture.context.proxy.requests.is_empty());

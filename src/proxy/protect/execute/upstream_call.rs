@@ -1,6 +1,8 @@
-//! Sends a claimed request to the upstream at most once, and waits up to `max_execution` for the response.
+//! Sends a claimed request to the upstream at most once, and waits up to `max_execution` for the
+//! response.
 //!
-//! The [`UpstreamResult`] separates requests that provably were not sent from those that may have been executed.
+//! The [`UpstreamResult`] separates requests that provably were not sent from those that may have
+//! been executed.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -11,7 +13,9 @@ use tokio::time::Instant;
 
 use crate::{
     failpoint::{self, Point},
-    idempotency::{HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion},
+    idempotency::{
+        HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion,
+    },
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Reservation, ResponseBuffer},
@@ -23,11 +27,13 @@ use crate::{
     runtime::shutdown::{Phase, Shutdown},
     telemetry::{metrics, otlp::UpstreamSpan},
     upstream::{
-        Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody, UpstreamPermit, headers,
+        Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody,
+        UpstreamPermit, headers,
     },
 };
 
-/// A response that is not complete this long after its head is *slow*, and is streamed if that is safe.
+/// A response that is not complete this long after its head is *slow*, and is streamed if that is
+/// safe.
 const STREAM_AFTER: Duration = Duration::from_millis(100);
 
 /// A complete request that can be rebuilt if the first attempt provably did not reach the upstream.
@@ -50,7 +56,12 @@ impl BufferedRequest {
         stamp: Option<(&Insertion, Stamp)>,
     ) -> Self {
         let stamp = stamp.map(|(insertion, stamp)| (insertion.text(stamp), insertion.from_end));
-        Self { head: Some(Box::new(head)), inbound: Arc::clone(inbound), body: body.clone(), stamp }
+        Self {
+            head: Some(Box::new(head)),
+            inbound: Arc::clone(inbound),
+            body: body.clone(),
+            stamp,
+        }
     }
 
     /// Returns the request for one attempt.
@@ -74,28 +85,51 @@ pub(super) enum UpstreamResult {
     /// Some or all of the request was sent, but no final response head arrived.
     Lost(UnknownReason),
     /// A fully buffered response.
-    Complete { head: Parts, bytes: Bytes, trailers: HeaderList, reservation: Arc<Reservation> },
+    Complete {
+        head: Parts,
+        bytes: Bytes,
+        trailers: HeaderList,
+        reservation: Arc<Reservation>,
+    },
     /// A response too slow or too large to buffer.
-    Streaming { head: Parts, buffer: ResponseBuffer<UpstreamBody>, reason: NotStored },
+    Streaming {
+        head: Parts,
+        buffer: ResponseBuffer<UpstreamBody>,
+        reason: NotStored,
+    },
     /// The response head arrived, but the body failed or stalled.
     Truncated { head: Parts },
 }
 
 impl UpstreamResult {
-    /// Classifies a response by why reading into `buffer` stopped. `end` is `Ok` if the body was read to its end.
-    pub(super) fn new(head: Parts, mut buffer: ResponseBuffer<UpstreamBody>, end: Result<(), NotStored>) -> Self {
+    /// Classifies a response by why reading into `buffer` stopped. `end` is `Ok` if the body was
+    /// read to its end.
+    pub(super) fn new(
+        head: Parts,
+        mut buffer: ResponseBuffer<UpstreamBody>,
+        end: Result<(), NotStored>,
+    ) -> Self {
         match end {
             Err(NotStored::Broken) => Self::Truncated { head },
             // Trailers are the last frame, so a body that has them is complete.
             Err(reason) if buffer.trailers.is_empty() => {
                 // A stream may last long, so it stops counting against `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
-                Self::Streaming { head, buffer, reason }
+                Self::Streaming {
+                    head,
+                    buffer,
+                    reason,
+                }
             }
             Ok(()) | Err(_) => {
                 let (bytes, mut trailers) = (buffer.take_bytes(), buffer.trailers);
                 trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
-                Self::Complete { head, bytes, trailers, reservation: Arc::new(buffer.reservation) }
+                Self::Complete {
+                    head,
+                    bytes,
+                    trailers,
+                    reservation: Arc::new(buffer.reservation),
+                }
             }
         }
     }
@@ -104,7 +138,9 @@ impl UpstreamResult {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
             Self::Lost(reason) => span.end_with_error(reason.label()),
-            Self::Complete { head, .. } | Self::Streaming { head, .. } => span.end_with_status(head.status),
+            Self::Complete { head, .. } | Self::Streaming { head, .. } => {
+                span.end_with_status(head.status)
+            }
             Self::Truncated { .. } => span.end_with_error("response_truncated"),
         }
     }
@@ -113,7 +149,9 @@ impl UpstreamResult {
     pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
         match self {
             Self::Complete { reservation, .. } => Some(Arc::clone(reservation)),
-            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => None,
+            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => {
+                None
+            }
         }
     }
 }
@@ -142,18 +180,20 @@ pub(super) struct UpstreamCall<'a> {
     pub(super) route: &'a RouteName,
     pub(super) policy: &'a Policy,
     pub(super) span: UpstreamSpan,
-    /// When to stop waiting for the upstream: the time of the first send attempt plus `max_execution`.
+    /// When to stop waiting for the upstream: the time of the first send attempt plus
+    /// `max_execution`.
     pub(super) execution_deadline: Option<Instant>,
     /// The `upstream.max_connections` permit, once it has been acquired.
     pub(super) permit: Option<UpstreamPermit>,
 }
 
 impl UpstreamCall<'_> {
-    /// Sends the request and waits for the response. If no head arrives within `response_timeout`, calls
-    /// `on_response_timeout` and keeps waiting.
+    /// Sends the request and waits for the response. If no head arrives within `response_timeout`,
+    /// calls `on_response_timeout` and keeps waiting.
     pub(super) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
         let permit = tokio::select! {
-            // Biased, here and below, so that the shutdown future is polled only if the operation has to wait.
+            // Biased, here and below, so that the shutdown future is polled only if the operation
+            // has to wait.
             biased;
             permit = self.config.upstream.acquire_permit(self.config.permit_share(self.route)) => match permit {
                 Some(permit) => permit,
@@ -162,10 +202,14 @@ impl UpstreamCall<'_> {
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => return UpstreamResult::NotSent(NotSent::Draining),
         };
         let mut on_response_timeout = Some(on_response_timeout);
-        let mut sent = self.send(&permit, Freshness::Recent, &mut on_response_timeout).await;
+        let mut sent = self
+            .send(&permit, Freshness::Recent, &mut on_response_timeout)
+            .await;
         if let SendResult::Retryable = sent {
             // The upstream did not process the request, so one retry on a new connection is safe.
-            sent = self.send(&permit, Freshness::New, &mut on_response_timeout).await;
+            sent = self
+                .send(&permit, Freshness::New, &mut on_response_timeout)
+                .await;
         }
         self.permit = Some(permit);
         match sent {
@@ -176,8 +220,9 @@ impl UpstreamCall<'_> {
         }
     }
 
-    /// Makes one attempt: checks out a connection, checks the lease, and sends. `on_response_timeout` becomes `None`
-    /// when it is called, so that it runs at most once for both attempts.
+    /// Makes one attempt: checks out a connection, checks the lease, and sends.
+    /// `on_response_timeout` becomes `None` when it is called, so that it runs at most once for
+    /// both attempts.
     async fn send(
         &mut self,
         permit: &UpstreamPermit,
@@ -187,13 +232,17 @@ impl UpstreamCall<'_> {
         let checkout = tokio::select! {
             biased;
             checkout = self.config.upstream.checkout(freshness, Purpose::Protected) => checkout,
-            // Nothing has been sent, so stopping now releases the key instead of leaving an unknown outcome.
+            // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
+            // outcome.
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => return SendResult::NotSent(NotSent::Draining),
         };
         let connection = match checkout {
             Ok(connection) => connection.with_permit(permit),
             Err(error) => {
-                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Connect);
+                self.proxy
+                    .metrics
+                    .upstream_failures
+                    .inc(metrics::UpstreamPhase::Connect);
                 tracing::warn!(%error, "failed to connect to the upstream");
                 return SendResult::NotSent(NotSent::Unreachable);
             }
@@ -203,16 +252,25 @@ impl UpstreamCall<'_> {
             return SendResult::NotSent(NotSent::Draining);
         }
         // Rebuilding should not fail, because the same head was built successfully before.
-        let Some(request) = self.take_request() else { return SendResult::NotSent(NotSent::Unreachable) };
-        // Checks the lease. If it is fresh, dropping the guard now stores an unknown outcome instead of releasing.
+        let Some(request) = self.take_request() else {
+            return SendResult::NotSent(NotSent::Unreachable);
+        };
+        // Checks the lease. If it is fresh, dropping the guard now stores an unknown outcome
+        // instead of releasing.
         if !self.guard.dispatch() {
             return SendResult::NotSent(NotSent::StaleLease);
         }
         failpoint::hit(Point::Dispatch);
-        match self.send_and_wait(connection, request, on_response_timeout).await {
+        match self
+            .send_and_wait(connection, request, on_response_timeout)
+            .await
+        {
             WaitResult::Response(Ok(response)) => SendResult::Response(response),
             WaitResult::Response(Err(error)) => {
-                self.proxy.metrics.upstream_failures.inc(failure_phase(error.state));
+                self.proxy
+                    .metrics
+                    .upstream_failures
+                    .inc(failure_phase(error.state));
                 tracing::warn!(
                     %error, send_state = error.state.description(),
                     "upstream request failed without a response"
@@ -226,7 +284,10 @@ impl UpstreamCall<'_> {
             }
             WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
             WaitResult::Aborted(reason) => {
-                self.proxy.metrics.upstream_failures.inc(metrics::UpstreamPhase::Headers);
+                self.proxy
+                    .metrics
+                    .upstream_failures
+                    .inc(metrics::UpstreamPhase::Headers);
                 SendResult::Lost(reason)
             }
         }
@@ -236,9 +297,11 @@ impl UpstreamCall<'_> {
     fn take_request(&mut self) -> Option<Box<Request<RequestBody>>> {
         let head = match self.outgoing.head.take() {
             Some(head) => *head,
-            None => {
-                self.outgoing.inbound.outbound_head(self.proxy, self.config, headers::RequestKind::Protected).ok()?
-            }
+            None => self
+                .outgoing
+                .inbound
+                .outbound_head(self.proxy, self.config, headers::RequestKind::Protected)
+                .ok()?,
         };
         let mut request = Box::new(self.outgoing.build(head));
         headers::insert_record_id(request.headers_mut(), &self.guard.claim().id)?;
@@ -254,23 +317,40 @@ impl UpstreamCall<'_> {
     ) -> WaitResult {
         let settings = self.config.upstream.settings();
         let started = Instant::now();
-        let execution_deadline = *self.execution_deadline.get_or_insert(started + settings.max_execution);
+        let execution_deadline = *self
+            .execution_deadline
+            .get_or_insert(started + settings.max_execution);
         let response_deadline = started + self.policy.response_timeout;
         let (progress, endpoint) = (connection.progress(), Arc::clone(connection.endpoint()));
         let waited = {
             let sending = std::pin::pin!(connection.send(request));
-            wait_for_response(sending, on_response_timeout, response_deadline, execution_deadline, &self.proxy.shutdown)
-                .await
+            wait_for_response(
+                sending,
+                on_response_timeout,
+                response_deadline,
+                execution_deadline,
+                &self.proxy.shutdown,
+            )
+            .await
         };
         if let WaitResult::Response(result) = &waited {
-            self.config.upstream.record_result(&endpoint, result.as_deref().map_err(Box::as_ref));
+            self.config
+                .upstream
+                .record_result(&endpoint, result.as_deref().map_err(Box::as_ref));
         }
-        let WaitResult::Aborted(reason) = waited else { return waited };
-        // Dropping the send future closes the connection. If no byte was written, the claim can still be released.
+        let WaitResult::Aborted(reason) = waited else {
+            return waited;
+        };
+        // Dropping the send future closes the connection. If no byte was written, the claim can
+        // still be released.
         match progress {
             Some(progress) if Box::pin(progress.is_unwritten()).await => {
                 let is_shutdown = reason == UnknownReason::Shutdown;
-                WaitResult::Unwritten(if is_shutdown { NotSent::Draining } else { NotSent::Unreachable })
+                WaitResult::Unwritten(if is_shutdown {
+                    NotSent::Draining
+                } else {
+                    NotSent::Unreachable
+                })
             }
             Some(_) | None => WaitResult::Aborted(reason),
         }
@@ -282,18 +362,29 @@ impl UpstreamCall<'_> {
         let (mut head, body) = response.into_parts();
         reply::strip_idempotency_headers(&mut head.headers);
         let may_stream = self.may_stream(&head, &body);
-        let mut buffer = ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
+        let mut buffer =
+            ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
         let (stall_timeout, shutdown) = (self.policy.response_timeout, &self.proxy.shutdown);
-        let end = match read_until(&mut buffer, Instant::now() + STREAM_AFTER, stall_timeout, shutdown).await {
+        let end = match read_until(
+            &mut buffer,
+            Instant::now() + STREAM_AFTER,
+            stall_timeout,
+            shutdown,
+        )
+        .await
+        {
             Some(end) => end,
             None if may_stream => Err(NotStored::Streamed),
             None => {
-                // Like a stream, this response may last long, so it stops counting against `upstream.max_connections`.
+                // Like a stream, this response may last long, so it stops counting against
+                // `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
                 self.permit = None;
                 buffer.reserve_for_slow_body();
                 let deadline = self.execution_deadline.unwrap_or_else(Instant::now);
-                read_until(&mut buffer, deadline, stall_timeout, shutdown).await.unwrap_or(Err(NotStored::Broken))
+                read_until(&mut buffer, deadline, stall_timeout, shutdown)
+                    .await
+                    .unwrap_or(Err(NotStored::Broken))
             }
         };
         UpstreamResult::new(head, buffer, end)
@@ -302,19 +393,23 @@ impl UpstreamCall<'_> {
     /// Returns whether the client may receive the start of a slow response before it is stored.
     fn may_stream(&self, head: &Parts, body: &UpstreamBody) -> bool {
         let request = &self.outgoing.inbound.parts;
-        // The head of a response without content is also its end, which must not be sent before it is stored.
+        // The head of a response without content is also its end, which must not be sent before it
+        // is stored.
         let has_content = body.size_hint().exact() != Some(0)
             && !matches!(head.status.as_u16(), 204 | 304)
             && request.method != Method::HEAD;
-        // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an aborted one looks
-        // complete. A TCP reset is not enough: Unix sockets have none, and TLS libraries and port forwarders hide it.
-        let is_abort_detectable = request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
+        // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an
+        // aborted one looks complete. A TCP reset is not enough: Unix sockets have none, and TLS
+        // libraries and port forwarders hide it.
+        let is_abort_detectable =
+            request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
         // A condition on the body needs all of it before the client gets the head.
         has_content && is_abort_detectable && !self.policy.outcome_reads_body()
     }
 }
 
-/// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes first.
+/// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes
+/// first.
 async fn read_until(
     buffer: &mut ResponseBuffer<UpstreamBody>,
     deadline: Instant,
@@ -338,8 +433,11 @@ async fn wait_for_response(
     shutdown: &Shutdown,
 ) -> WaitResult {
     // One timer serves both deadlines, since nearly all responses arrive before either.
-    let first_deadline =
-        if on_response_timeout.is_some() { response_deadline.min(execution_deadline) } else { execution_deadline };
+    let first_deadline = if on_response_timeout.is_some() {
+        response_deadline.min(execution_deadline)
+    } else {
+        execution_deadline
+    };
     let mut timer = std::pin::pin!(tokio::time::sleep_until(first_deadline));
     let mut grace_expired = std::pin::pin!(shutdown.reached(Phase::GraceExpired));
     loop {
@@ -427,8 +525,14 @@ mod tests {
             fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
             peer
         });
-        assert!(matches!(result, UpstreamResult::Lost(UnknownReason::Shutdown)));
-        assert!(received(peer).await < LARGE, "the write should have been blocked");
+        assert!(matches!(
+            result,
+            UpstreamResult::Lost(UnknownReason::Shutdown)
+        ));
+        assert!(
+            received(peer).await < LARGE,
+            "the write should have been blocked"
+        );
     }
 
     #[tokio::test]
@@ -437,9 +541,15 @@ mod tests {
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
         let mut running = Box::pin(call.run(|| {}));
-        assert!(running.as_mut().now_or_never().is_none(), "the connection should not be ready yet");
+        assert!(
+            running.as_mut().now_or_never().is_none(),
+            "the connection should not be ready yet"
+        );
         fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
-        assert!(matches!(running.now_or_never(), Some(UpstreamResult::NotSent(NotSent::Draining))));
+        assert!(matches!(
+            running.now_or_never(),
+            Some(UpstreamResult::NotSent(NotSent::Draining))
+        ));
         assert_eq!(received(accept(&fixture).await).await, 0);
     }
 
@@ -448,11 +558,19 @@ mod tests {
         let fixture = Fixture::new(head()).await;
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
-        let connection = call.config.upstream.checkout(Freshness::New, Purpose::Protected).await.unwrap();
+        let connection = call
+            .config
+            .upstream
+            .checkout(Freshness::New, Purpose::Protected)
+            .await
+            .unwrap();
         let request = call.take_request().unwrap();
-        // The runtime has one thread, so the request is queued and cancelled before the connection's task can run.
+        // The runtime has one thread, so the request is queued and cancelled before the
+        // connection's task can run.
         call.proxy.shutdown.advance(Phase::GraceExpired);
-        let waited = call.send_and_wait(connection, request, &mut Some(|| {})).await;
+        let waited = call
+            .send_and_wait(connection, request, &mut Some(|| {}))
+            .await;
         assert!(matches!(waited, WaitResult::Unwritten(NotSent::Draining)));
         assert_eq!(received(accept(&fixture).await).await, 0);
     }
@@ -463,14 +581,22 @@ mod tests {
         let mut full = head();
         full.method = Method::GET;
         let mut names = (0..).map(|index| HeaderName::try_from(format!("x-{index}")).unwrap());
-        while full.headers.try_insert(names.next().unwrap(), HeaderValue::from(1)).is_ok() {}
-        // A first attempt adds only the record ID. A second one rebuilds the head, and adds `Via` too.
+        while full
+            .headers
+            .try_insert(names.next().unwrap(), HeaderValue::from(1))
+            .is_ok()
+        {}
+        // A first attempt adds only the record ID. A second one rebuilds the head, and adds `Via`
+        // too.
         for prepared in [Some(Box::new(full.clone())), None] {
             let fixture = Fixture::new(full.clone()).await;
             let guard = registered(&fixture).await;
             let mut call = call(&fixture, &guard, Vec::new());
             call.outgoing.head = prepared;
-            assert!(matches!(call.run(|| {}).await, UpstreamResult::NotSent(NotSent::Unreachable)));
+            assert!(matches!(
+                call.run(|| {}).await,
+                UpstreamResult::NotSent(NotSent::Unreachable)
+            ));
             assert_eq!(received(accept(&fixture).await).await, 0);
         }
     }

@@ -1,7 +1,8 @@
 //! Checks a route's probe against real traffic (`probe.verify`).
 //!
-//! Directly after an execution has succeeded, its probe must find it. A probe that does not, for example because it
-//! reads a search index, could also miss an operation whose outcome is unknown, and the retry would be a duplicate.
+//! Directly after an execution has succeeded, its probe must find it. A probe that does not, for
+//! example because it reads a search index, could also miss an operation whose outcome is unknown,
+//! and the retry would be a duplicate.
 
 use std::{sync::Arc, time::Duration};
 
@@ -42,26 +43,32 @@ pub(crate) struct History {
     last_failed_control: Option<BootTime>,
     /// The number of checks since the last conclusive one.
     pub(crate) inconclusive_in_a_row: u32,
-    /// Whether the latest control that passed said "not executed". `None` if none has passed, or the probe has none.
+    /// Whether the latest control that passed said "not executed". `None` if none has passed, or
+    /// the probe has none.
     pub(crate) shows_absence: Option<bool>,
-    /// How the replay differed from the real response in the latest successful check, such as "has status 200, not
-    /// 201; lacks `data`". It quotes names from the bodies, so it must not be logged.
+    /// How the replay differed from the real response in the latest successful check, such as "has
+    /// status 200, not 201; lacks `data`". It quotes names from the bodies, so it must not be
+    /// logged.
     pub(crate) replay_difference: Option<String>,
 }
 
 impl History {
     /// Returns whether a check has missed its operation in the hour before `now`.
     pub(crate) fn has_missed(&self, now: BootTime) -> bool {
-        self.last_missed.is_some_and(|time| now.since(time) < FAILURE_MEMORY)
+        self.last_missed
+            .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
     }
 
-    /// Returns whether the control of a check or a recovery has said "executed" in the hour before `now`.
+    /// Returns whether the control of a check or a recovery has said "executed" in the hour before
+    /// `now`.
     pub(crate) fn has_failed_control(&self, now: BootTime) -> bool {
-        self.last_failed_control.is_some_and(|time| now.since(time) < FAILURE_MEMORY)
+        self.last_failed_control
+            .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
     }
 
     fn is_due(&self, now: BootTime) -> bool {
-        self.last_started.is_none_or(|started| now.since(started) >= INTERVAL)
+        self.last_started
+            .is_none_or(|started| now.since(started) >= INTERVAL)
     }
 
     fn try_start(&mut self, now: BootTime) -> bool {
@@ -76,7 +83,8 @@ impl History {
         if self.has_missed(now) {
             Some("a check of this probe has missed an executed operation in the last hour")
         } else {
-            (!self.has_found).then_some("no check of this probe has found an operation yet on this instance")
+            (!self.has_found)
+                .then_some("no check of this probe has found an operation yet on this instance")
         }
     }
 }
@@ -104,47 +112,74 @@ impl ProbeChecks {
 
     fn with_history<T>(&self, route: &Arc<Route>, access: impl FnOnce(&mut History) -> T) -> T {
         let mut entries = self.0.lock();
-        let index = entries.iter().position(|(known, _)| has_same_probe(known, route)).unwrap_or_else(|| {
-            entries.push((Arc::clone(route), History::default()));
-            entries.len() - 1
-        });
+        let index = entries
+            .iter()
+            .position(|(known, _)| has_same_probe(known, route))
+            .unwrap_or_else(|| {
+                entries.push((Arc::clone(route), History::default()));
+                entries.len() - 1
+            });
         access(&mut entries[index].1)
     }
 }
 
-/// Returns whether a check of one route also holds for the other. Setting `settle` keeps the results, so that an
-/// operator can watch them first.
+/// Returns whether a check of one route also holds for the other. Setting `settle` keeps the
+/// results, so that an operator can watch them first.
 fn has_same_probe(one: &Route, other: &Route) -> bool {
-    let without_settle = |plan: &ProbePlan| ProbePlan { settle: None, ..plan.clone() };
+    let without_settle = |plan: &ProbePlan| ProbePlan {
+        settle: None,
+        ..plan.clone()
+    };
     std::ptr::eq(one, other)
         || (one.name == other.name
             && one.policy.stamp == other.policy.stamp
             && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle))
 }
 
-/// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a successful response.
+/// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a
+/// successful response.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
 ) -> Option<oneshot::Sender<shape::Sample>> {
     let Operation { context, route, .. } = *operation;
-    route.policy.probe().filter(|plan| plan.verify && claim.previous.is_none())?;
-    context.proxy.probe_checks.with_history(route, |history| history.is_due(BootTime::now())).then_some(())?;
-    let (proxy, config, inbound) =
-        (Arc::clone(&context.proxy), Arc::clone(&context.config), Arc::clone(&context.inbound));
+    route
+        .policy
+        .probe()
+        .filter(|plan| plan.verify && claim.previous.is_none())?;
+    context
+        .proxy
+        .probe_checks
+        .with_history(route, |history| history.is_due(BootTime::now()))
+        .then_some(())?;
+    let (proxy, config, inbound) = (
+        Arc::clone(&context.proxy),
+        Arc::clone(&context.config),
+        Arc::clone(&context.inbound),
+    );
     let (route, record_id) = (Arc::clone(route), claim.id);
-    // The values are read during the execution, so that the body is not held for as long as a response streams.
+    // The values are read during the execution, so that the body is not held for as long as a
+    // response streams.
     let subject = read_subject(operation, claim.record(State::Claimed).first_attempt());
     let (sender, succeeded) = oneshot::channel();
     tokio::spawn(async move {
         let subject = subject.await?;
         let real = succeeded.await.ok()?;
-        proxy.probe_checks.with_history(&route, |history| history.try_start(BootTime::now())).then_some(())?;
+        proxy
+            .probe_checks
+            .with_history(&route, |history| history.try_start(BootTime::now()))
+            .then_some(())?;
         // A check holds no permit, because another request could be refused or delayed for it.
-        let (name, verdict) = (&route.name, run_for_client(&proxy, &config, &inbound, &route, subject, None).await);
+        let (name, verdict) = (
+            &route.name,
+            run_for_client(&proxy, &config, &inbound, &route, subject, None).await,
+        );
         let in_a_row = proxy.probe_checks.with_history(&route, |history| {
-            history.inconclusive_in_a_row =
-                if verdict.is_ok() { 0 } else { history.inconclusive_in_a_row.saturating_add(1) };
+            history.inconclusive_in_a_row = if verdict.is_ok() {
+                0
+            } else {
+                history.inconclusive_in_a_row.saturating_add(1)
+            };
             history.inconclusive_in_a_row
         });
         config.route_metrics(&route).probe_checks.inc(match verdict {
@@ -159,8 +194,9 @@ pub(in crate::proxy::protect) fn prepare(
                 proxy.probe_checks.with_history(&route, |history| history.last_missed = Some(BootTime::now()));
                 tracing::warn!(
                     %record_id, route = %name,
-                    "probe missed an operation that was just executed, so it could cause duplicates; this instance \
-                     executes no unknown outcome of the route again for an hour; see docs/guides/probes.md"
+                    "probe missed an operation that was just executed, so it could cause \
+                     duplicates; this instance executes no unknown outcome of the route again for \
+                     an hour; see docs/guides/probes.md"
                 );
                 ProbeVerdict::NotExecuted
             }
@@ -175,9 +211,23 @@ pub(in crate::proxy::protect) fn prepare(
 }
 
 /// Returns `None` if the response is too large to be replayed.
-fn sample(StoredResponse { status, headers, body }: StoredResponse) -> Option<shape::Sample> {
-    let StoredBody::Full { bytes, .. } = body else { return None };
-    Some((status?, headers.iter().all(|(name, _)| name != CONTENT_ENCODING).then_some(bytes)))
+fn sample(
+    StoredResponse {
+        status,
+        headers,
+        body,
+    }: StoredResponse,
+) -> Option<shape::Sample> {
+    let StoredBody::Full { bytes, .. } = body else {
+        return None;
+    };
+    Some((
+        status?,
+        headers
+            .iter()
+            .all(|(name, _)| name != CONTENT_ENCODING)
+            .then_some(bytes),
+    ))
 }
 
 #[cfg(test)]
@@ -191,20 +241,37 @@ mod tests {
     #[test]
     fn checks_are_ten_seconds_apart() {
         let mut history = History::default();
-        assert_eq!([1, 10, 11, 20].map(|time| history.try_start(at(time))), [true, false, true, false]);
+        assert_eq!(
+            [1, 10, 11, 20].map(|time| history.try_start(at(time))),
+            [true, false, true, false]
+        );
     }
 
     #[test]
     fn failed_control_is_remembered_for_an_hour() {
-        let history = History { last_failed_control: Some(at(1)), ..History::default() };
-        assert_eq!([3600, 3601].map(|time| history.has_failed_control(at(time))), [true, false]);
+        let history = History {
+            last_failed_control: Some(at(1)),
+            ..History::default()
+        };
+        assert_eq!(
+            [3600, 3601].map(|time| history.has_failed_control(at(time))),
+            [true, false]
+        );
     }
 
     #[test]
     fn probe_is_trusted_after_a_find_and_an_hour_without_a_miss() {
-        let missed = History { last_missed: Some(at(1)), ..History::default() };
-        assert!(History::default().distrust(at(9000)).is_some() && missed.distrust(at(9000)).is_some());
-        let found = History { has_found: true, ..missed };
+        let missed = History {
+            last_missed: Some(at(1)),
+            ..History::default()
+        };
+        assert!(
+            History::default().distrust(at(9000)).is_some() && missed.distrust(at(9000)).is_some()
+        );
+        let found = History {
+            has_found: true,
+            ..missed
+        };
         assert!(found.distrust(at(3600)).is_some() && found.distrust(at(3601)).is_none());
     }
 }

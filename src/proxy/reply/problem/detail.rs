@@ -1,4 +1,5 @@
-//! The parts of a problem's `detail` text that depend on the exact cause or on the route's settings.
+//! The parts of a problem's `detail` text that depend on the exact cause or on the route's
+//! settings.
 
 use http::HeaderMap;
 
@@ -26,7 +27,8 @@ pub(super) fn key_location(policy: &Policy) -> String {
 pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
     if error == KeyError::NotNormalized {
         return format!(
-            "No idempotency key can be derived: {error}. Send an uncompressed body in the expected format."
+            "No idempotency key can be derived: {error}. Send an uncompressed body in the expected \
+             format."
         );
     }
     format!("The {} is invalid: {error}.", key_location(policy))
@@ -36,11 +38,13 @@ pub(super) fn key_invalid(policy: &Policy, error: KeyError) -> String {
 pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
     match &policy.unknown {
         OnUnknown::Hold => {
-            "A retry with the same idempotency key will not execute it again; check the result through the API \
-             before using a new key"
+            "A retry with the same idempotency key will not execute it again; check the result \
+             through the API before using a new key"
         }
         OnUnknown::Retry => "A retry with the same idempotency key will execute it again",
-        OnUnknown::Probe(_) => "A retry with the same idempotency key will first check whether it was executed",
+        OnUnknown::Probe(_) => {
+            "A retry with the same idempotency key will first check whether it was executed"
+        }
     }
 }
 
@@ -48,63 +52,90 @@ pub(crate) fn retry_behavior(policy: &Policy) -> &'static str {
 pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'static str {
     match (&policy.unknown, since) {
         (OnUnknown::Probe(_), Some(_)) => {
-            "An earlier request with this idempotency key may or may not have been executed, and the upstream server \
-             could not confirm the result yet. It will be executed again only if the server confirms that it did not \
-             run. Retry later with the same key."
+            "An earlier request with this idempotency key may or may not have been executed, and \
+             the upstream server could not confirm the result yet. It will be executed again only \
+             if the server confirms that it did not run. Retry later with the same key."
         }
         (OnUnknown::Hold | OnUnknown::Retry | OnUnknown::Probe(_), _) => {
-            "An earlier request with this idempotency key may or may not have been executed. It will not be executed \
-             again. Check the result through the API before using a new key."
+            "An earlier request with this idempotency key may or may not have been executed. It \
+             will not be executed again. Check the result through the API before using a new key."
         }
     }
 }
 
 /// Names the credentials among the request's `headers` that are not in `scope`.
 pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
-    let sources: Vec<String> = policy.scope.sources.iter().map(ToString::to_string).collect();
-    let seen = compared_headers(&policy.scope, headers).into_iter().filter(|name| is_credential_header(name));
+    let sources: Vec<String> = policy
+        .scope
+        .sources
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let seen = compared_headers(&policy.scope, headers)
+        .into_iter()
+        .filter(|name| is_credential_header(name));
     let seen: Vec<String> = seen.map(|name| format!("`header:{name}`")).collect();
     let remedy = match policy.scope.anonymous {
-        _ if !seen.is_empty() => {
-            &format!("It has another credential header: the API operator must add {} to `scope`.", seen.join(" or "))
-        }
+        _ if !seen.is_empty() => &format!(
+            "It has another credential header: the API operator must add {} to `scope`.",
+            seen.join(" or ")
+        ),
         Anonymous::Reject => {
-            "Send credentials with the request. If they are in another place, the API operator must add it to `scope` \
-             as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API has no authentication or uses Digest, its \
-             operator can set `anonymous = \"share\"` or `scope = []`."
+            "Send credentials with the request. If they are in another place, the API operator \
+             must add it to `scope` as `header:NAME`, `cookie:NAME` or `query:NAME`. If the API \
+             has no authentication or uses Digest, its operator can set `anonymous = \"share\"` or \
+             `scope = []`."
         }
         Anonymous::Share => {
-            "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \"share\"` does not \
-             apply. The API operator must add the session cookie to `scope` as `cookie:NAME`."
+            "The request has a Cookie header and may belong to a logged-in user, so `anonymous = \
+             \"share\"` does not apply. The API operator must add the session cookie to `scope` as \
+             `cookie:NAME`."
         }
     };
     format!(
-        "Idempotency keys are tracked per caller, but this request has none of the credentials configured in \
-         `scope`: {}. {remedy}",
+        "Idempotency keys are tracked per caller, but this request has none of the credentials \
+         configured in `scope`: {}. {remedy}",
         sources.join(", ")
     )
 }
 
-/// The record holds only a hash, so the text names all of the request's `headers` that may be the cause.
+/// The record holds only a hash, so the text names all of the request's `headers` that may be the
+/// cause.
 pub(super) fn caller_changed(policy: &Policy, headers: &HeaderMap) -> String {
-    let names: Vec<&str> = compared_headers(&policy.scope, headers).iter().map(|name| name.as_str()).collect();
+    let names: Vec<&str> = compared_headers(&policy.scope, headers)
+        .iter()
+        .map(|name| name.as_str())
+        .collect();
     let cause = if names.is_empty() {
         "a tenant or credential header that this request lacks".to_owned()
     } else {
-        format!("different tenant or credential headers (this request has {})", names.join(", "))
+        format!(
+            "different tenant or credential headers (this request has {})",
+            names.join(", ")
+        )
     };
-    let cookies =
-        if policy.scope.caller_headers.compares_cookies { "different cookies (if it has no key), " } else { "" };
+    let cookies = if policy.scope.caller_headers.compares_cookies {
+        "different cookies (if it has no key), "
+    } else {
+        ""
+    };
     let separation = match policy.scope.uniqueness {
         Uniqueness::Caller => "add a header to `scope` to keep separate keys for each value",
-        Uniqueness::Global => "remove `key.uniqueness = \"global\"` to keep separate keys for each caller",
+        Uniqueness::Global => {
+            "remove `key.uniqueness = \"global\"` to keep separate keys for each caller"
+        }
     };
     let is_verified = policy.scope.requires_jwt() || policy.scope.forward_auth.is_some();
-    let refresh = if is_verified { "" } else { " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens." };
+    let refresh = if is_verified {
+        ""
+    } else {
+        " The scopes `jwt:sub` and `forward-auth` accept refreshed tokens."
+    };
     format!(
-        "This idempotency key was first used with {cookies}a different credential, or with {cause}. This request was \
-         not executed, but the first one may have been; retry with the original headers to get its result. The API \
-         operator can {separation}, or list a header in `caller_headers.exclude` to ignore it.{refresh}"
+        "This idempotency key was first used with {cookies}a different credential, or with \
+         {cause}. This request was not executed, but the first one may have been; retry with the \
+         original headers to get its result. The API operator can {separation}, or list a header \
+         in `caller_headers.exclude` to ignore it.{refresh}"
     )
 }
 
@@ -120,7 +151,8 @@ pub(super) fn identity_unavailable(policy: &Policy) -> String {
 pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
     match reason {
         InvalidRequest::HopByHopAbuse => {
-            "Connection must not list an end-to-end header such as Host, Content-Type, credentials or the key"
+            "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
+             or the key"
         }
         InvalidRequest::DuplicateCredential => {
             "a credential that identifies the caller appears more than once or is not text"
@@ -128,7 +160,9 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
         InvalidRequest::MethodOverride => {
             "a method override cannot be used for an operation that requires an idempotency key"
         }
-        InvalidRequest::Grpc => "this operation requires an idempotency key, which is not supported for gRPC",
+        InvalidRequest::Grpc => {
+            "this operation requires an idempotency key, which is not supported for gRPC"
+        }
         InvalidRequest::BodyBroken => "the body is truncated or its framing is malformed",
         InvalidRequest::Http(description) => description,
     }
@@ -137,28 +171,28 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
 pub(super) fn overloaded(overload: Overload) -> &'static str {
     match overload {
         Overload::BodyMemory => {
-            "The proxy has reached its memory limit for request and response bodies. This request was not executed; \
-             retry with the same idempotency key."
+            "The proxy has reached its memory limit for request and response bodies. This request \
+             was not executed; retry with the same idempotency key."
         }
         Overload::UpstreamConnections => {
-            "All connections to the upstream server are in use. This request was not executed; retry with the same \
-             idempotency key."
+            "All connections to the upstream server are in use. This request was not executed; \
+             retry with the same idempotency key."
         }
         Overload::Executions => {
-            "Too many requests to this endpoint are in progress. This request was not executed; retry with the same \
-             idempotency key."
+            "Too many requests to this endpoint are in progress. This request was not executed; \
+             retry with the same idempotency key."
         }
         Overload::NewKeys => {
-            "Too many new idempotency keys were sent in a short time. This request was not executed; retry with the \
-             same key."
+            "Too many new idempotency keys were sent in a short time. This request was not \
+             executed; retry with the same key."
         }
         Overload::StoreSpace => {
-            "The idempotency store is too full to accept new keys for this endpoint. This request was not executed; \
-             retry with the same key."
+            "The idempotency store is too full to accept new keys for this endpoint. This request \
+             was not executed; retry with the same key."
         }
         Overload::StaleClaims => {
-            "The proxy is overloaded and could not forward the request in time. This request was not executed; retry \
-             with the same idempotency key."
+            "The proxy is overloaded and could not forward the request in time. This request was \
+             not executed; retry with the same idempotency key."
         }
     }
 }

@@ -46,7 +46,10 @@ impl ProblemType {
             Self::CallerChanged => (StatusCode::CONFLICT, "Caller changed"),
             Self::RequestTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "Request too large"),
             Self::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, "Idempotency key reused"),
-            Self::NotImplemented => (StatusCode::NOT_IMPLEMENTED, "Transfer coding not implemented"),
+            Self::NotImplemented => (
+                StatusCode::NOT_IMPLEMENTED,
+                "Transfer coding not implemented",
+            ),
             Self::UpstreamUnreachable => (StatusCode::BAD_GATEWAY, "Upstream unreachable"),
             Self::StoreUnavailable => (StatusCode::SERVICE_UNAVAILABLE, "Store unavailable"),
             Self::IdentityUnavailable => (StatusCode::SERVICE_UNAVAILABLE, "Identity unavailable"),
@@ -87,7 +90,11 @@ impl ProblemType {
     pub(super) fn sdk_category(self) -> SdkCategory {
         if matches!(
             self,
-            Self::KeyMissing | Self::KeyInvalid | Self::KeyReused | Self::InProgress | Self::CallerChanged
+            Self::KeyMissing
+                | Self::KeyInvalid
+                | Self::KeyReused
+                | Self::InProgress
+                | Self::CallerChanged
         ) {
             SdkCategory::Idempotency
         } else if matches!(self, Self::OutcomeUnknown | Self::ResponseNotStored) {

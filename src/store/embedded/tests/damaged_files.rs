@@ -1,4 +1,5 @@
-//! Foreign, damaged and mismatched files are rejected and not modified. Files left by a crash are accepted.
+//! Foreign, damaged and mismatched files are rejected and not modified. Files left by a crash are
+//! accepted.
 
 use rusqlite::Connection;
 
@@ -9,10 +10,16 @@ const PAGE: usize = 4096;
 #[track_caller]
 fn assert_rejected(files: Image, reason: &str) {
     let dir = from_image(&files);
-    let Err(error) = try_open(&dir, WALL) else { panic!("the store opened") };
+    let Err(error) = try_open(&dir, WALL) else {
+        panic!("the store opened")
+    };
     assert!(error.to_string().contains(reason), "{error}");
     assert!(image(&dir) == files, "the files were modified");
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), files.iter().flatten().count(), "a file was created");
+    assert_eq!(
+        fs::read_dir(&dir).unwrap().count(),
+        files.iter().flatten().count(),
+        "a file was created"
+    );
 }
 
 /// Returns a cleanly closed store with 100 records.
@@ -33,7 +40,13 @@ fn after_crash(files: &Image) -> Image {
 
 #[test]
 fn other_formats_are_rejected() {
-    assert_rejected([Some([b"another format".as_slice(), &[0; PAGE]].concat()), None], "not a valid oncegate store");
+    assert_rejected(
+        [
+            Some([b"another format".as_slice(), &[0; PAGE]].concat()),
+            None,
+        ],
+        "not a valid oncegate store",
+    );
 
     let mut newer = closed_store();
     newer[71] = 9;
@@ -41,7 +54,9 @@ fn other_formats_are_rejected() {
 
     let dir = tempdir().unwrap();
     let foreign = Connection::open(path(&dir)).unwrap();
-    foreign.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE records (id)").unwrap();
+    foreign
+        .execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE records (id)")
+        .unwrap();
     assert_rejected(image(&dir), "not a valid oncegate store");
 }
 
@@ -50,10 +65,22 @@ fn truncated_database_is_rejected() {
     let closed = [Some(closed_store()), None];
     for [database, wal] in [after_crash(&closed), closed] {
         let database = database.unwrap();
-        for length in [100, PAGE, database.len() / 2, database.len() - PAGE, database.len() - 1] {
-            assert_rejected([Some(database[..length].to_vec()), wal.clone()], "the store is damaged");
+        for length in [
+            100,
+            PAGE,
+            database.len() / 2,
+            database.len() - PAGE,
+            database.len() - 1,
+        ] {
+            assert_rejected(
+                [Some(database[..length].to_vec()), wal.clone()],
+                "the store is damaged",
+            );
         }
-        assert_rejected([Some(database[..1].to_vec()), wal], "not a valid oncegate store");
+        assert_rejected(
+            [Some(database[..1].to_vec()), wal],
+            "not a valid oncegate store",
+        );
     }
 }
 
@@ -71,10 +98,16 @@ fn overwritten_page_is_rejected() {
 fn unclean_store_requires_both_files() {
     let [database, wal] = after_crash(&[None, None]);
     for missing in [None, Some(Vec::new())] {
-        assert_rejected([database.clone(), missing.clone()], "store.db-wal is missing or empty");
+        assert_rejected(
+            [database.clone(), missing.clone()],
+            "store.db-wal is missing or empty",
+        );
         assert_rejected([missing, wal.clone()], "the store file is missing or empty");
     }
-    assert_rejected([database, wal.map(|wal| vec![0; wal.len()])], "store.db-wal is corrupt");
+    assert_rejected(
+        [database, wal.map(|wal| vec![0; wal.len()])],
+        "store.db-wal is corrupt",
+    );
 }
 
 #[test]
@@ -83,8 +116,16 @@ fn wal_of_another_store_or_backup_is_rejected() {
     let first = after_crash(&backup);
     let third = after_crash(&after_crash(&first));
     let other = after_crash(&[None, None]);
-    for ([database, _], [_, wal]) in [(&backup, &first), (&first, &third), (&third, &first), (&first, &other)] {
-        assert_rejected([database.clone(), wal.clone()], "another store or a different backup");
+    for ([database, _], [_, wal]) in [
+        (&backup, &first),
+        (&first, &third),
+        (&third, &first),
+        (&first, &other),
+    ] {
+        assert_rejected(
+            [database.clone(), wal.clone()],
+            "another store or a different backup",
+        );
     }
 }
 
@@ -113,13 +154,19 @@ fn torn_last_commit_is_ignored_but_earlier_corruption_is_rejected() {
 fn interrupted_checkpoint_is_not_mistaken_for_damage() {
     let files = after_crash(&[Some(closed_store()), None]);
     let dir = from_image(&files);
-    Connection::open(path(&dir)).unwrap().execute_batch("PRAGMA wal_checkpoint").unwrap();
+    Connection::open(path(&dir))
+        .unwrap()
+        .execute_batch("PRAGMA wal_checkpoint")
+        .unwrap();
     let ([before, wal], after) = (files, fs::read(path(&dir)).unwrap());
     let before = before.unwrap();
     assert!(after.len() > before.len());
     for copied in (0..=after.len()).step_by(PAGE) {
         let database = [&after[..copied], before.get(copied..).unwrap_or_default()].concat();
-        assert_eq!(count_rows(&open_database(&from_image(&[Some(database), wal.clone()]))), 200);
+        assert_eq!(
+            count_rows(&open_database(&from_image(&[Some(database), wal.clone()]))),
+            200
+        );
     }
 }
 
@@ -141,7 +188,8 @@ fn damaged_wal_header_is_rejected() {
     }
 }
 
-/// Returns two damaged stores. Each has one bit of a record ID changed, in the table or in the index.
+/// Returns two damaged stores. Each has one bit of a record ID changed, in the table or in the
+/// index.
 fn stores_with_damaged_id() -> Vec<Image> {
     let dir = tempdir().unwrap();
     let mut database = open_database(&dir);
@@ -153,7 +201,9 @@ fn stores_with_damaged_id() -> Vec<Image> {
         bad[offset + 31] ^= 1;
         [Some(bad), None]
     };
-    let stores: Vec<_> = memchr::memmem::find_iter(&good, &record_id(7).0).map(damage).collect();
+    let stores: Vec<_> = memchr::memmem::find_iter(&good, &record_id(7).0)
+        .map(damage)
+        .collect();
     assert_eq!(stores.len(), 2);
     stores
 }
@@ -173,20 +223,32 @@ fn sweeping_a_damaged_record_id_fails() {
         let connection = Connection::open(path(&dir)).unwrap();
         let expired = tables::expired(&connection, StoreTime(WALL + 25 * HOUR), 10).unwrap();
         let error = tables::delete_expired(&connection, &expired[0]).unwrap_err();
-        assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DatabaseCorrupt));
+        assert_eq!(
+            error.sqlite_error_code(),
+            Some(rusqlite::ErrorCode::DatabaseCorrupt)
+        );
     }
 }
 
 #[test]
 fn missing_table_is_rejected() {
     let dir = from_image(&[Some(closed_store()), None]);
-    Connection::open(path(&dir)).unwrap().execute_batch("DROP TABLE records").unwrap();
+    Connection::open(path(&dir))
+        .unwrap()
+        .execute_batch("DROP TABLE records")
+        .unwrap();
     assert_rejected(image(&dir), "the store is damaged");
 }
 
 #[test]
 fn compacted_copy_is_accepted() {
-    let (original, copy) = (from_image(&[Some(closed_store()), None]), tempdir().unwrap());
-    Connection::open(path(&original)).unwrap().execute("VACUUM INTO ?", [path(&copy).to_str()]).unwrap();
+    let (original, copy) = (
+        from_image(&[Some(closed_store()), None]),
+        tempdir().unwrap(),
+    );
+    Connection::open(path(&original))
+        .unwrap()
+        .execute("VACUUM INTO ?", [path(&copy).to_str()])
+        .unwrap();
     assert_eq!(count_rows(&open_database(&copy)), 100);
 }

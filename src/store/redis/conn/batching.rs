@@ -1,8 +1,9 @@
 //! Batches concurrent Redis commands into one socket write.
 //!
-//! Tokio runs the most recently woken task next, so a connection's *driver* (its I/O task) would write each command
-//! separately, costing one system call here and two in Redis. When several operations are in flight, the driver yields
-//! once so that other ready tasks can queue their commands first. A lone operation is not delayed.
+//! Tokio runs the most recently woken task next, so a connection's *driver* (its I/O task) would
+//! write each command separately, costing one system call here and two in Redis. When several
+//! operations are in flight, the driver yields once so that other ready tasks can queue their
+//! commands first. A lone operation is not delayed.
 
 use std::{
     future::poll_fn,
@@ -69,7 +70,9 @@ mod tests {
         let _guards: Vec<_> = (0..in_flight).map(|_| batcher.enter()).collect();
         let driver_task = tokio::spawn(batcher.clone().run(driver(&events)));
         let task_events = Arc::clone(&events);
-        tokio::spawn(async move { task_events.lock().push("queued") }).await.unwrap();
+        tokio::spawn(async move { task_events.lock().push("queued") })
+            .await
+            .unwrap();
         driver_task.await.unwrap();
         let events = events.lock();
         events.clone()

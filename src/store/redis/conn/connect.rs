@@ -1,12 +1,13 @@
 //! Opens a single Redis connection, including TLS and authentication.
 //!
-//! The socket is opened here instead of by the `redis` crate, to control socket options and to detect a closed
-//! connection immediately.
+//! The socket is opened here instead of by the `redis` crate, to control socket options and to
+//! detect a closed connection immediately.
 
 use std::{io, sync::Arc, time::Duration};
 
 use redis::{
-    AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError, aio::MultiplexedConnection, cmd,
+    AsyncConnectionConfig, Cmd, FromRedisValue, RedisConnectionInfo, RedisError,
+    aio::MultiplexedConnection, cmd,
 };
 use rustix::net::sockopt::set_tcp_user_timeout;
 use tokio::{
@@ -29,8 +30,8 @@ use crate::{
 /// Maximum number of commands queued on one connection.
 const PIPELINE_BUFFER_SIZE: usize = 1024;
 
-/// Closes a connection whose data stays unacknowledged this long, so that an abandoned command is not delivered when a
-/// network partition heals.
+/// Closes a connection whose data stays unacknowledged this long, so that an abandoned command is
+/// not delivered when a network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How to connect to any node, and what to require of it.
@@ -63,7 +64,9 @@ impl ConnectOptions {
             Location::Redis(address) => (TopologyKind::Standalone, address.database),
             Location::Sentinel(address) => (TopologyKind::Sentinel, address.database),
             Location::Cluster(_) => (TopologyKind::Cluster, 0),
-            Location::Memory | Location::File(_) | Location::Postgres(_) => (TopologyKind::Standalone, 0),
+            Location::Memory | Location::File(_) | Location::Postgres(_) => {
+                (TopologyKind::Standalone, 0)
+            }
         };
         Self {
             credentials: settings.location.credentials(),
@@ -109,22 +112,32 @@ pub(super) async fn open_batched(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // During a password rotation, the server may accept only the old or only the new credentials. Try each in turn.
-    let candidates = options.credential_source.candidates(&options.credentials, options.timeout).await;
+    // During a password rotation, the server may accept only the old or only the new credentials.
+    // Try each in turn.
+    let candidates = options
+        .credential_source
+        .candidates(&options.credentials, options.timeout)
+        .await;
     let mut candidates = candidates.iter();
     let preferred = candidates.next().unwrap_or(&options.credentials);
     let mut credentials = preferred;
     let connection = loop {
         // Boxed, because the TLS handshake would make the future of every caller large.
         match Box::pin(open_as(credentials, batcher, endpoint, options, drivers)).await {
-            Err(error) if is_misconfiguration(&error) => credentials = candidates.next().ok_or(error)?,
+            Err(error) if is_misconfiguration(&error) => {
+                credentials = candidates.next().ok_or(error)?
+            }
             result => break result?,
         }
     };
-    // Remember what worked for later connections. This logs a warning if the server rejected `preferred`.
-    options.credential_source.record_accepted(credentials, preferred);
+    // Remember what worked for later connections. This logs a warning if the server rejected
+    // `preferred`.
+    options
+        .credential_source
+        .record_accepted(credentials, preferred);
     if options.database != 0 {
-        // The library's own `SELECT` does not distinguish a missing permission from a missing database.
+        // The library's own `SELECT` does not distinguish a missing permission from a missing
+        // database.
         query::<()>(&connection, cmd("SELECT").arg(options.database), options).await?;
     }
     Ok(connection)
@@ -163,11 +176,16 @@ trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Socket for S {}
 
 /// Opens the socket, and performs any TLS handshake.
-async fn dial(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Result<Box<dyn Socket>, RedisError> {
+async fn dial(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Result<Box<dyn Socket>, RedisError> {
     let (host, port) = match endpoint {
         RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => (host.as_str(), *port),
         RedisEndpoint::Unix(path) => {
-            return Ok(Box::new(with_timeout(options.timeout, UnixStream::connect(path)).await?));
+            return Ok(Box::new(
+                with_timeout(options.timeout, UnixStream::connect(path)).await?,
+            ));
         }
     };
     let stream = with_timeout(options.timeout, TcpStream::connect((host, port))).await?;
@@ -175,7 +193,9 @@ async fn dial(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Result<Box<
     // Reset on close, so that buffered commands are discarded instead of arriving late.
     stream.set_zero_linger()?;
     set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32).map_err(io::Error::from)?;
-    let Some(tls) = &options.tls else { return Ok(Box::new(stream)) };
+    let Some(tls) = &options.tls else {
+        return Ok(Box::new(stream));
+    };
     // Allow extra time for the handshake's round trips and cryptography.
     let handshake = with_timeout(options.timeout * 4, async {
         let mut stream = tls.connect(host, stream, &[]).await?;
@@ -184,22 +204,34 @@ async fn dial(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Result<Box<
     Ok(Box::new(handshake.await?))
 }
 
-/// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected mode).
+/// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected
+/// mode).
 ///
-/// Connects without sending anything, because unread data would cause a reset that can discard the error.
-pub(crate) async fn read_rejection(endpoint: &RedisEndpoint, options: &ConnectOptions) -> Option<RedisError> {
+/// Connects without sending anything, because unread data would cause a reset that can discard the
+/// error.
+pub(crate) async fn read_rejection(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Option<RedisError> {
     if options.tls.is_some() {
         return None;
     }
     let mut line = Vec::new();
-    let read =
-        async { BufReader::new(dial(endpoint, options).await.ok()?.take(512)).read_until(b'\n', &mut line).await.ok() };
+    let read = async {
+        BufReader::new(dial(endpoint, options).await.ok()?.take(512))
+            .read_until(b'\n', &mut line)
+            .await
+            .ok()
+    };
     timeout(options.timeout, read).await.ok()??;
     redis::parse_redis_value(&line).ok()?.extract_error().err()
 }
 
-/// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only after the handshake.
-async fn confirm_tls_accepted(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
+/// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only
+/// after the handshake.
+async fn confirm_tls_accepted(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+) -> io::Result<()> {
     // Read even if the write fails, because the TLS alert has the real cause.
     let sent = async {
         stream.write_all(b"PING\r\n").await?;
@@ -212,8 +244,8 @@ async fn confirm_tls_accepted(stream: &mut (impl AsyncRead + AsyncWrite + Unpin)
     while line.len() < 512 && byte != *b"\n" {
         if stream.read(&mut byte).await? == 0 {
             sent?;
-            let text = "the server closed the connection after the TLS handshake; it may require a client certificate \
-                 (store.tls.cert and store.tls.key)";
+            let text = "the server closed the connection after the TLS handshake; it may require a \
+                 client certificate (store.tls.cert and store.tls.key)";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         }
         line.extend(byte);
@@ -227,7 +259,11 @@ pub(crate) async fn query<T: FromRedisValue>(
     command: &Cmd,
     options: &ConnectOptions,
 ) -> Result<T, RedisError> {
-    with_timeout(options.timeout, command.query_async(&mut connection.clone())).await
+    with_timeout(
+        options.timeout,
+        command.query_async(&mut connection.clone()),
+    )
+    .await
 }
 
 /// Runs `step`, converting a timeout into a Redis I/O error.
@@ -237,6 +273,10 @@ pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
 ) -> Result<T, RedisError> {
     match timeout(limit, step).await {
         Ok(result) => result.map_err(Into::into),
-        Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("no reply within {limit:?}")).into()),
+        Err(_) => Err(io::Error::new(
+            io::ErrorKind::TimedOut,
+            format!("no reply within {limit:?}"),
+        )
+        .into()),
     }
 }

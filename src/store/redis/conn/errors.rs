@@ -1,7 +1,9 @@
-//! Classifies Redis errors by whether the command may have been applied, and adds remedies for operators.
+//! Classifies Redis errors by whether the command may have been applied, and adds remedies for
+//! operators.
 //!
-//! Redis validates a command before running it, and the write script changes the record last, so a known error code
-//! proves that nothing was written. Timeouts and unrecognized errors are indeterminate.
+//! Redis validates a command before running it, and the write script changes the record last, so a
+//! known error code proves that nothing was written. Timeouts and unrecognized errors are
+//! indeterminate.
 
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
@@ -20,54 +22,126 @@ pub(crate) enum TopologyKind {
 
 /// Error codes that prove a command was not applied, each with its remedy.
 const REJECTION_CODES: [(&str, &str); 21] = [
-    ("OOM", "Redis is full: raise maxmemory, or use a dedicated Redis for oncegate"),
-    ("MISCONF", "Redis cannot write to disk: check its log, free space and data directory permissions"),
-    ("READONLY", "this Redis is a replica: point store.url at the primary"),
-    ("MASTERDOWN", "this Redis is a disconnected replica: point store.url at the primary"),
-    ("LOADING", "Redis is still loading its data: wait for it to finish"),
-    ("NOREPLICAS", "fewer replicas are connected than min-replicas-to-write requires: restore the replicas"),
-    ("BUSY", "a long-running script is blocking Redis: find the client that runs it"),
-    ("NOAUTH", "Redis requires a password: add it to store.url (redis://:PASSWORD@host)"),
+    (
+        "OOM",
+        "Redis is full: raise maxmemory, or use a dedicated Redis for oncegate",
+    ),
+    (
+        "MISCONF",
+        "Redis cannot write to disk: check its log, free space and data directory permissions",
+    ),
+    (
+        "READONLY",
+        "this Redis is a replica: point store.url at the primary",
+    ),
+    (
+        "MASTERDOWN",
+        "this Redis is a disconnected replica: point store.url at the primary",
+    ),
+    (
+        "LOADING",
+        "Redis is still loading its data: wait for it to finish",
+    ),
+    (
+        "NOREPLICAS",
+        "fewer replicas are connected than min-replicas-to-write requires: restore the replicas",
+    ),
+    (
+        "BUSY",
+        "a long-running script is blocking Redis: find the client that runs it",
+    ),
+    (
+        "NOAUTH",
+        "Redis requires a password: add it to store.url (redis://:PASSWORD@host)",
+    ),
     (
         "WRONGPASS",
-        "Redis rejected the username or password in store.url: correct them, and percent-encode `/`, `@` and `:`",
+        "Redis rejected the username or password in store.url: correct them, and percent-encode \
+         `/`, `@` and `:`",
     ),
-    ("NOPERM", "the Redis user in store.url lacks a permission: grant it with ACL SETUSER"),
-    ("NOSCRIPT", "the Redis script cache was flushed twice in quick succession"),
-    ("CLUSTERDOWN", "the Redis cluster is not currently serving this key"),
+    (
+        "NOPERM",
+        "the Redis user in store.url lacks a permission: grant it with ACL SETUSER",
+    ),
+    (
+        "NOSCRIPT",
+        "the Redis script cache was flushed twice in quick succession",
+    ),
+    (
+        "CLUSTERDOWN",
+        "the Redis cluster is not currently serving this key",
+    ),
     ("MOVED", UNEXPECTED_CLUSTER_NODE),
     ("ASK", UNEXPECTED_CLUSTER_NODE),
     ("TRYAGAIN", UNEXPECTED_CLUSTER_NODE),
-    ("CROSSSLOT", "a command used keys in different slots; this is a bug in oncegate, please report it"),
-    ("NOPROTO", "the server does not support the Redis 7 protocol"),
-    ("DENIED", "Redis is in protected mode: set a Redis password, or set `protected-mode no`"),
+    (
+        "CROSSSLOT",
+        "a command used keys in different slots; this is a bug in oncegate, please report it",
+    ),
+    (
+        "NOPROTO",
+        "the server does not support the Redis 7 protocol",
+    ),
+    (
+        "DENIED",
+        "Redis is in protected mode: set a Redis password, or set `protected-mode no`",
+    ),
     ("EXECABORT", "Redis aborted a transaction"),
-    ("UNKILLABLE", "a long-running script is blocking Redis: find the client that runs it"),
+    (
+        "UNKILLABLE",
+        "a long-running script is blocking Redis: find the client that runs it",
+    ),
     ("NOTBUSY", "Redis has no running script to stop"),
 ];
 
-pub(crate) const UNEXPECTED_CLUSTER_NODE: &str =
-    "this Redis is a cluster node: use redis+cluster:// in store.url, or rediss+cluster:// with TLS";
+pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: use \
+     redis+cluster:// in store.url, or rediss+cluster:// with TLS";
 
-/// Prefixes of `ERR` replies that prove a command was not applied. Any other `ERR` may come from a proxy in front of
-/// Redis.
+/// Prefixes of `ERR` replies that prove a command was not applied. Any other `ERR` may come from a
+/// proxy in front of Redis.
 const REJECTION_PREFIXES: [(&str, &str); 9] = [
-    ("max number of clients", "raise maxclients in Redis, or close unused client connections"),
-    ("The user executing the script can't", "the Redis user in store.url lacks a permission"),
+    (
+        "max number of clients",
+        "raise maxclients in Redis, or close unused client connections",
+    ),
+    (
+        "The user executing the script can't",
+        "the Redis user in store.url lacks a permission",
+    ),
     // The same error in newer versions of Redis, and in Valkey.
-    ("ACL failure in script", "the Redis user in store.url lacks a permission"),
-    ("unknown command", "unsupported command: Redis 7.0 or later with scripting is required"),
-    ("unknown subcommand", "unsupported command: Redis 7.0 or later is required"),
-    ("syntax error", "unsupported SET option: Redis 7.0 or later is required"),
+    (
+        "ACL failure in script",
+        "the Redis user in store.url lacks a permission",
+    ),
+    (
+        "unknown command",
+        "unsupported command: Redis 7.0 or later with scripting is required",
+    ),
+    (
+        "unknown subcommand",
+        "unsupported command: Redis 7.0 or later is required",
+    ),
+    (
+        "syntax error",
+        "unsupported SET option: Redis 7.0 or later is required",
+    ),
     ("invalid expire time", "check the clock on the Redis host"),
-    ("invalid DB index", "the database number in store.url does not exist"),
-    ("DB index is out of range", "the database number in store.url does not exist"),
+    (
+        "invalid DB index",
+        "the database number in store.url does not exist",
+    ),
+    (
+        "DB index is out of range",
+        "the database number in store.url does not exist",
+    ),
 ];
 
 /// Classifies a failed command as corrupt, refused or indeterminate.
 pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     if error.code() == Some("WRONGTYPE") {
-        return StoreError::Corrupt(DecodeError::Corrupt("the Redis key holds a non-string value"));
+        return StoreError::Corrupt(DecodeError::Corrupt(
+            "the Redis key holds a non-string value",
+        ));
     }
     match rejection_message(&error) {
         Some(text) => StoreError::Refused(text),
@@ -78,13 +152,26 @@ pub(crate) fn to_store_error(error: RedisError) -> StoreError {
 /// Returns `CODE: remedy (detail)` if the error proves that the command was not applied.
 pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
     // The library replaces the server's error code on authentication failures.
-    let code = if error.kind() == ErrorKind::AuthenticationFailed { "WRONGPASS" } else { error.code()? };
+    let code = if error.kind() == ErrorKind::AuthenticationFailed {
+        "WRONGPASS"
+    } else {
+        error.code()?
+    };
     let detail = error.detail().unwrap_or_default();
     let remedy = match code {
-        "ERR" => REJECTION_PREFIXES.iter().find(|(prefix, _)| detail.starts_with(prefix))?.1,
+        "ERR" => {
+            REJECTION_PREFIXES
+                .iter()
+                .find(|(prefix, _)| detail.starts_with(prefix))?
+                .1
+        }
         _ => REJECTION_CODES.iter().find(|(known, _)| *known == code)?.1,
     };
-    Some(if detail.is_empty() { format!("{code}: {remedy}") } else { format!("{code}: {remedy} ({detail})") })
+    Some(if detail.is_empty() {
+        format!("{code}: {remedy}")
+    } else {
+        format!("{code}: {remedy} ({detail})")
+    })
 }
 
 /// Converts a reply that is not an error.
@@ -104,18 +191,25 @@ pub(crate) fn timed_out() -> StoreError {
 /// Returns whether the error will persist until an operator changes the configuration.
 pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
     match error.code() {
-        Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => true,
+        Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => {
+            true
+        }
         // The first prefix, for too many clients, is the only transient one.
-        Some("ERR") => error
-            .detail()
-            .is_some_and(|detail| REJECTION_PREFIXES[1..].iter().any(|(prefix, _)| detail.starts_with(prefix))),
+        Some("ERR") => error.detail().is_some_and(|detail| {
+            REJECTION_PREFIXES[1..]
+                .iter()
+                .any(|(prefix, _)| detail.starts_with(prefix))
+        }),
         Some(_) | None => error.kind() == ErrorKind::AuthenticationFailed,
     }
 }
 
-/// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which affects all records.
+/// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which
+/// affects all records.
 pub(crate) fn is_permission_error(message: &str) -> bool {
-    ["NOPERM:", "NOAUTH:", "ERR:"].iter().any(|code| message.starts_with(code))
+    ["NOPERM:", "NOAUTH:", "ERR:"]
+        .iter()
+        .any(|code| message.starts_with(code))
 }
 
 /// Returns whether a [`rejection_message`] reports that `maxmemory` is reached.
@@ -125,16 +219,23 @@ pub(crate) fn is_out_of_memory(message: &str) -> bool {
 
 /// Returns whether a [`rejection_message`] reports that Redis temporarily accepts only reads.
 pub(crate) fn is_write_blocked(message: &str) -> bool {
-    ["NOREPLICAS:", "MISCONF:"].iter().any(|code| message.starts_with(code))
+    ["NOREPLICAS:", "MISCONF:"]
+        .iter()
+        .any(|code| message.starts_with(code))
 }
 
-/// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both require a new
-/// preflight check, which verifies the node's role and permissions, before the next claim.
+/// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both
+/// require a new preflight check, which verifies the node's role and permissions, before the next
+/// claim.
 pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
-    is_permission_error(message) || ["READONLY:", "MASTERDOWN:"].iter().any(|code| message.starts_with(code))
+    is_permission_error(message)
+        || ["READONLY:", "MASTERDOWN:"]
+            .iter()
+            .any(|code| message.starts_with(code))
 }
 
-/// Returns whether a [`rejection_message`] reports that `EVALSHA` failed because the script is not cached.
+/// Returns whether a [`rejection_message`] reports that `EVALSHA` failed because the script is not
+/// cached.
 pub(crate) fn is_unknown_script(message: &str) -> bool {
     message.starts_with("NOSCRIPT:")
 }
@@ -154,13 +255,17 @@ mod tests {
     #[test]
     fn known_codes_are_rejections_with_remedy() {
         for (class, remedy) in REJECTION_CODES {
-            let StoreError::Refused(text) = to_store_error(error(&format!("-{class} server detail"))) else {
+            let StoreError::Refused(text) =
+                to_store_error(error(&format!("-{class} server detail")))
+            else {
                 panic!("{class} was not classified as refused")
             };
             assert_eq!(text, format!("{class}: {remedy} (server detail)"));
         }
         for (prefix, remedy) in REJECTION_PREFIXES {
-            let StoreError::Refused(text) = to_store_error(error(&format!("-ERR {prefix} and more"))) else {
+            let StoreError::Refused(text) =
+                to_store_error(error(&format!("-ERR {prefix} and more")))
+            else {
                 panic!("{prefix} was not classified as refused")
             };
             assert_eq!(text, format!("ERR: {remedy} ({prefix} and more)"));
@@ -171,19 +276,26 @@ mod tests {
     fn real_redis_errors_are_recognized() {
         for line in [
             "-OOM command not allowed when used memory > 'maxmemory'.",
-            "-MISCONF Redis is configured to save RDB snapshots, but it's currently unable to persist to disk.",
+            "-MISCONF Redis is configured to save RDB snapshots, but it's currently unable to \
+             persist to disk.",
             "-READONLY You can't write against a read only replica.",
             "-LOADING Redis is loading the dataset in memory",
             "-NOREPLICAS Not enough good replicas to write.",
-            "-BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN NOSAVE.",
+            "-BUSY Redis is busy running a script. You can only call SCRIPT KILL or SHUTDOWN \
+             NOSAVE.",
             "-NOAUTH Authentication required.",
             "-NOPERM this user has no permissions to run the 'eval' command",
             "-ERR max number of clients reached",
             "-ERR unknown command 'EVALSHA', with args beginning with: ",
-            "-ERR ACL failure in script: User oncegate has no permissions to run the 'getrange' command",
-            "-ERR The user executing the script can't run this command or subcommand script: 0c2d, on @user_script:23.",
+            "-ERR ACL failure in script: User oncegate has no permissions to run the 'getrange' \
+             command",
+            "-ERR The user executing the script can't run this command or subcommand script: 0c2d, \
+             on @user_script:23.",
         ] {
-            assert!(matches!(to_store_error(error(line)), StoreError::Refused(_)), "{line}");
+            assert!(
+                matches!(to_store_error(error(line)), StoreError::Refused(_)),
+                "{line}"
+            );
         }
     }
 
@@ -196,33 +308,56 @@ mod tests {
             "-UNBLOCKED force unblock from blocking operation, instance state changed",
             "-WHATEVER comes in the next version",
         ] {
-            assert!(matches!(to_store_error(error(line)), StoreError::Indeterminate(_)), "{line}");
+            assert!(
+                matches!(to_store_error(error(line)), StoreError::Indeterminate(_)),
+                "{line}"
+            );
         }
         let io = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-        assert!(matches!(to_store_error(io.into()), StoreError::Indeterminate(_)));
+        assert!(matches!(
+            to_store_error(io.into()),
+            StoreError::Indeterminate(_)
+        ));
     }
 
     #[test]
     fn wrongtype_is_corrupt() {
         let line = "-WRONGTYPE Operation against a key holding the wrong kind of value";
-        assert!(matches!(to_store_error(error(line)), StoreError::Corrupt(_)));
+        assert!(matches!(
+            to_store_error(error(line)),
+            StoreError::Corrupt(_)
+        ));
     }
 
     #[test]
     fn transient_errors_are_not_misconfiguration() {
-        for line in ["-NOAUTH Authentication required.", "-WRONGPASS no", "-NOPERM no", "-ERR invalid DB index"] {
+        for line in [
+            "-NOAUTH Authentication required.",
+            "-WRONGPASS no",
+            "-NOPERM no",
+            "-ERR invalid DB index",
+        ] {
             assert!(is_misconfiguration(&error(line)), "{line}");
         }
-        for line in
-            ["-LOADING wait", "-ERR max number of clients reached", "-BUSY wait", "-OOM full", "-ERR upstream failure"]
-        {
+        for line in [
+            "-LOADING wait",
+            "-ERR max number of clients reached",
+            "-BUSY wait",
+            "-OOM full",
+            "-ERR upstream failure",
+        ] {
             assert!(!is_misconfiguration(&error(line)), "{line}");
         }
     }
 
     #[test]
     fn missing_detail_is_omitted() {
-        let message = rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into()).unwrap();
-        assert!(message.starts_with("WRONGPASS: ") && !message.ends_with("()"), "{message}");
+        let message =
+            rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into())
+                .unwrap();
+        assert!(
+            message.starts_with("WRONGPASS: ") && !message.ends_with("()"),
+            "{message}"
+        );
     }
 }

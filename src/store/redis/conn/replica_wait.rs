@@ -1,10 +1,12 @@
 //! Waits for replicas to acknowledge writes (`store.wait_replicas`).
 //!
-//! `WAIT` covers only its own connection's writes and blocks that connection. A dedicated task therefore collects all
-//! waiting operations, writes a dummy key (the *watermark*) on its own connection, and waits for that write.
-//! Replication is ordered, so a replica with the watermark also has every earlier write.
+//! `WAIT` covers only its own connection's writes and blocks that connection. A dedicated task
+//! therefore collects all waiting operations, writes a dummy key (the *watermark*) on its own
+//! connection, and waits for that write. Replication is ordered, so a replica with the watermark
+//! also has every earlier write.
 //!
-//! That holds only if the server remained the primary since those writes, so each wait also checks the replication ID.
+//! That holds only if the server remained the primary since those writes, so each wait also checks
+//! the replication ID.
 
 use std::{sync::Arc, time::Duration};
 
@@ -31,10 +33,13 @@ use crate::{
 const WATERMARK_TTL_MS: u64 = 60_000;
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How many names to try for the dummy key, since a cluster node accepts only keys in its own slots.
+/// How many names to try for the dummy key, since a cluster node accepts only keys in its own
+/// slots.
 const WATERMARK_KEYS: usize = 8192;
-/// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when Redis is full.
-const WATERMARK_SCRIPT: &str = "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
+/// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when
+/// Redis is full.
+const WATERMARK_SCRIPT: &str =
+    "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
 /// Why a write is not known to be replicated.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -74,7 +79,9 @@ impl ReplicaWaitQueue {
             Ok(Ok(())) => Ok(()),
             Ok(Err(WaitError::Forbidden(text))) => Err(StoreError::Refused(text)),
             Ok(Err(error)) => Err(StoreError::Indeterminate(error.into())),
-            Err(_) => Err(StoreError::Indeterminate("the replica wait connection was closed".into())),
+            Err(_) => Err(StoreError::Indeterminate(
+                "the replica wait connection was closed".into(),
+            )),
         }
     }
 
@@ -84,7 +91,8 @@ impl ReplicaWaitQueue {
     }
 }
 
-/// Returns a queue and the task that serves it. The task exits if the server changes role or stops replying.
+/// Returns a queue and the task that serves it. The task exits if the server changes role or stops
+/// replying.
 pub(crate) fn waiter(
     connection: MultiplexedConnection,
     options: &ConnectOptions,
@@ -124,14 +132,23 @@ impl Waiter {
             let mut batch = Vec::new();
             let is_failing = self.last_error.lock().is_some();
             let receive = requests.recv_many(&mut batch, usize::MAX);
-            // While replicas are missing, claims are rejected and the queue may stay empty, so poll for their return.
-            let received = if is_failing { timeout(RECHECK_INTERVAL, receive).await.ok() } else { Some(receive.await) };
+            // While replicas are missing, claims are rejected and the queue may stay empty, so poll
+            // for their return.
+            let received = if is_failing {
+                timeout(RECHECK_INTERVAL, receive).await.ok()
+            } else {
+                Some(receive.await)
+            };
             let is_queue_closed = received == Some(0);
             if is_queue_closed {
                 return;
             }
             let confirmed = self.confirm().await;
-            timeouts = if matches!(confirmed, Err(WaitError::TimedOut)) { timeouts + 1 } else { 0 };
+            timeouts = if matches!(confirmed, Err(WaitError::TimedOut)) {
+                timeouts + 1
+            } else {
+                0
+            };
             if let Err(error @ WaitError::RoleChanged) = confirmed {
                 tracing::warn!("{error}; reconnecting");
                 return;
@@ -143,13 +160,16 @@ impl Waiter {
             }
             // A middlebox may have dropped just this connection without closing it.
             if timeouts >= MAX_MISSED_HEARTBEATS {
-                tracing::warn!("the replica wait connection is unresponsive; reconnecting to Redis");
+                tracing::warn!(
+                    "the replica wait connection is unresponsive; reconnecting to Redis"
+                );
                 return;
             }
         }
     }
 
-    /// Writes a dummy key and waits for it to replicate. In a cluster, tries key names until one belongs to this node.
+    /// Writes a dummy key and waits for it to replicate. In a cluster, tries key names until one
+    /// belongs to this node.
     async fn confirm(&mut self) -> Result<(), WaitError> {
         let deadline = Instant::now() + self.options.timeout * 2;
         loop {
@@ -163,34 +183,64 @@ impl Waiter {
         }
     }
 
-    /// Writes the current dummy key, waits for it to replicate, and checks that the server is still the primary.
+    /// Writes the current dummy key, waits for it to replicate, and checks that the server is still
+    /// the primary.
     async fn attempt(&mut self) -> Result<(), WaitError> {
         let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
-        // A node may have only the slot of one partition, or only other slots while its first partition arrives.
-        let redis_key = match (&self.options.namespace, self.key_index / 2, self.key_index % 2) {
+        // A node may have only the slot of one partition, or only other slots while its first
+        // partition arrives.
+        let redis_key = match (
+            &self.options.namespace,
+            self.key_index / 2,
+            self.key_index % 2,
+        ) {
             (namespace, number, 0) => format!("{namespace}:watermark:{number}"),
-            (namespace, number, _) => Partition::new(namespace, number % PARTITIONS).key("watermark"),
+            (namespace, number, _) => {
+                Partition::new(namespace, number % PARTITIONS).key("watermark")
+            }
         };
         let mut watermark = cmd("EVAL");
-        watermark.arg(WATERMARK_SCRIPT).arg(1).arg(redis_key).arg(WATERMARK_TTL_MS);
+        watermark
+            .arg(WATERMARK_SCRIPT)
+            .arg(1)
+            .arg(redis_key)
+            .arg(WATERMARK_TTL_MS);
         if !self.key_is_local {
             // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
-            check_reply(round_trip(self.options.timeout, self.connection.send_packed_command(&watermark)).await?)?;
+            check_reply(
+                round_trip(
+                    self.options.timeout,
+                    self.connection.send_packed_command(&watermark),
+                )
+                .await?,
+            )?;
             self.key_is_local = true;
         }
         let mut commands = Pipeline::new();
         commands.add_command(watermark);
         // A timeout of zero would wait forever.
-        commands.cmd("WAIT").arg(self.options.wait_replicas).arg(self.options.timeout.as_millis().max(1) as u64);
+        commands
+            .cmd("WAIT")
+            .arg(self.options.wait_replicas)
+            .arg(self.options.timeout.as_millis().max(1) as u64);
         commands.cmd("INFO").arg("replication");
-        let send = self.connection.send_packed_commands(&commands, 0, commands.len());
-        let mut replies = round_trip(self.options.timeout * 2, send).await?.into_iter().map(check_reply);
-        let (Some(written), Some(waited), Some(info)) = (replies.next(), replies.next(), replies.next()) else {
+        let send = self
+            .connection
+            .send_packed_commands(&commands, 0, commands.len());
+        let mut replies = round_trip(self.options.timeout * 2, send)
+            .await?
+            .into_iter()
+            .map(check_reply);
+        let (Some(written), Some(waited), Some(info)) =
+            (replies.next(), replies.next(), replies.next())
+        else {
             return unconfirmed("unexpected Redis reply to WAIT pipeline".to_owned());
         };
         written?;
-        let confirmed: u32 = from_redis_value(waited?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
-        let info: String = from_redis_value(info?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
+        let confirmed: u32 =
+            from_redis_value(waited?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
+        let info: String =
+            from_redis_value(info?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
         if info_field(&info, "role") != Some("master")
             || info_field(&info, "master_replid") != Some(&self.replication_id)
         {
@@ -220,15 +270,22 @@ impl Waiter {
             return;
         }
         if let WaitError::Forbidden(_) = error {
-            tracing::error!("new keys are rejected because waiting for replicas is not permitted: {error}");
+            tracing::error!(
+                "new keys are rejected because waiting for replicas is not permitted: {error}"
+            );
         } else {
             tracing::error!("new keys are rejected: {error}. Check the Redis replicas");
         }
     }
 }
 
-async fn round_trip<T>(limit: Duration, send: impl Future<Output = Result<T, RedisError>>) -> Result<T, WaitError> {
-    let reply = timeout(limit, send).await.map_err(|_| WaitError::TimedOut)?;
+async fn round_trip<T>(
+    limit: Duration,
+    send: impl Future<Output = Result<T, RedisError>>,
+) -> Result<T, WaitError> {
+    let reply = timeout(limit, send)
+        .await
+        .map_err(|_| WaitError::TimedOut)?;
     reply.map_err(|error| WaitError::Unconfirmed(error.to_string()))
 }
 

@@ -1,5 +1,5 @@
-//! Diagnostics for one Redis node: version, persistence, memory, replication, clock and permissions.
-//! They write nothing.
+//! Diagnostics for one Redis node: version, persistence, memory, replication, clock and
+//! permissions. They write nothing.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -50,12 +50,19 @@ impl NodeInspector<'_> {
         let mut drivers = Drivers::new();
         let read_info = async {
             let connection = open(&self.endpoint, self.options, &mut drivers).await?;
-            Ok((SystemTime::now(), query::<String>(&connection, &cmd("INFO"), self.options).await?, connection))
+            Ok((
+                SystemTime::now(),
+                query::<String>(&connection, &cmd("INFO"), self.options).await?,
+                connection,
+            ))
         };
         let (started, info, mut connection) = match read_info.await {
             Ok(read) => read,
             Err(error) => {
-                findings.push(unreachable_finding(&self.name, preflight::classify_error(&error, self.options)));
+                findings.push(unreachable_finding(
+                    &self.name,
+                    preflight::classify_error(&error, self.options),
+                ));
                 return Vec::new();
             }
         };
@@ -72,7 +79,11 @@ impl NodeInspector<'_> {
                 findings.push(Finding::ok(self.check_name("server"), message));
                 findings.push(self.eviction(&info));
                 for warning in warnings {
-                    findings.push(Finding::warning(self.check_name("setting"), warning.to_string(), warning.remedy()));
+                    findings.push(Finding::warning(
+                        self.check_name("setting"),
+                        warning.to_string(),
+                        warning.remedy(),
+                    ));
                 }
             }
             Err(preflight::NodeError::Unusable(text)) => {
@@ -92,7 +103,12 @@ impl NodeInspector<'_> {
         let count = info_number(&info, "connected_slaves").unwrap_or_default();
         let replicas = (0..count).filter_map(|index| ReplicaInfo::find(&info, index));
         replicas
-            .filter_map(|replica| Some((replica.get("ip")?.to_owned(), replica.get("port")?.parse().ok()?)))
+            .filter_map(|replica| {
+                Some((
+                    replica.get("ip")?.to_owned(),
+                    replica.get("port")?.parse().ok()?,
+                ))
+            })
             .collect()
     }
 
@@ -101,34 +117,52 @@ impl NodeInspector<'_> {
         let check = self.check_name("eviction");
         match preflight::eviction_policy(info) {
             Some(policy) => Finding::ok(check, policy),
-            None if self.options.assume_noeviction => {
-                Finding::ok(check, "not reported; assumed to be noeviction (store.assume_noeviction)")
-            }
+            None if self.options.assume_noeviction => Finding::ok(
+                check,
+                "not reported; assumed to be noeviction (store.assume_noeviction)",
+            ),
             None => Finding::warning(check, "not reported", "check your provider's settings"),
         }
     }
 
     async fn persistence(&self, info: &str, connection: &MultiplexedConnection) -> Finding {
         let check = self.check_name("persistence");
-        for name in ["aof_last_write_status", "aof_last_bgrewrite_status", "rdb_last_bgsave_status"] {
+        for name in [
+            "aof_last_write_status",
+            "aof_last_bgrewrite_status",
+            "rdb_last_bgsave_status",
+        ] {
             if let Some(status) = info_field(info, name).filter(|status| *status != "ok") {
                 let remedy = "Redis cannot write to disk: check its log";
                 return Finding::error(check, format!("{name} is {status}"), remedy);
             }
         }
         if info_field(info, "aof_enabled") != Some("1") {
-            let message = "no append-only file: a Redis restart loses all records written since the last snapshot";
+            let message = "no append-only file: a Redis restart loses all records written since \
+                 the last snapshot";
             return Finding::warning(check, message, "set appendonly yes and appendfsync always");
         }
-        let reply: Result<Vec<String>, _> =
-            query(connection, cmd("CONFIG").arg("GET").arg("appendfsync"), self.options).await;
-        match reply.ok().and_then(|pair| pair.into_iter().nth(1)).as_deref() {
+        let reply: Result<Vec<String>, _> = query(
+            connection,
+            cmd("CONFIG").arg("GET").arg("appendfsync"),
+            self.options,
+        )
+        .await;
+        match reply
+            .ok()
+            .and_then(|pair| pair.into_iter().nth(1))
+            .as_deref()
+        {
             Some("always") => Finding::ok(check, "appendonly yes, appendfsync always"),
             Some(other) => {
-                let message = format!("appendfsync {other}: a power failure loses the most recent records");
+                let message =
+                    format!("appendfsync {other}: a power failure loses the most recent records");
                 Finding::warning(check, message, "set appendfsync always")
             }
-            None => Finding::ok(check, "appendonly yes; this user cannot read appendfsync, which should be `always`"),
+            None => Finding::ok(
+                check,
+                "appendonly yes; this user cannot read appendfsync, which should be `always`",
+            ),
         }
     }
 
@@ -136,10 +170,14 @@ impl NodeInspector<'_> {
         let check = self.check_name("memory");
         let evicted = info_number(info, "evicted_keys").unwrap_or_default();
         if makes_room(info, self.options.allow_eviction) {
-            return Finding::ok(check, format!("{evicted} keys were evicted, which store.allow_eviction accepts"));
+            return Finding::ok(
+                check,
+                format!("{evicted} keys were evicted, which store.allow_eviction accepts"),
+            );
         }
         if evicted > 0 {
-            let message = format!("{evicted} keys were evicted, possibly including oncegate records");
+            let message =
+                format!("{evicted} keys were evicted, possibly including oncegate records");
             let remedy = "set maxmemory-policy noeviction and raise maxmemory";
             return Finding::error(check, message, remedy);
         }
@@ -150,15 +188,21 @@ impl NodeInspector<'_> {
             return Finding::ok(check, format!("{} used, no maxmemory", format_mib(used)));
         }
         let percent = used.saturating_mul(100) / max;
-        let message = format!("{} of {} used ({percent} %)", format_mib(used), format_mib(max));
+        let message = format!(
+            "{} of {} used ({percent} %)",
+            format_mib(used),
+            format_mib(max)
+        );
         match percent {
             SUSPEND_PERCENT.. => {
                 let message = format!("{message}: new keys get 503 above {SUSPEND_PERCENT} %");
                 Finding::error(check, message, "raise maxmemory or shorten `retention`")
             }
-            MEMORY_WARNING_PERCENT.. => {
-                Finding::warning(check, message, format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %"))
-            }
+            MEMORY_WARNING_PERCENT.. => Finding::warning(
+                check,
+                message,
+                format!("raise maxmemory: new keys get 503 above {SUSPEND_PERCENT} %"),
+            ),
             _ => Finding::ok(check, message),
         }
     }
@@ -170,10 +214,16 @@ impl NodeInspector<'_> {
             return None;
         }
         let replicas = || (0..connected).filter_map(|index| ReplicaInfo::find(info, index));
-        let online = replicas().filter(|replica| replica.get("state") == Some("online")).count();
-        let lag = replicas().filter_map(|replica| replica.get("lag")?.parse::<u64>().ok()).max().unwrap_or_default();
+        let online = replicas()
+            .filter(|replica| replica.get("state") == Some("online"))
+            .count();
+        let lag = replicas()
+            .filter_map(|replica| replica.get("lag")?.parse::<u64>().ok())
+            .max()
+            .unwrap_or_default();
         let message = format!(
-            "{connected} connected, {online} online, at most {lag} s behind; store.wait_replicas is {required}"
+            "{connected} connected, {online} online, at most {lag} s behind; store.wait_replicas \
+             is {required}"
         );
         let check = self.check_name("replicas");
         Some(if (online as u64) < u64::from(required) {
@@ -191,18 +241,26 @@ impl NodeInspector<'_> {
         let check = self.check_name("replication");
         if info_field(info, "role") != Some("slave") {
             let remedy = "a failover may be in progress: run the check again";
-            return Finding::warning(check, "expected a replica, but the node is a primary", remedy);
+            return Finding::warning(
+                check,
+                "expected a replica, but the node is a primary",
+                remedy,
+            );
         }
         let count = |name| info_number(info, name).unwrap_or_default();
         if info_field(info, "master_link_status") != Some("up") {
-            let message = format!("no connection to its primary for {} s", count("master_link_down_since_seconds"));
+            let message = format!(
+                "no connection to its primary for {} s",
+                count("master_link_down_since_seconds")
+            );
             let remedy = "check the network to the primary, masterauth, and the replica's log";
             return Finding::error(check, message, remedy);
         }
         let idle_seconds = count("master_last_io_seconds_ago");
         // Bytes received but not yet applied.
         let behind = count("slave_read_repl_offset").saturating_sub(count("slave_repl_offset"));
-        let message = format!("last contact with the primary {idle_seconds} s ago, {behind} bytes to apply");
+        let message =
+            format!("last contact with the primary {idle_seconds} s ago, {behind} bytes to apply");
         // An idle primary pings every ten seconds by default (`repl-ping-replica-period`).
         if idle_seconds > 10 + MAX_LAG_SECONDS {
             let remedy = "check the network to the primary, and the primary's load";
@@ -215,12 +273,19 @@ impl NodeInspector<'_> {
     fn clock(&self, info: &str, local_time: SystemTime) -> Option<Finding> {
         let micros = info_field(info, "server_time_usec")?.parse::<u64>().ok()?;
         let server_time = UNIX_EPOCH + Duration::from_micros(micros);
-        let offset = server_time.duration_since(local_time).unwrap_or_else(|behind| behind.duration());
-        let direction = if server_time >= local_time { "ahead of" } else { "behind" };
+        let offset = server_time
+            .duration_since(local_time)
+            .unwrap_or_else(|behind| behind.duration());
+        let direction = if server_time >= local_time {
+            "ahead of"
+        } else {
+            "behind"
+        };
         let message = format!("{:.3} s {direction} the local clock", offset.as_secs_f64());
         let check = self.check_name("clock");
         Some(if offset > MAX_CLOCK_SKEW {
-            let remedy = "run chrony or ntpd on both hosts; leases and retention use only the Redis clock";
+            let remedy =
+                "run chrony or ntpd on both hosts; leases and retention use only the Redis clock";
             Finding::warning(check, message, remedy)
         } else {
             Finding::ok(check, message)
@@ -231,22 +296,40 @@ impl NodeInspector<'_> {
     async fn permissions(&self, connection: &mut MultiplexedConnection) -> Finding {
         let check = self.check_name("permissions");
         let test = acl::test(connection, self.options, acl::required(self.options));
-        let acl::TestResult { denied, write_error } = match with_timeout(self.options.timeout, test).await {
+        let acl::TestResult {
+            denied,
+            write_error,
+        } = match with_timeout(self.options.timeout, test).await {
             Ok(result) => result,
-            Err(error) => return unreachable_finding(&check, preflight::classify_error(&error, self.options)),
+            Err(error) => {
+                return unreachable_finding(
+                    &check,
+                    preflight::classify_error(&error, self.options),
+                );
+            }
         };
         if denied.is_empty() {
-            let remedy = "new keys get 503 until writes succeed: see the other checks and the Redis log";
+            let remedy =
+                "new keys get 503 until writes succeed: see the other checks and the Redis log";
             return match write_error.filter(|_| self.role == Role::Primary) {
                 Some(text) => Finding::error(check, format!("writes are rejected: {text}"), remedy),
                 None => Finding::ok(check, "all required commands are allowed"),
             };
         }
-        let names: Vec<_> = denied.iter().map(|(permission, _)| permission.name).collect();
+        let names: Vec<_> = denied
+            .iter()
+            .map(|(permission, _)| permission.name)
+            .collect();
         let message = format!("missing permissions: {}", names.join(", "));
-        let is_advisory = denied.iter().all(|(permission, _)| permission.need == acl::Need::Listing);
+        let is_advisory = denied
+            .iter()
+            .all(|(permission, _)| permission.need == acl::Need::Listing);
         let remedy = acl::setuser_hint(self.options);
-        if is_advisory { Finding::warning(check, message, remedy) } else { Finding::error(check, message, remedy) }
+        if is_advisory {
+            Finding::warning(check, message, remedy)
+        } else {
+            Finding::error(check, message, remedy)
+        }
     }
 }
 
@@ -259,11 +342,14 @@ impl<'a> ReplicaInfo<'a> {
     }
 
     fn get(&self, name: &str) -> Option<&'a str> {
-        self.0.split(',').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+        self.0
+            .split(',')
+            .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
     }
 }
 
-/// Returns the server's name and version. Valkey also reports the version of Redis from which it was forked.
+/// Returns the server's name and version. Valkey also reports the version of Redis from which it
+/// was forked.
 fn product(info: &str) -> String {
     match info_field(info, "valkey_version") {
         Some(version) => format!("Valkey {version}"),
@@ -293,7 +379,9 @@ mod tests {
             (186 << 20, 100 << 20, 100 << 20, CheckStatus::Error),
             (186 << 20, 0, 0, CheckStatus::Ok),
         ] {
-            let info = format!("used_memory:{used}\r\nmem_not_counted_for_evict:{uncounted}\r\nmaxmemory:{max}\r\n");
+            let info = format!(
+                "used_memory:{used}\r\nmem_not_counted_for_evict:{uncounted}\r\nmaxmemory:{max}\r\n"
+            );
             let finding = inspector.memory(&info);
             assert_eq!(finding.severity, severity, "{finding:?}");
             let full = capacity::check_space(capacity::measure(&info, false), false).is_some();
@@ -303,7 +391,8 @@ mod tests {
 
     #[test]
     fn replica_line_is_parsed() {
-        let info = "connected_slaves:1\r\nslave0:ip=10.0.0.8,port=6380,state=online,offset=14,lag=1\r\n";
+        let info =
+            "connected_slaves:1\r\nslave0:ip=10.0.0.8,port=6380,state=online,offset=14,lag=1\r\n";
         let replica = ReplicaInfo::find(info, 0).unwrap();
         assert_eq!(
             (replica.get("ip"), replica.get("port"), replica.get("lag")),
@@ -315,7 +404,10 @@ mod tests {
 
     #[test]
     fn valkey_is_named_with_its_own_version() {
-        assert_eq!(product("redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:8.1.3\r\n"), "Valkey 8.1.3");
+        assert_eq!(
+            product("redis_version:7.2.4\r\nserver_name:valkey\r\nvalkey_version:8.1.3\r\n"),
+            "Valkey 8.1.3"
+        );
         assert_eq!(product("redis_version:7.0.15\r\n"), "Redis 7.0.15");
     }
 }

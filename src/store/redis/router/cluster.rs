@@ -1,7 +1,8 @@
 //! Tracks which Redis Cluster primary serves each slot, and keeps a connection to each primary.
 //!
-//! The slot map is polled periodically, more often while a primary is down, and immediately after a routing error.
-//! `MOVED` replies patch single slots between polls. Record operations never go to replicas.
+//! The slot map is polled periodically, more often while a primary is down, and immediately after a
+//! routing error. `MOVED` replies patch single slots between polls. Record operations never go to
+//! replicas.
 
 use std::{sync::Arc, time::Duration};
 
@@ -80,20 +81,42 @@ impl Cluster {
     pub(crate) fn start(seeds: &[(String, u16)], options: ConnectOptions) -> Self {
         let error = NodeError::Unreachable("no cluster node has replied yet".to_owned());
         let owners = vec![None; usize::from(SLOTS)];
-        let map = SlotMap { owners, nodes: Vec::new(), error: Some(error), is_polled: false };
+        let map = SlotMap {
+            owners,
+            nodes: Vec::new(),
+            error: Some(error),
+            is_polled: false,
+        };
         let map = watch::Sender::new(map);
         let refresh = Arc::new(Notify::new());
-        let factory = NodeFactory { options, runtime: Handle::current() };
+        let factory = NodeFactory {
+            options,
+            runtime: Handle::current(),
+        };
         let discovery = Discovery::new(seeds, factory.options.clone());
-        let task = tokio::spawn(poll_slot_map(discovery, factory.clone(), map.clone(), Arc::clone(&refresh)));
-        Self { map, refresh, factory, _task: AbortOnDropHandle::new(task) }
+        let task = tokio::spawn(poll_slot_map(
+            discovery,
+            factory.clone(),
+            map.clone(),
+            Arc::clone(&refresh),
+        ));
+        Self {
+            map,
+            refresh,
+            factory,
+            _task: AbortOnDropHandle::new(task),
+        }
     }
 
-    /// Returns a message if a node fails the preflight checks. An unreachable cluster is not an error.
+    /// Returns a message if a node fails the preflight checks. An unreachable cluster is not an
+    /// error.
     pub(crate) async fn wait_for_first_connect(&self) -> Result<(), String> {
         let mut watcher = self.map.subscribe();
         let nodes = match watcher.wait_for(|map| map.is_polled).await.as_deref() {
-            Ok(SlotMap { error: Some(NodeError::Unusable(text)), .. }) => {
+            Ok(SlotMap {
+                error: Some(NodeError::Unusable(text)),
+                ..
+            }) => {
                 return Err(format!("the cluster cannot be used: {text}"));
             }
             Ok(map) => map.nodes.clone(),
@@ -108,10 +131,12 @@ impl Cluster {
     /// Returns the primary for `slot`.
     pub(crate) fn owner(&self, slot: u16) -> Result<Arc<SupervisedNode>, StoreError> {
         let map = self.map.borrow();
-        map.owner(slot).map(|node| Arc::clone(&node.supervised)).ok_or_else(|| {
-            self.refresh();
-            map.unserved_error()
-        })
+        map.owner(slot)
+            .map(|node| Arc::clone(&node.supervised))
+            .ok_or_else(|| {
+                self.refresh();
+                map.unserved_error()
+            })
     }
 
     /// Returns the node at `endpoint`, connecting to it if it is new.
@@ -123,7 +148,9 @@ impl Cluster {
             found = map.nodes.get(index).cloned();
             false
         });
-        found.unwrap_or_else(|| self.factory.node(endpoint)).supervised
+        found
+            .unwrap_or_else(|| self.factory.node(endpoint))
+            .supervised
     }
 
     /// Applies a `MOVED` reply to the map and requests a full refresh.
@@ -143,15 +170,26 @@ impl Cluster {
         self.refresh.notify_one();
     }
 
-    /// Returns the known primaries in address order, each with those of `partitions` that it serves.
+    /// Returns the known primaries in address order, each with those of `partitions` that it
+    /// serves.
     pub(super) fn primaries<'a>(&self, partitions: &'a [Partition]) -> Vec<Primary<'a>> {
         let map = self.map.borrow();
-        let mut primaries: Vec<_> =
-            map.serving().map(|node| Primary { node: Arc::clone(&node.supervised), partitions: Vec::new() }).collect();
+        let mut primaries: Vec<_> = map
+            .serving()
+            .map(|node| Primary {
+                node: Arc::clone(&node.supervised),
+                partitions: Vec::new(),
+            })
+            .collect();
         primaries.sort_by(|one, other| one.node.description.cmp(&other.node.description));
         for partition in partitions {
-            let Some(owner) = map.owner(slot(&partition.prefix)) else { continue };
-            if let Some(primary) = primaries.iter_mut().find(|primary| Arc::ptr_eq(&primary.node, &owner.supervised)) {
+            let Some(owner) = map.owner(slot(&partition.prefix)) else {
+                continue;
+            };
+            if let Some(primary) = primaries
+                .iter_mut()
+                .find(|primary| Arc::ptr_eq(&primary.node, &owner.supervised))
+            {
                 primary.partitions.push(partition);
             }
         }
@@ -161,8 +199,13 @@ impl Cluster {
     /// Fails if the cluster is unusable or a slot has no primary.
     pub(crate) fn check_coverage(&self) -> Result<(), StoreError> {
         let map = self.map.borrow();
-        let is_covered = !matches!(map.error, Some(NodeError::Unusable(_))) && map.owners.iter().all(Option::is_some);
-        if is_covered { Ok(()) } else { Err(map.unserved_error()) }
+        let is_covered = !matches!(map.error, Some(NodeError::Unusable(_)))
+            && map.owners.iter().all(Option::is_some);
+        if is_covered {
+            Ok(())
+        } else {
+            Err(map.unserved_error())
+        }
     }
 }
 
@@ -172,17 +215,23 @@ impl SlotMap {
     }
 
     fn is_healthy(&self) -> bool {
-        self.owners.iter().all(Option::is_some) && self.serving().all(|node| node.supervised.is_up())
+        self.owners.iter().all(Option::is_some)
+            && self.serving().all(|node| node.supervised.is_up())
     }
 
     fn unserved_error(&self) -> StoreError {
-        let unassigned = || StoreError::Unreachable("some cluster slots are not served by any node".into());
+        let unassigned =
+            || StoreError::Unreachable("some cluster slots are not served by any node".into());
         self.error.clone().map_or_else(unassigned, StoreError::from)
     }
 
     /// Returns the node's index in `nodes`, adding the node if it is new.
     fn find_or_insert(&mut self, endpoint: &RedisEndpoint, factory: &NodeFactory) -> usize {
-        if let Some(index) = self.nodes.iter().position(|node| node.endpoint == *endpoint) {
+        if let Some(index) = self
+            .nodes
+            .iter()
+            .position(|node| node.endpoint == *endpoint)
+        {
             self.nodes[index].last_used = Instant::now();
             return index;
         }
@@ -193,29 +242,45 @@ impl SlotMap {
     /// Returns the nodes that serve at least one slot.
     fn serving(&self) -> impl Iterator<Item = &Node> {
         let mut serving = vec![false; self.nodes.len()];
-        self.owners.iter().flatten().for_each(|owner| serving[*owner] = true);
-        self.nodes.iter().zip(serving).filter_map(|(node, serving)| serving.then_some(node))
+        self.owners
+            .iter()
+            .flatten()
+            .for_each(|owner| serving[*owner] = true);
+        self.nodes
+            .iter()
+            .zip(serving)
+            .filter_map(|(node, serving)| serving.then_some(node))
     }
 
     /// Replaces the map with `view`, and drops nodes that have no slots and were not used recently.
     fn update(&mut self, view: &ClusterView, factory: &NodeFactory) {
         let mut owners = vec![None; usize::from(SLOTS)];
         let mut nodes: Vec<Node> = Vec::new();
-        // Mark the current owners as used, so that one that loses its slots in this update stays connected for a while.
+        // Mark the current owners as used, so that one that loses its slots in this update stays
+        // connected for a while.
         for owner in self.owners.iter().flatten() {
             self.nodes[*owner].last_used = Instant::now();
         }
         for (from, to, endpoint) in &view.ranges {
-            let index = nodes.iter().position(|node| node.endpoint == *endpoint).unwrap_or_else(|| {
-                let known = self.nodes.iter().find(|node| node.endpoint == *endpoint);
-                nodes.push(known.cloned().unwrap_or_else(|| factory.node(endpoint)));
-                nodes.len() - 1
-            });
+            let index = nodes
+                .iter()
+                .position(|node| node.endpoint == *endpoint)
+                .unwrap_or_else(|| {
+                    let known = self.nodes.iter().find(|node| node.endpoint == *endpoint);
+                    nodes.push(known.cloned().unwrap_or_else(|| factory.node(endpoint)));
+                    nodes.len() - 1
+                });
             owners[usize::from(*from)..=usize::from(*to)].fill(Some(index));
         }
         for node in &self.nodes {
-            let ttl = if node.supervised.is_up() { UNUSED_NODE_TTL } else { UNUSED_DOWN_NODE_TTL };
-            if node.last_used.elapsed() < ttl && !nodes.iter().any(|known| known.endpoint == node.endpoint) {
+            let ttl = if node.supervised.is_up() {
+                UNUSED_NODE_TTL
+            } else {
+                UNUSED_DOWN_NODE_TTL
+            };
+            if node.last_used.elapsed() < ttl
+                && !nodes.iter().any(|known| known.endpoint == node.endpoint)
+            {
                 nodes.push(node.clone());
             }
         }
@@ -228,7 +293,11 @@ impl NodeFactory {
         let target = Target::Fixed(endpoint.clone());
         let _runtime_guard = self.runtime.enter();
         let supervised = SupervisedNode::start(target, self.options.clone());
-        Node { endpoint: endpoint.clone(), supervised: Arc::new(supervised), last_used: Instant::now() }
+        Node {
+            endpoint: endpoint.clone(),
+            supervised: Arc::new(supervised),
+            last_used: Instant::now(),
+        }
     }
 }
 
@@ -244,7 +313,9 @@ async fn poll_slot_map(
         discovery.set_discovered(map.borrow().nodes.iter().map(|node| node.endpoint.clone()));
         let view = best_view(discovery.query_all(&query).await, &factory.options);
         match &view {
-            Ok(_) if error_log.reset().is_some() => tracing::info!("the cluster is reachable again"),
+            Ok(_) if error_log.reset().is_some() => {
+                tracing::info!("the cluster is reachable again")
+            }
             Ok(_) => {}
             Err(error) if !error_log.allow_for(error.clone()) => {}
             Err(NodeError::Unusable(text)) => tracing::error!("the cluster cannot be used: {text}"),
@@ -254,11 +325,16 @@ async fn poll_slot_map(
             map.is_polled = true;
             match view {
                 Ok(view) => map.update(&view, &factory),
-                // Keep the previous assignments. Each node's supervisor tracks its health separately.
+                // Keep the previous assignments. Each node's supervisor tracks its health
+                // separately.
                 Err(error) => map.error = Some(error),
             }
         });
-        let delay = if map.borrow().is_healthy() { POLL_INTERVAL } else { DEGRADED_POLL_INTERVAL };
+        let delay = if map.borrow().is_healthy() {
+            POLL_INTERVAL
+        } else {
+            DEGRADED_POLL_INTERVAL
+        };
         tokio::time::sleep(MIN_POLL_INTERVAL).await;
         let _ = timeout(delay, refresh.notified()).await;
     }
@@ -272,19 +348,33 @@ pub(crate) fn view_query() -> Pipeline {
 }
 
 /// Returns the most current view among the replies, or the most actionable error if there is none.
-fn best_view(replies: Vec<(RedisEndpoint, PeerReply)>, options: &ConnectOptions) -> Result<ClusterView, NodeError> {
+fn best_view(
+    replies: Vec<(RedisEndpoint, PeerReply)>,
+    options: &ConnectOptions,
+) -> Result<ClusterView, NodeError> {
     let mut best: Option<ClusterView> = None;
     let mut errors = Vec::new();
     for (node, reply) in replies {
         match parse_view(&node, reply, options) {
-            Ok(view) => best = Some(if let Some(best) = best { best.better(view) } else { view }),
+            Ok(view) => {
+                best = Some(if let Some(best) = best {
+                    best.better(view)
+                } else {
+                    view
+                })
+            }
             Err(error) => errors.push(error.context(&format!("Redis at {node}"))),
         }
     }
     best.ok_or_else(|| {
-        let unusable = errors.iter().find(|error| matches!(error, NodeError::Unusable(_)));
+        let unusable = errors
+            .iter()
+            .find(|error| matches!(error, NodeError::Unusable(_)));
         let no_nodes = || NodeError::Unreachable("no cluster node is known".to_owned());
-        unusable.or(errors.first()).cloned().unwrap_or_else(no_nodes)
+        unusable
+            .or(errors.first())
+            .cloned()
+            .unwrap_or_else(no_nodes)
     })
 }
 
@@ -295,18 +385,24 @@ pub(crate) fn parse_view(
 ) -> Result<ClusterView, NodeError> {
     let classify = |error| {
         if is_cluster_disabled(&error) {
-            let text = "the server is not a cluster node: use redis:// in store.url for standalone Redis";
+            let text =
+                "the server is not a cluster node: use redis:// in store.url for standalone Redis";
             return NodeError::Unusable(text.to_owned());
         }
         preflight::classify_error(&error, options)
     };
     let mut reply = reply.map_err(classify)?.into_iter();
-    let unexpected_reply = || NodeError::Unreachable("unexpected reply to CLUSTER SLOTS or CLUSTER INFO".to_owned());
-    let (Some(slots), Some(info)) = (reply.next(), reply.next()) else { return Err(unexpected_reply()) };
-    let view =
-        ClusterView::parse(node, slots.map_err(classify)?, info.map_err(classify)?).ok_or_else(unexpected_reply)?;
+    let unexpected_reply =
+        || NodeError::Unreachable("unexpected reply to CLUSTER SLOTS or CLUSTER INFO".to_owned());
+    let (Some(slots), Some(info)) = (reply.next(), reply.next()) else {
+        return Err(unexpected_reply());
+    };
+    let view = ClusterView::parse(node, slots.map_err(classify)?, info.map_err(classify)?)
+        .ok_or_else(unexpected_reply)?;
     if view.ranges.is_empty() {
-        return Err(NodeError::Unreachable("no slots are assigned yet".to_owned()));
+        return Err(NodeError::Unreachable(
+            "no slots are assigned yet".to_owned(),
+        ));
     }
     Ok(view)
 }

@@ -1,8 +1,8 @@
-//! Keeps one Redis node connected, with heartbeats, periodic preflight checks and jittered reconnect backoff.
-//! A *preflight check* verifies the server's role, settings and permissions.
+//! Keeps one Redis node connected, with heartbeats, periodic preflight checks and jittered
+//! reconnect backoff. A *preflight check* verifies the server's role, settings and permissions.
 //!
-//! Operations wait for the first reconnect attempt, up to their own deadline. Once that attempt has failed, they fail
-//! immediately until the node is back.
+//! Operations wait for the first reconnect attempt, up to their own deadline. Once that attempt has
+//! failed, they fail immediately until the node is back.
 
 use std::{
     sync::{
@@ -43,7 +43,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(2);
 const MAX_FAILOVER_BACKOFF: Duration = Duration::from_millis(250);
 const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
 
-/// A handle to a node that reconnects automatically. Dropping it stops the supervisor and closes the connections.
+/// A handle to a node that reconnects automatically. Dropping it stops the supervisor and closes
+/// the connections.
 pub(crate) struct SupervisedNode {
     /// Names the node in messages.
     pub(crate) description: String,
@@ -57,8 +58,9 @@ pub(crate) struct SupervisedNode {
 #[derive(Clone, Debug)]
 enum ConnectionState {
     Up(Arc<NodeConnections>),
-    /// Redis rejected a command because of permissions or its role. Claims wait until both are verified again, because
-    /// a request could otherwise execute and then fail to store its response.
+    /// Redis rejected a command because of permissions or its role. Claims wait until both are
+    /// verified again, because a request could otherwise execute and then fail to store its
+    /// response.
     Rechecking(Arc<NodeConnections>, Rejections),
     /// The first connection attempt after startup or a disconnect is in progress.
     Reconnecting,
@@ -90,14 +92,24 @@ impl SupervisedNode {
             current: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(supervisor.run()));
-        Self { description, state, recheck_requested, write_error_log: LogLimiter::new(), _task: task }
+        Self {
+            description,
+            state,
+            recheck_requested,
+            write_error_log: LogLimiter::new(),
+            _task: task,
+        }
     }
 
     /// Waits for the current connection attempt. Fails only if the node is misconfigured.
     pub(super) async fn wait_for_connect(&self) -> Result<(), String> {
         let mut watcher = self.state.subscribe();
         // The channel cannot close while `self` exists.
-        match watcher.wait_for(|state| !matches!(state, ConnectionState::Reconnecting)).await.as_deref() {
+        match watcher
+            .wait_for(|state| !matches!(state, ConnectionState::Reconnecting))
+            .await
+            .as_deref()
+        {
             Ok(ConnectionState::Down(NodeError::Unusable(text))) => {
                 Err(format!("{} cannot be used: {text}", self.description))
             }
@@ -114,21 +126,41 @@ impl SupervisedNode {
     pub(crate) fn try_get(&self) -> Option<Arc<NodeConnections>> {
         match &*self.state.borrow() {
             ConnectionState::Up(conns) => Some(Arc::clone(conns)),
-            ConnectionState::Rechecking(..) | ConnectionState::Reconnecting | ConnectionState::Down(_) => None,
+            ConnectionState::Rechecking(..)
+            | ConnectionState::Reconnecting
+            | ConnectionState::Down(_) => None,
         }
     }
 
     /// Returns the connections, waiting until `deadline` if a reconnect is in progress.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
-        let state = self.wait_for_state(deadline, |state| !matches!(state, ConnectionState::Reconnecting)).await;
-        if let ConnectionState::Rechecking(conns, _) = state { Ok(conns) } else { state.into_connections() }
+        let state = self
+            .wait_for_state(deadline, |state| {
+                !matches!(state, ConnectionState::Reconnecting)
+            })
+            .await;
+        if let ConnectionState::Rechecking(conns, _) = state {
+            Ok(conns)
+        } else {
+            state.into_connections()
+        }
     }
 
-    /// Like [`get`](Self::get), but also waits for any pending check of the node's role and permissions.
-    pub(super) async fn get_verified(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
-        let is_ready =
-            |state: &ConnectionState| !matches!(state, ConnectionState::Reconnecting | ConnectionState::Rechecking(..));
-        self.wait_for_state(deadline, is_ready).await.into_connections()
+    /// Like [`get`](Self::get), but also waits for any pending check of the node's role and
+    /// permissions.
+    pub(super) async fn get_verified(
+        &self,
+        deadline: Instant,
+    ) -> Result<Arc<NodeConnections>, StoreError> {
+        let is_ready = |state: &ConnectionState| {
+            !matches!(
+                state,
+                ConnectionState::Reconnecting | ConnectionState::Rechecking(..)
+            )
+        };
+        self.wait_for_state(deadline, is_ready)
+            .await
+            .into_connections()
     }
 
     /// Returns the state once it satisfies `predicate` or the deadline passes.
@@ -143,8 +175,8 @@ impl SupervisedNode {
         self.state.borrow().clone()
     }
 
-    /// Schedules a preflight check after a rejected command. Permission and role errors trigger it immediately and
-    /// block claims until it passes. Other errors defer it to the next heartbeat.
+    /// Schedules a preflight check after a rejected command. Permission and role errors trigger it
+    /// immediately and block claims until it passes. Other errors defer it to the next heartbeat.
     pub(crate) fn report_rejection(&self, message: &str) {
         if !errors::needs_immediate_recheck(message) {
             // Only the first rejection per heartbeat takes the logging lock.
@@ -157,7 +189,10 @@ impl SupervisedNode {
         self.state.send_if_modified(|state| {
             match state {
                 ConnectionState::Up(conns) => {
-                    let rejections = Rejections { text: message.to_owned(), count: 1 };
+                    let rejections = Rejections {
+                        text: message.to_owned(),
+                        count: 1,
+                    };
                     *state = ConnectionState::Rechecking(Arc::clone(conns), rejections);
                 }
                 ConnectionState::Rechecking(_, rejections) => rejections.count += 1,
@@ -176,7 +211,9 @@ impl ConnectionState {
             ConnectionState::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
             ConnectionState::Down(error) => Err(error.into()),
             // Only a failed attempt shows that the node is unreachable.
-            ConnectionState::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
+            ConnectionState::Reconnecting => {
+                Err(StoreError::Refused("reconnecting to Redis".into()))
+            }
         }
     }
 
@@ -223,14 +260,16 @@ impl Supervisor {
                 tracing::info!(redis = %self.describe(), "the store is available again");
             }
             let conns = Arc::new(conns);
-            self.state.send_replace(ConnectionState::Up(Arc::clone(&conns)));
+            self.state
+                .send_replace(ConnectionState::Up(Arc::clone(&conns)));
             let failure = self.wait_for_failure(&conns, &mut drivers).await;
             self.log_failure(&failure);
             self.state.send_replace(match failure {
                 NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
                 NodeError::Unusable(_) => ConnectionState::Down(failure),
             });
-            // Dropping `drivers`, the I/O tasks, resets the connections, which fails all pending commands.
+            // Dropping `drivers`, the I/O tasks, resets the connections, which fails all pending
+            // commands.
         }
     }
 
@@ -241,7 +280,8 @@ impl Supervisor {
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
             Err(error) => {
-                // Redis sends its reason, such as `maxclients`, before it drops a connection. Reconnect to read it.
+                // Redis sends its reason, such as `maxclients`, before it drops a connection.
+                // Reconnect to read it.
                 let rejection = if error.is_connection_dropped() && !error.is_connection_refusal() {
                     connect::read_rejection(&endpoint, &self.options).await
                 } else {
@@ -260,7 +300,10 @@ impl Supervisor {
         let hint = match (&self.options.tls, error.is_timeout(), dropped) {
             (Some(_), true, _) => " (TLS is enabled: check that this is the TLS port)",
             (Some(_), _, true) => " (Redis may have reached maxclients)",
-            (None, _, true) => " (Redis may have reached maxclients, or may require TLS: use rediss:// or store.tls)",
+            (None, _, true) => {
+                " (Redis may have reached maxclients, or may require TLS: use rediss:// or \
+                 store.tls)"
+            }
             (Some(_) | None, _, _) => "",
         };
         match preflight::classify_error(error, &self.options) {
@@ -271,12 +314,22 @@ impl Supervisor {
 
     /// Checks the server's settings and permissions, and logs the risky settings.
     async fn run_preflight(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
-        let checked = timeout(self.options.timeout, preflight::check_server(conns, &self.options)).await;
+        let checked = timeout(
+            self.options.timeout,
+            preflight::check_server(conns, &self.options),
+        )
+        .await;
         let warnings = checked.map_err(|_| timed_out())??;
         // Allow extra time, because this includes a replica wait that may time out.
-        let checked = timeout(self.options.timeout * 5, preflight::check_commands(conns, &self.options)).await;
-        let no_reply = |_| NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned());
-        // `Some` if Redis temporarily rejects writes. The node stays up, because replays still work.
+        let checked = timeout(
+            self.options.timeout * 5,
+            preflight::check_commands(conns, &self.options),
+        )
+        .await;
+        let no_reply =
+            |_| NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned());
+        // `Some` if Redis temporarily rejects writes. The node stays up, because replays still
+        // work.
         conns.set_write_error(checked.map_err(no_reply)??);
         for warning in warnings {
             if !self.logged_warnings.contains(&warning) {
@@ -287,8 +340,13 @@ impl Supervisor {
         Ok(())
     }
 
-    /// Sends heartbeats and repeats the preflight checks until the connections must be replaced. Returns the cause.
-    async fn wait_for_failure(&mut self, conns: &NodeConnections, drivers: &mut Drivers) -> NodeError {
+    /// Sends heartbeats and repeats the preflight checks until the connections must be replaced.
+    /// Returns the cause.
+    async fn wait_for_failure(
+        &mut self,
+        conns: &NodeConnections,
+        drivers: &mut Drivers,
+    ) -> NodeError {
         let mut heartbeat = interval(HEARTBEAT_INTERVAL);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.
@@ -317,9 +375,9 @@ impl Supervisor {
             if !needs_preflight {
                 match timeout(self.options.timeout, conns.ping()).await {
                     Ok(Ok(())) => {}
-                    Ok(Err(StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_))) => {
-                        needs_preflight = true
-                    }
+                    Ok(Err(
+                        StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_),
+                    )) => needs_preflight = true,
                     Ok(Err(_)) | Err(_) => alive = false,
                 }
             }
@@ -341,7 +399,9 @@ impl Supervisor {
     /// Sets the state back to `Up`, unless Redis rejected more commands during the preflight check.
     fn finish_recheck(&self, rejections_before: u64) {
         self.state.send_if_modified(|state| {
-            let ConnectionState::Rechecking(conns, rejections) = state else { return false };
+            let ConnectionState::Rechecking(conns, rejections) = state else {
+                return false;
+            };
             let has_passed = rejections.count == rejections_before;
             if has_passed {
                 *state = ConnectionState::Up(Arc::clone(conns));
@@ -366,7 +426,10 @@ impl Supervisor {
 
     /// Returns the node's address for logs, without credentials.
     fn describe(&self) -> String {
-        self.current.as_ref().map_or_else(|| self.target.describe(), |endpoint| format!("Redis at {endpoint}"))
+        self.current.as_ref().map_or_else(
+            || self.target.describe(),
+            |endpoint| format!("Redis at {endpoint}"),
+        )
     }
 }
 
@@ -389,15 +452,18 @@ pub(crate) enum Target {
 
 impl Target {
     /// Resolves the current address.
-    pub(crate) async fn endpoint(&self, store_timeout: Duration) -> Result<RedisEndpoint, NodeError> {
+    pub(crate) async fn endpoint(
+        &self,
+        store_timeout: Duration,
+    ) -> Result<RedisEndpoint, NodeError> {
         match self {
             Self::Fixed(endpoint) => Ok(endpoint.clone()),
             Self::Sentinels(sentinels) => sentinels.find_primary(store_timeout).await,
         }
     }
 
-    /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never completes for a fixed
-    /// address, or if `current` is `None`.
+    /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
+    /// completes for a fixed address, or if `current` is `None`.
     async fn wait_for_change(&self, current: Option<&RedisEndpoint>) -> NodeError {
         match (self, current) {
             (Self::Sentinels(sentinels), Some(current)) => {
@@ -412,7 +478,9 @@ impl Target {
     pub(crate) fn describe(&self) -> String {
         match self {
             Self::Fixed(endpoint) => format!("Redis at {endpoint}"),
-            Self::Sentinels(sentinels) => format!("Redis primary {} (via Sentinel)", sentinels.master),
+            Self::Sentinels(sentinels) => {
+                format!("Redis primary {} (via Sentinel)", sentinels.master)
+            }
         }
     }
 }

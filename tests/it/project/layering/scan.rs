@@ -1,5 +1,5 @@
-//! A minimal Rust scanner for the layering checks. It strips comments and literals and extracts paths. It accepts any
-//! text and prefers false positives to false negatives.
+//! A minimal Rust scanner for the layering checks. It strips comments and literals and extracts
+//! paths. It accepts any text and prefers false positives to false negatives.
 
 /// Replaces comments and string and character literals with spaces, preserving line breaks.
 pub(super) fn code(text: &str) -> String {
@@ -9,7 +9,11 @@ pub(super) fn code(text: &str) -> String {
     while at < chars.len() {
         let end = skip_comment_or_literal(&chars, at);
         if end > at {
-            out.extend(chars[at..end].iter().map(|&char| if char == '\n' { '\n' } else { ' ' }));
+            out.extend(
+                chars[at..end]
+                    .iter()
+                    .map(|&char| if char == '\n' { '\n' } else { ' ' }),
+            );
             at = end;
         } else {
             out.push(chars[at]);
@@ -24,11 +28,22 @@ fn skip_comment_or_literal(chars: &[char], at: usize) -> usize {
     let rest = &chars[at..];
     let after_word = at > 0 && is_identifier_char(chars[at - 1]);
     match rest {
-        ['/', '/', ..] => at + rest.iter().position(|&char| char == '\n').unwrap_or(rest.len()),
+        ['/', '/', ..] => {
+            at + rest
+                .iter()
+                .position(|&char| char == '\n')
+                .unwrap_or(rest.len())
+        }
         ['/', '*', ..] => at + block_comment_len(rest),
         ['"', ..] => at + string_len(rest),
         ['r' | 'b' | 'c', ..] if !after_word => at + prefixed_string_len(rest),
-        ['\'', '\\', ..] => at + 3 + rest[3..].iter().position(|&char| char == '\'').map_or(0, |end| end + 1),
+        ['\'', '\\', ..] => {
+            at + 3
+                + rest[3..]
+                    .iter()
+                    .position(|&char| char == '\'')
+                    .map_or(0, |end| end + 1)
+        }
         ['\'', _, '\'', ..] => at + 3,
         _ => at,
     }
@@ -68,20 +83,37 @@ fn string_len(rest: &[char]) -> usize {
     rest.len()
 }
 
-/// Returns the length of a literal such as `b"…"`, `r"…"` or `br#"…"#`, or 0 if `rest` does not start with one.
+/// Returns the length of a literal such as `b"…"`, `r"…"` or `br#"…"#`, or 0 if `rest` does not
+/// start with one.
 fn prefixed_string_len(rest: &[char]) -> usize {
-    let letters = rest.iter().take_while(|char| matches!(char, 'r' | 'b' | 'c')).count();
-    let hashes = rest[letters..].iter().take_while(|&&char| char == '#').count();
+    let letters = rest
+        .iter()
+        .take_while(|char| matches!(char, 'r' | 'b' | 'c'))
+        .count();
+    let hashes = rest[letters..]
+        .iter()
+        .take_while(|&&char| char == '#')
+        .count();
     let open = letters + hashes;
     if letters > 2 || rest.get(open) != Some(&'"') {
         return 0;
     }
     if !rest[..letters].contains(&'r') {
-        return if hashes == 0 { letters + string_len(&rest[letters..]) } else { 0 };
+        return if hashes == 0 {
+            letters + string_len(&rest[letters..])
+        } else {
+            0
+        };
     }
     let mut at = open + 1;
     while at < rest.len() {
-        if rest[at] == '"' && rest[at + 1..].iter().take_while(|&&char| char == '#').count() >= hashes {
+        if rest[at] == '"'
+            && rest[at + 1..]
+                .iter()
+                .take_while(|&&char| char == '#')
+                .count()
+                >= hashes
+        {
             return at + 1 + hashes;
         }
         at += 1;
@@ -93,7 +125,8 @@ fn is_identifier_char(char: char) -> bool {
     char.is_alphanumeric() || char == '_'
 }
 
-/// Returns all paths with at least two segments. Groups are expanded: `a::{b, c::d}` yields `a::b` and `a::c::d`.
+/// Returns all paths with at least two segments. Groups are expanded: `a::{b, c::d}` yields `a::b`
+/// and `a::c::d`.
 pub(super) fn paths(code: &str) -> Vec<String> {
     let tokens = tokenize(code);
     let mut found = Vec::new();
@@ -110,7 +143,12 @@ pub(super) fn paths(code: &str) -> Vec<String> {
 }
 
 /// Parses the path at `at`, appended to `prefix`. Returns the index of the next token.
-fn parse_path(tokens: &[String], mut at: usize, mut prefix: String, found: &mut Vec<String>) -> usize {
+fn parse_path(
+    tokens: &[String],
+    mut at: usize,
+    mut prefix: String,
+    found: &mut Vec<String>,
+) -> usize {
     loop {
         match tokens.get(at).map(String::as_str) {
             Some("{") => return parse_group(tokens, at + 1, &prefix, found),
@@ -159,7 +197,10 @@ fn tokenize(code: &str) -> Vec<String> {
     let mut tokens = Vec::new();
     let mut at = 0;
     while at < chars.len() {
-        let word_len = chars[at..].iter().take_while(|&&char| is_identifier_char(char)).count();
+        let word_len = chars[at..]
+            .iter()
+            .take_while(|&&char| is_identifier_char(char))
+            .count();
         if word_len > 0 {
             tokens.push(chars[at..at + word_len].iter().collect());
             at += word_len;
@@ -179,8 +220,14 @@ fn tokenize(code: &str) -> Vec<String> {
 /// Returns whether `code` contains `word` as a whole identifier.
 pub(super) fn has_word(code: &str, word: &str) -> bool {
     code.match_indices(word).any(|(at, _)| {
-        let before = code[..at].chars().next_back().is_some_and(is_identifier_char);
-        let after = code[at + word.len()..].chars().next().is_some_and(is_identifier_char);
+        let before = code[..at]
+            .chars()
+            .next_back()
+            .is_some_and(is_identifier_char);
+        let after = code[at + word.len()..]
+            .chars()
+            .next()
+            .is_some_and(is_identifier_char);
         !before && !after
     })
 }

@@ -1,8 +1,8 @@
-//! An HTTP/2 load generator for `benches/run`, with concurrent streams on one plaintext connection. It sends the same
-//! requests and prints the same JSON as `load.lua` does with wrk.
+//! An HTTP/2 load generator for `benches/run`, with concurrent streams on one plaintext connection.
+//! It sends the same requests and prints the same JSON as `load.lua` does with wrk.
 //!
-//! Usage: `h2-load HOST PATH KEYS PREFIX STREAMS SECONDS`, where `KEYS` is `none`, `new` or the number of keys to cycle
-//! through.
+//! Usage: `h2-load HOST PATH KEYS PREFIX STREAMS SECONDS`, where `KEYS` is `none`, `new` or the
+//! number of keys to cycle through.
 
 use std::{
     env,
@@ -27,8 +27,7 @@ use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const BODY: &str =
-    r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
+const BODY: &str = r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
 const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 /// How long to wait for outstanding responses after the run ends.
@@ -65,8 +64,9 @@ async fn run(arguments: Vec<String>) -> Result<serde_json::Value> {
         sent: AtomicU64::new(0),
         end: started + Duration::from_secs(seconds.parse()?),
     });
-    let mut streams: JoinSet<_> =
-        (0..streams.parse::<u32>()?).map(|_| Arc::clone(&workload).run_stream(sender.clone())).collect();
+    let mut streams: JoinSet<_> = (0..streams.parse::<u32>()?)
+        .map(|_| Arc::clone(&workload).run_stream(sender.clone()))
+        .collect();
     let mut total = Stats::default();
     let time_limit = workload.end - started + DRAIN_TIMEOUT;
     while let Some(result) = timeout(time_limit, streams.join_next()).await? {
@@ -105,7 +105,8 @@ struct Workload {
 }
 
 impl Workload {
-    /// Sends requests until `end`. The last one is awaited, so that the count matches the upstream's.
+    /// Sends requests until `end`. The last one is awaited, so that the count matches the
+    /// upstream's.
     async fn run_stream(self: Arc<Self>, mut sender: SendRequest<Full<Bytes>>) -> Result<Stats> {
         let mut stats = Stats::default();
         let mut started = Instant::now();
@@ -119,7 +120,9 @@ impl Workload {
                 }
             }
             let now = Instant::now();
-            stats.latencies_us.push(now.duration_since(started).as_micros().try_into()?);
+            stats
+                .latencies_us
+                .push(now.duration_since(started).as_micros().try_into()?);
             started = now;
         }
         Ok(stats)
@@ -127,7 +130,10 @@ impl Workload {
 
     fn request(&self) -> Result<Request<Full<Bytes>>> {
         let mut request = Request::post(self.uri.clone())
-            .header(AUTHORIZATION, HeaderValue::from_static("Bearer 0123456789abcdef"))
+            .header(
+                AUTHORIZATION,
+                HeaderValue::from_static("Bearer 0123456789abcdef"),
+            )
             .header(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         let sent = self.sent.fetch_add(1, Ordering::Relaxed) + 1;
         let number = match self.keys {
@@ -142,7 +148,10 @@ impl Workload {
     }
 }
 
-async fn send(sender: &mut SendRequest<Full<Bytes>>, request: Request<Full<Bytes>>) -> hyper::Result<StatusCode> {
+async fn send(
+    sender: &mut SendRequest<Full<Bytes>>,
+    request: Request<Full<Bytes>>,
+) -> hyper::Result<StatusCode> {
     let mut response = sender.send_request(request).await?;
     while let Some(frame) = response.frame().await {
         frame?;
@@ -166,7 +175,10 @@ impl Stats {
 
     fn summary(mut self, elapsed: Duration) -> serde_json::Value {
         self.latencies_us.sort_unstable();
-        let percentile = |percent: usize| self.latencies_us.get(self.latencies_us.len() * percent / 100);
+        let percentile = |percent: usize| {
+            self.latencies_us
+                .get(self.latencies_us.len() * percent / 100)
+        };
         serde_json::json!({
             "requests": self.latencies_us.len(),
             "us": elapsed.as_micros() as u64,

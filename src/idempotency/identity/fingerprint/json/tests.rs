@@ -14,11 +14,19 @@ fn canonicalize_ignoring(body: &str, ignore: &[&str]) -> Vec<u8> {
 }
 
 fn assert_same(one: &str, two: &str) {
-    assert_eq!(canonicalize(one).unwrap(), canonicalize(two).unwrap(), "{one} and {two}");
+    assert_eq!(
+        canonicalize(one).unwrap(),
+        canonicalize(two).unwrap(),
+        "{one} and {two}"
+    );
 }
 
 fn assert_different(one: &str, two: &str) {
-    assert_ne!(canonicalize(one).unwrap(), canonicalize(two).unwrap(), "{one} and {two}");
+    assert_ne!(
+        canonicalize(one).unwrap(),
+        canonicalize(two).unwrap(),
+        "{one} and {two}"
+    );
 }
 
 fn assert_not_json(body: &str) {
@@ -36,13 +44,19 @@ fn canonical_form_is_stable() {
 #[test]
 fn member_order_is_ignored() {
     assert_same(r#"{"a":1,"b":2,"c":3}"#, r#"{"c":3,"a":1,"b":2}"#);
-    assert_same(r#"[{"a":{"x":1,"y":[]},"b":2}]"#, r#"[{"b":2,"a":{"y":[],"x":1}}]"#);
+    assert_same(
+        r#"[{"a":{"x":1,"y":[]},"b":2}]"#,
+        r#"[{"b":2,"a":{"y":[],"x":1}}]"#,
+    );
     assert_different(r#"{"a":1,"b":2}"#, r#"{"a":2,"b":1}"#);
 }
 
 #[test]
 fn whitespace_is_ignored() {
-    assert_same(r#"{"a":[1,2],"b":{}}"#, "\r\n\t {\r\n\t \"a\" : [ 1 , 2 ] , \"b\" : { } }\r\n\t ");
+    assert_same(
+        r#"{"a":[1,2],"b":{}}"#,
+        "\r\n\t {\r\n\t \"a\" : [ 1 , 2 ] , \"b\" : { } }\r\n\t ",
+    );
     assert_same("[]", "[ ]");
     assert_different(r#""a b""#, r#""ab""#);
 }
@@ -56,7 +70,14 @@ fn array_order_is_significant() {
 
 #[test]
 fn numbers_are_compared_verbatim() {
-    for (one, two) in [("1", "1.0"), ("1", "1e0"), ("1e5", "1E5"), ("1e5", "1e+5"), ("0", "-0"), ("10", "1")] {
+    for (one, two) in [
+        ("1", "1.0"),
+        ("1", "1e0"),
+        ("1e5", "1E5"),
+        ("1e5", "1e+5"),
+        ("0", "-0"),
+        ("10", "1"),
+    ] {
         assert_different(one, two);
     }
     assert_different("9007199254740993", "9007199254740992");
@@ -66,8 +87,10 @@ fn numbers_are_compared_verbatim() {
 
 #[test]
 fn values_of_different_types_are_different() {
-    let values =
-        ["1", "\"1\"", "true", "\"true\"", "null", "\"null\"", "false", "[]", "{}", "\"\"", "[null]", "\"#1\""];
+    let values = [
+        "1", "\"1\"", "true", "\"true\"", "null", "\"null\"", "false", "[]", "{}", "\"\"",
+        "[null]", "\"#1\"",
+    ];
     for (index, one) in values.iter().enumerate() {
         for two in &values[..index] {
             assert_different(one, two);
@@ -81,7 +104,10 @@ fn strings_are_compared_unescaped() {
     assert_same(r#""é""#, r#""\u00E9""#);
     assert_same(r#""é""#, r#""\u00e9""#);
     assert_same(r#""/""#, r#""\/""#);
-    assert_same(r#""\"\\\b\f\n\r\t""#, r#""\u0022\u005C\u0008\u000c\u000A\u000D\u0009""#);
+    assert_same(
+        r#""\"\\\b\f\n\r\t""#,
+        r#""\u0022\u005C\u0008\u000c\u000A\u000D\u0009""#,
+    );
     assert_same("\"\u{1F600}\"", r#""\ud83d\ude00""#);
     assert_same(r#"{"a":1}"#, r#"{"\u0061":1}"#);
     assert_different("\"é\"", "\"e\u{301}\"");
@@ -122,7 +148,10 @@ fn duplicate_members_are_rejected() {
 #[test]
 fn duplicate_ignored_members_are_rejected() {
     assert_eq!(canonical(br#"{"a":1,"a":2}"#, &["/a".to_owned()]), None);
-    assert_eq!(canonical(br#"{"a":{"b":1,"b":2}}"#, &["/a".to_owned()]), None);
+    assert_eq!(
+        canonical(br#"{"a":{"b":1,"b":2}}"#, &["/a".to_owned()]),
+        None
+    );
 }
 
 #[test]
@@ -202,14 +231,23 @@ fn invalid_json_is_rejected() {
 
 #[test]
 fn invalid_utf8_is_rejected() {
-    for body in [&b"\"\xFF\""[..], b"\"\xC3\"", b"\"\xED\xA0\xBD\"", b"\xFE\xFF\x001", b"1\xFF", b"\"\xC0\x80\""] {
+    for body in [
+        &b"\"\xFF\""[..],
+        b"\"\xC3\"",
+        b"\"\xED\xA0\xBD\"",
+        b"\xFE\xFF\x001",
+        b"1\xFF",
+        b"\"\xC0\x80\"",
+    ] {
         assert_eq!(canonical(body, &[]), None, "{body:?}");
     }
 }
 
 #[test]
 fn nesting_is_limited_to_128() {
-    let nest = |open: &str, inside: &str, close: &str, depth: usize| open.repeat(depth) + inside + &close.repeat(depth);
+    let nest = |open: &str, inside: &str, close: &str, depth: usize| {
+        open.repeat(depth) + inside + &close.repeat(depth)
+    };
     assert!(canonicalize(&nest("[", "1", "]", 128)).is_some());
     assert_not_json(&nest("[", "1", "]", 129));
     assert!(canonicalize(&nest(r#"{"a":"#, "1", "}", 128)).is_some());
@@ -226,7 +264,10 @@ fn ignored_member_is_omitted() {
         canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
         canonicalize_ignoring(r#"{"time":[{}],"a":1}"#, &ignore)
     );
-    assert_eq!(canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore), canonicalize_ignoring(r#"{"a":1}"#, &ignore));
+    assert_eq!(
+        canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
+        canonicalize_ignoring(r#"{"a":1}"#, &ignore)
+    );
     assert_ne!(
         canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
         canonicalize_ignoring(r#"{"a":2,"time":2}"#, &ignore)
@@ -235,7 +276,10 @@ fn ignored_member_is_omitted() {
         canonicalize_ignoring(r#"{"a":{"time":1}}"#, &ignore),
         canonicalize_ignoring(r#"{"a":{"time":2}}"#, &ignore)
     );
-    assert_eq!(canonicalize_ignoring(r#"{"time":1}"#, &ignore), canonicalize_ignoring("{}", &ignore));
+    assert_eq!(
+        canonicalize_ignoring(r#"{"time":1}"#, &ignore),
+        canonicalize_ignoring("{}", &ignore)
+    );
 }
 
 #[test]
@@ -253,14 +297,24 @@ fn pointer_traverses_objects_and_arrays() {
         canonicalize_ignoring(r#"{"a":{"0":1,"1":{"b":1}}}"#, &ignore),
         canonicalize_ignoring(r#"{"a":{"1":{}}}"#, &ignore)
     );
-    assert_eq!(canonicalize_ignoring("[1,2,3]", &["/1"]), canonicalize_ignoring("[1,5,3]", &["/1"]));
-    assert_ne!(canonicalize_ignoring("[1,2,3]", &["/1"]), canonicalize_ignoring("[1,2,4]", &["/1"]));
+    assert_eq!(
+        canonicalize_ignoring("[1,2,3]", &["/1"]),
+        canonicalize_ignoring("[1,5,3]", &["/1"])
+    );
+    assert_ne!(
+        canonicalize_ignoring("[1,2,3]", &["/1"]),
+        canonicalize_ignoring("[1,2,4]", &["/1"])
+    );
 }
 
 #[test]
 fn index_has_no_leading_zero_or_sign() {
     for pointer in ["/01", "/+1", "/-", "/1 ", "/99999999999999999999"] {
-        assert_ne!(canonicalize_ignoring("[1,2]", &[pointer]), canonicalize_ignoring("[1,3]", &[pointer]), "{pointer}");
+        assert_ne!(
+            canonicalize_ignoring("[1,2]", &[pointer]),
+            canonicalize_ignoring("[1,3]", &[pointer]),
+            "{pointer}"
+        );
         let member = pointer.trim_start_matches('/');
         let object = |value: u8| format!(r#"{{"{member}":{value}}}"#);
         assert_eq!(
@@ -275,19 +329,31 @@ fn index_has_no_leading_zero_or_sign() {
 fn pointer_escapes_slash_and_tilde() {
     let body = |value: u8| format!(r#"{{"a/b":{value},"m~n":{value},"~1":{value},"":{value}}}"#);
     let ignore = ["/a~1b", "/m~0n", "/~01", "/"];
-    assert_eq!(canonicalize_ignoring(&body(1), &ignore), canonicalize_ignoring(&body(2), &ignore));
-    assert_eq!(canonicalize_ignoring(&body(1), &ignore), canonicalize_ignoring("{}", &ignore));
+    assert_eq!(
+        canonicalize_ignoring(&body(1), &ignore),
+        canonicalize_ignoring(&body(2), &ignore)
+    );
+    assert_eq!(
+        canonicalize_ignoring(&body(1), &ignore),
+        canonicalize_ignoring("{}", &ignore)
+    );
 }
 
 #[test]
 fn pointer_matches_escaped_member_name() {
     let ignore = ["/é"];
-    assert_eq!(canonicalize_ignoring(r#"{"\u00e9":1}"#, &ignore), canonicalize_ignoring(r#"{"é":2}"#, &ignore));
+    assert_eq!(
+        canonicalize_ignoring(r#"{"\u00e9":1}"#, &ignore),
+        canonicalize_ignoring(r#"{"é":2}"#, &ignore)
+    );
 }
 
 #[test]
 fn empty_pointer_ignores_whole_document() {
-    assert_eq!(canonicalize_ignoring(r#"{"a":1}"#, &[""]), canonicalize_ignoring("[2]", &[""]));
+    assert_eq!(
+        canonicalize_ignoring(r#"{"a":1}"#, &[""]),
+        canonicalize_ignoring("[2]", &[""])
+    );
     assert_eq!(canonical(b"{", &[String::new()]), None);
 }
 
@@ -309,7 +375,11 @@ fn invalid_pointer_has_no_effect() {
     }
     for text in ["a", "a/b", "#/a", "/~", "/~2", "/a~"] {
         assert!(JsonPointer::parse(text).is_err(), "{text}");
-        assert_eq!(canonicalize_ignoring(r#"{"a":1}"#, &[text]), canonicalize(r#"{"a":1}"#).unwrap(), "{text}");
+        assert_eq!(
+            canonicalize_ignoring(r#"{"a":1}"#, &[text]),
+            canonicalize(r#"{"a":1}"#).unwrap(),
+            "{text}"
+        );
     }
 }
 
@@ -483,7 +553,8 @@ proptest! {
         text in r#"([\[\]{}:, "\\]|"(a|b|\\u[0-9a-fd]{0,4}|\\.){0,3}"|-?[0-9.eE+]{1,3}|true|null){0,30}"#,
         ignore in prop::collection::vec("(/[ab0~1]{0,2}){0,3}", 0..3),
     ) {
-        // Skip escapes and exponents, because serde_json rejects lone surrogates and out-of-range numbers.
+        // Skip escapes and exponents, because serde_json rejects lone surrogates and out-of-range
+        // numbers.
         let serde_accepts = serde_json::from_str::<serde_json::Value>(&text).is_ok();
         if canonical(text.as_bytes(), &ignore).is_some() && !text.contains('\\') && !text.contains(['e', 'E']) {
             prop_assert!(serde_accepts, "{}", text);

@@ -1,7 +1,9 @@
-//! A minimal idempotency proxy that `benches/run` uses to measure the cost of oncegate's libraries alone.
+//! A minimal idempotency proxy that `benches/run` uses to measure the cost of oncegate's libraries
+//! alone.
 //!
-//! It claims a key, forwards the request and stores the response. It is not safe for real use: it has no leases,
-//! data-loss detection, limits or metrics, and a client disconnect cancels the request and leaves its key claimed.
+//! It claims a key, forwards the request and stores the response. It is not safe for real use: it
+//! has no leases, data-loss detection, limits or metrics, and a client disconnect cancels the
+//! request and leaves its key claimed.
 //!
 //! Usage: `minimal-proxy LISTEN UPSTREAM STORE`, where `STORE` is `memory:` or a Redis URL.
 
@@ -51,9 +53,14 @@ fn run(arguments: Vec<String>) -> Result<Infallible> {
     let [listen, upstream, store] = arguments.as_slice() else {
         return Err("usage: minimal-proxy LISTEN UPSTREAM STORE".into());
     };
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
     LocalSet::new().block_on(&runtime, async {
-        let proxy = Rc::new(Proxy { upstream: Upstream::new(upstream.parse()?), store: Store::open(store).await? });
+        let proxy = Rc::new(Proxy {
+            upstream: Upstream::new(upstream.parse()?),
+            store: Store::open(store).await?,
+        });
         let listener = TcpListener::bind(listen).await?;
         loop {
             let (stream, _) = listener.accept().await?;
@@ -62,7 +69,12 @@ fn run(arguments: Vec<String>) -> Result<Infallible> {
             let service = service_fn(move |request| {
                 let proxy = Rc::clone(&proxy);
                 async move {
-                    Ok::<_, Infallible>(proxy.handle(request).await.unwrap_or_else(|error| exit_with_error(&*error)))
+                    Ok::<_, Infallible>(
+                        proxy
+                            .handle(request)
+                            .await
+                            .unwrap_or_else(|error| exit_with_error(&*error)),
+                    )
                 }
             });
             // The result is ignored, because the load generator disconnects abruptly.
@@ -79,16 +91,25 @@ struct Proxy {
 impl Proxy {
     async fn handle(&self, request: Request<Incoming>) -> Result<Response<Body>> {
         if !request.headers().contains_key("idempotency-key") {
-            return Ok(self.upstream.send(request.map(Either::Left)).await?.map(Either::Left));
+            return Ok(self
+                .upstream
+                .send(request.map(Either::Left))
+                .await?
+                .map(Either::Left));
         }
         let (head, body) = request.into_parts();
         let body = body.collect().await?.to_bytes();
         let (id, fingerprint) = hashes(&head, &body);
         let Some(record) = self.store.claim(&id, &fingerprint).await? else {
-            let response = self.upstream.send(Request::from_parts(head, Either::Right(Full::new(body)))).await?;
+            let response = self
+                .upstream
+                .send(Request::from_parts(head, Either::Right(Full::new(body))))
+                .await?;
             let (head, body) = response.into_parts();
             let body = body.collect().await?.to_bytes();
-            self.store.complete(&id, store::encode(&fingerprint, &head, &body)).await?;
+            self.store
+                .complete(&id, store::encode(&fingerprint, &head, &body))
+                .await?;
             return Ok(Response::from_parts(head, Either::Right(Full::new(body))));
         };
         let response = match record.strip_prefix(&fingerprint) {
@@ -104,7 +125,11 @@ impl Proxy {
 fn hashes(head: &request::Parts, body: &Bytes) -> (Hash, Hash) {
     let mut id = Sha256::new();
     for header in ["idempotency-key", AUTHORIZATION.as_str()] {
-        id.update(head.headers.get(header).map_or(&[][..], |value| value.as_bytes()));
+        id.update(
+            head.headers
+                .get(header)
+                .map_or(&[][..], |value| value.as_bytes()),
+        );
     }
     let mut fingerprint = Sha256::new();
     fingerprint.update(head.method.as_str());

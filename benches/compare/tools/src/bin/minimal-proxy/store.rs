@@ -1,4 +1,5 @@
-//! The minimal proxy's memory and Redis stores. A record is a fingerprint, followed by the response once there is one.
+//! The minimal proxy's memory and Redis stores. A record is a fingerprint, followed by the response
+//! once there is one.
 
 use std::{cell::RefCell, collections::HashMap};
 
@@ -29,7 +30,11 @@ impl Store {
         }
         // Avoid the cost of a timer for each command.
         let settings = AsyncConnectionConfig::new().set_response_timeout(None);
-        Ok(Self::Redis(Client::open(url)?.get_multiplexed_async_connection_with_config(&settings).await?))
+        Ok(Self::Redis(
+            Client::open(url)?
+                .get_multiplexed_async_connection_with_config(&settings)
+                .await?,
+        ))
     }
 
     /// Claims `id`, or returns the existing record.
@@ -45,8 +50,17 @@ impl Store {
             }
             Self::Redis(connection) => {
                 let mut pipeline = redis::pipe();
-                pipeline.cmd("SET").arg(id).arg(fingerprint).arg("NX").arg("PX").arg(RETENTION_MS).cmd("GET").arg(id);
-                let (claimed, found): (Option<String>, Vec<u8>) = pipeline.query_async(&mut connection.clone()).await?;
+                pipeline
+                    .cmd("SET")
+                    .arg(id)
+                    .arg(fingerprint)
+                    .arg("NX")
+                    .arg("PX")
+                    .arg(RETENTION_MS)
+                    .cmd("GET")
+                    .arg(id);
+                let (claimed, found): (Option<String>, Vec<u8>) =
+                    pipeline.query_async(&mut connection.clone()).await?;
                 Ok(claimed.is_none().then(|| found.into()))
             }
         }

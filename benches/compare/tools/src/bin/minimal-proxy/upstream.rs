@@ -26,7 +26,10 @@ pub(crate) struct Upstream {
 
 impl Upstream {
     pub(crate) fn new(address: SocketAddr) -> Self {
-        Self { address, pool: RefCell::default() }
+        Self {
+            address,
+            pool: RefCell::default(),
+        }
     }
 
     pub(crate) async fn send(&self, mut request: Request<Body>) -> Result<Response<Incoming>> {
