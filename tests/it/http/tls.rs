@@ -385,7 +385,11 @@ fn client_certificate_identifies_caller_across_renewals() {
         .send(proxy.address(), &spoofed)
         .expect(400, "caller-unknown", "not-executed");
     assert_eq!(upstream.executions("k1"), 4);
-    // The `client-cert` scope requires `client_auth`.
+}
+
+#[test]
+fn client_cert_scope_requires_client_auth() {
+    let upstream = Upstream::payments();
     let without_client_auth = Proxy::builder(&upstream).defaults("scope = [\"client-cert\"]");
     let (code, log) = without_client_auth.start_expecting_exit();
     assert!(

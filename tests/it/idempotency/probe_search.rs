@@ -332,6 +332,7 @@ fn check(builder: &ProxyBuilder) -> (i32, String) {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "this is one table of cases")]
 fn check_refuses_probes_that_can_give_a_wrong_answer() {
     const AMBIGUOUS: &str = "cannot tell this attempt from another operation";
     let upstream = Upstream::payments();

@@ -115,6 +115,7 @@ fn all_supported_algorithms_verify() {
 }
 
 /// Returns labelled tokens that must all be rejected, given a JWKS that contains all three signers.
+#[expect(clippy::too_many_lines, reason = "this is one table of cases")]
 fn invalid_tokens(trusted: &Signer, p384: &Signer, rsa: &Signer) -> Vec<(&'static str, String)> {
     let good = claims("alice");
     let token = trusted.token(&good);
