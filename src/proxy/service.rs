@@ -2,6 +2,8 @@
 //! [`respond`], which matches a route and acts on the route's [`Admission`]: the decision to
 //! protect, shadow, pass through or reject the request.
 
+mod admit;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -9,13 +11,14 @@ use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
 
+use self::admit::{Admitted, admit, is_enforced};
 use super::{
     ConfigSnapshot, Proxy,
     access_log::AccessLog,
     body::{self, Body, Resumed, Upload},
     error::problem_reply,
     passthrough,
-    protect::{identify, operation, protect},
+    protect::{identify, protect},
     reply::{
         IdempotencyStatus, Reply, add_idempotency_headers, cors::CorsRequest, problem::Problem,
     },
@@ -23,7 +26,7 @@ use super::{
     request::{
         RequestContext,
         client::ClientConnection,
-        is_trusted, request_head,
+        is_trusted,
         validate::{self, ProtocolError},
     },
     shadow,
@@ -31,10 +34,10 @@ use super::{
 use crate::{
     idempotency::{
         Admission, PassthroughReason, Rejection, RequestHead,
-        identity::caller::strip_untrusted_headers, policy::Mode, protocol::decide::is_grpc,
+        identity::caller::strip_untrusted_headers,
     },
     routes::{Route, Routed},
-    runtime::{blocking, shutdown::Phase},
+    runtime::shutdown::Phase,
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 
@@ -101,25 +104,14 @@ pub(crate) async fn respond(
         );
     }
 
+    let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
+    let Admitted {
+        route,
+        admission,
+        buffered,
+    } = admit(&context, &mut upload, is_draining, access).await;
     let config = Arc::clone(&context.config);
     let parts = &context.inbound.parts;
-    // Route by the head alone. If `when` or the key of an enforcing route needs the body, read it
-    // and route again.
-    let Routed {
-        route,
-        mut admission,
-        body_limit,
-        ..
-    } = config.routes.admit(&request_head(&context.inbound), None);
-    let (mut route, mut buffered) = (Arc::clone(route), None);
-    access.set_route(&route, &config, &context.inbound, &admission);
-    let is_draining = context.proxy.shutdown.phase() >= Phase::Draining;
-    let key_needs_body =
-        matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
-    if body_limit.is_some() || (key_needs_body && !is_draining) {
-        let reading = admit_with_body(&context, route, admission, body_limit, &mut upload, access);
-        (route, admission, buffered) = Box::pin(reading).await;
-    }
 
     // The shadow report lists the paths that match no route. Paths may contain secrets, so this
     // requires `log.path`.
@@ -135,15 +127,8 @@ pub(crate) async fn respond(
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
 
-    let is_enforced = is_enforced(&route, &admission);
-    if is_enforced {
-        access.start_span(&route, &context);
-    }
-    // Reject a request whose method override header would bypass `key.required`.
-    let admission = config
-        .routes
-        .check_method_override(&request_head(&context.inbound), admission);
-    let is_enforced = is_enforced || matches!(admission, Admission::Reject(_));
+    // A method override header can be rejected on any route.
+    let is_enforced = is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
     report::count_key(&context, &route, &admission);
 
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve
@@ -295,11 +280,6 @@ fn seems_enforced(config: &ConfigSnapshot, parts: &Parts) -> bool {
     is_enforced(route, &admission)
 }
 
-/// Returns whether the idempotency rules protect or reject a request.
-fn is_enforced(route: &Route, admission: &Admission) -> bool {
-    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Passthrough(_))
-}
-
 /// Returns the response to `OPTIONS` with `Max-Forwards: 0` (RFC 9110 §7.6.2).
 fn final_recipient_reply() -> Reply {
     let mut response = Response::new(body::full(Bytes::new()));
@@ -309,62 +289,4 @@ fn final_recipient_reply() -> Reply {
         status: IdempotencyStatus::NotExecuted,
         outcome: RequestOutcome::Passthrough,
     }
-}
-
-/// Reads the body, and admits the request again. `route`, `admission` and `body_limit` were derived
-/// from the head. Returns the final route and admission, and what has been read. For a protected
-/// request, that is the whole body.
-async fn admit_with_body(
-    context: &RequestContext,
-    route: Arc<Route>,
-    admission: Admission,
-    body_limit: Option<u64>,
-    upload: &mut impl Upload,
-    access: &mut AccessLog,
-) -> (Arc<Route>, Admission, Option<Bytes>) {
-    let limit = body_limit.unwrap_or(route.policy.max_request_body);
-    let body = if is_enforced(&route, &admission) {
-        match operation::read_body(context, limit, upload, access).await {
-            Ok(body) => body,
-            Err(Rejection::RequestTooLarge { .. }) if body_limit.is_some() => {
-                return (route, admission, None);
-            }
-            Err(rejection) => return (route, Admission::Reject(rejection), None),
-        }
-    } else if is_grpc(&context.inbound.parts.headers) {
-        // A gRPC client may wait for a response before it ends its request.
-        return (route, admission, None);
-    } else {
-        // No route would protect this request, so no limit may reject it.
-        match body::peek(
-            upload,
-            limit,
-            context.config.settings.body_timeout,
-            &context.proxy.shadow.memory,
-        )
-        .await
-        {
-            Ok(body) if upload.is_fully_read() => body,
-            Ok(start) => return (route, admission, Some(start)),
-            Err(rejection) => return (route, Admission::Reject(rejection), None),
-        }
-    };
-    let (config, inbound, content) = (
-        Arc::clone(&context.config),
-        Arc::clone(&context.inbound),
-        body.clone(),
-    );
-    let decide = move || {
-        let Routed {
-            route, admission, ..
-        } = config
-            .routes
-            .admit(&request_head(&inbound), Some(&content[..]));
-        (Arc::clone(route), admission)
-    };
-    // The blocking pool is unavailable during shutdown.
-    let decided = blocking::run_for_body(body.len(), decide).await;
-    let (route, admission) = decided.unwrap_or((route, Admission::Reject(Rejection::Draining)));
-    access.set_route(&route, &context.config, &context.inbound, &admission);
-    (route, admission, Some(body))
 }

@@ -1,0 +1,152 @@
+//! Determines the route of a request and its [`Admission`], and reads the body if either depends
+//! on it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use crate::{
+    idempotency::{Admission, Rejection, policy::Mode, protocol::decide::is_grpc},
+    proxy::{
+        access_log::AccessLog,
+        body::{self, Upload},
+        protect::operation,
+        request::{RequestContext, request_head},
+    },
+    routes::Route,
+    runtime::blocking,
+};
+
+/// The result of [`admit`].
+pub(super) struct Admitted {
+    pub(super) route: Arc<Route>,
+    pub(super) admission: Admission,
+    /// What has been read of the body, if anything. For a protected request, that is all of it.
+    pub(super) buffered: Option<Bytes>,
+}
+
+impl Admitted {
+    fn reject(self, rejection: Rejection) -> Self {
+        Self {
+            admission: Admission::Reject(rejection),
+            buffered: None,
+            ..self
+        }
+    }
+}
+
+/// Routes and admits a request, and records its route in `access`. The admission is
+/// [`Admission::NeedsBody`] only on a shadow route, or if `is_draining`.
+pub(super) async fn admit(
+    context: &RequestContext,
+    upload: &mut impl Upload,
+    is_draining: bool,
+    access: &mut AccessLog,
+) -> Admitted {
+    let config = &context.config;
+    let head = request_head(&context.inbound);
+
+    let by_head = config.routes.admit(&head, None);
+    let when_limit = by_head.body_limit;
+    let mut admitted = Admitted {
+        route: Arc::clone(by_head.route),
+        admission: by_head.admission,
+        buffered: None,
+    };
+    let Admitted {
+        route, admission, ..
+    } = &admitted;
+    access.set_route(route, config, &context.inbound, admission);
+
+    let key_needs_body =
+        matches!(admission, Admission::NeedsBody) && route.policy.mode == Mode::Enforce;
+    if when_limit.is_some() || (key_needs_body && !is_draining) {
+        // The future is boxed, so that other requests do not reserve memory for it.
+        let reading = read_and_admit(context, admitted, when_limit, upload, access);
+        admitted = Box::pin(reading).await;
+    }
+
+    if is_enforced(&admitted.route, &admitted.admission) {
+        access.start_span(&admitted.route, context);
+    }
+    admitted.admission = config
+        .routes
+        .check_method_override(&head, admitted.admission);
+    admitted
+}
+
+/// Returns whether the idempotency rules protect or reject a request.
+pub(super) fn is_enforced(route: &Route, admission: &Admission) -> bool {
+    route.policy.mode == Mode::Enforce && !matches!(admission, Admission::Passthrough(_))
+}
+
+/// Reads the body, and admits the request again. `by_head` is the result without the body.
+/// `when_limit` is set if a `when` condition needs the body, and is the most bytes to read for it.
+async fn read_and_admit(
+    context: &RequestContext,
+    by_head: Admitted,
+    when_limit: Option<u64>,
+    upload: &mut impl Upload,
+    access: &mut AccessLog,
+) -> Admitted {
+    let limit = when_limit.unwrap_or(by_head.route.policy.max_request_body);
+
+    if is_enforced(&by_head.route, &by_head.admission) {
+        let read = operation::read_body(context, limit, upload, access).await;
+        return match read {
+            Ok(body) => admit_with_body(context, by_head, body, access).await,
+            // The result without the body is the one for a `when` that cannot be read.
+            Err(Rejection::RequestTooLarge { .. }) if when_limit.is_some() => by_head,
+            Err(rejection) => by_head.reject(rejection),
+        };
+    }
+
+    // A gRPC client may wait for a response before it ends its request.
+    if is_grpc(&context.inbound.parts.headers) {
+        return by_head;
+    }
+
+    // No route would protect this request, so no limit may reject it.
+    let timeout = context.config.settings.body_timeout;
+    let peeked = body::peek(upload, limit, timeout, &context.proxy.shadow.memory).await;
+    match peeked {
+        Ok(body) if upload.is_fully_read() => admit_with_body(context, by_head, body, access).await,
+        Ok(start) => Admitted {
+            buffered: Some(start),
+            ..by_head
+        },
+        Err(rejection) => by_head.reject(rejection),
+    }
+}
+
+/// Admits a request whose whole `body` has been read.
+async fn admit_with_body(
+    context: &RequestContext,
+    by_head: Admitted,
+    body: Bytes,
+    access: &mut AccessLog,
+) -> Admitted {
+    let config = Arc::clone(&context.config);
+    let inbound = Arc::clone(&context.inbound);
+    let length = body.len();
+    let decide = move || {
+        let routed = config.routes.admit(&request_head(&inbound), Some(&body));
+        Admitted {
+            route: Arc::clone(routed.route),
+            admission: routed.admission,
+            buffered: Some(body),
+        }
+    };
+
+    // The blocking pool is unavailable during shutdown.
+    let decided = blocking::run_for_body(length, decide).await;
+    let admitted = decided.unwrap_or_else(|_| by_head.reject(Rejection::Draining));
+
+    access.set_route(
+        &admitted.route,
+        &context.config,
+        &context.inbound,
+        &admitted.admission,
+    );
+    admitted
+}
