@@ -168,10 +168,7 @@ fn botocore_query_protocol() {
 
 #[test]
 fn botocore_json_protocol() {
-    let settings = [
-        r#"key.sources = ["json:/clientToken"]"#,
-        r#"fingerprint.headers = ["X-Amz-Target"]"#,
-    ];
+    let settings = [r#"key.sources = ["json:/clientToken"]"#];
     check_row(
         "botocore, ECS",
         &Client::python("botocore ECS"),

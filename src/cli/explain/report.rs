@@ -12,6 +12,7 @@ use crate::{
         PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
             caller::{VerifiedIdentity, bearer_token, compared_headers},
+            fingerprint::selects_operation,
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
@@ -610,9 +611,17 @@ fn describe_caller(
 fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     let rules = &policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
-    if !rules.headers.is_empty() {
-        parts.push(list(&rules.headers));
+
+    let mut headers = rules.headers.clone();
+    for name in request.headers.keys() {
+        if selects_operation(name.as_str()) && !headers.contains(name) {
+            headers.push(name.clone());
+        }
     }
+    if !headers.is_empty() {
+        parts.push(list(&headers));
+    }
+
     let bytes = pluralize(request.body.len(), "byte");
     let ignored = if rules.ignore.is_empty() {
         String::new()
@@ -701,6 +710,17 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
         );
         assert_line(&report, "", "probe GET /ask/{key}, executed 200 3xx");
         assert_line(&report, "", "not_executed 404, settle 2m");
+    }
+
+    #[test]
+    fn report_names_a_header_that_selects_the_operation() {
+        let headers = [HOST, AUTH, "Idempotency-Key: k", "SOAPAction: pay"];
+        let report = report_for("POST", "/ask", &headers, None);
+
+        assert!(
+            report.contains("Content-Encoding, soapaction, body"),
+            "{report}"
+        );
     }
 
     #[track_caller]

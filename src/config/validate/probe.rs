@@ -17,6 +17,7 @@ use crate::{
     },
     idempotency::{
         FieldSource, ProbePlan,
+        identity::fingerprint::selects_operation,
         message::JsonPointer,
         policy::{
             BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
@@ -455,6 +456,7 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
         .map(|entry| entry.value.as_str());
     match (field, rules.fingerprint.body.value) {
         (FieldSource::Query(_), _) => true,
+        (FieldSource::Header(name), _) if selects_operation(name.as_str()) => true,
         (FieldSource::Header(name), _) => rules
             .fingerprint
             .headers

@@ -32,7 +32,7 @@ impl Fingerprint {
     ///
     /// The hash covers, in order:
     ///
-    /// 1. The method and the method override headers, including spellings with underscores.
+    /// 1. The method, and the headers that [select the operation](selects_operation).
     /// 2. The lowercase authority, without `:80`, `:443` or an empty port, which a load balancer
     ///    may add.
     /// 3. The path and query as forwarded, except for a trailing slash, which frameworks add or
@@ -66,30 +66,24 @@ impl Fingerprint {
 
     /// Returns the fingerprint, and whether the body was normalized.
     fn hash(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> (Self, bool) {
+        let headers = head.headers;
         let mut digest = Digest::new(DOMAIN);
+
+        let selectors = headers
+            .keys()
+            .filter(|name| selects_operation(name.as_str()));
         digest.part(head.method.as_str().as_bytes());
-        hash_headers(
-            &mut digest,
-            head.headers,
-            head.headers
-                .keys()
-                .filter(|name| is_method_override(name.as_str())),
-        );
+        hash_headers(&mut digest, headers, selectors);
+
         digest.part(normalize_authority(head.authority).as_bytes());
-        let (path, query) = match head.target.split_once('?') {
-            Some((path, query)) => (path, Some(query.as_bytes())),
-            None => (head.target, None),
-        };
-        let path = path
-            .strip_suffix('/')
-            .filter(|path| !path.is_empty())
-            .unwrap_or(path);
-        digest.part(path.as_bytes()).optional(query);
-        let content_type = ContentType::from_headers(head.headers);
+        hash_target(&mut digest, head.target);
+
+        let content_type = ContentType::from_headers(headers);
         content_type.hash_into(&mut digest);
-        hash_values(&mut digest, head.headers, &header::CONTENT_ENCODING);
-        hash_headers(&mut digest, head.headers, rules.headers.iter());
-        let is_normalized = hash_body(&mut digest, rules, head.headers, &content_type, body);
+        hash_values(&mut digest, headers, &header::CONTENT_ENCODING);
+        hash_headers(&mut digest, headers, rules.headers.iter());
+
+        let is_normalized = hash_body(&mut digest, rules, headers, &content_type, body);
         (Self(digest.finish()), is_normalized)
     }
 
@@ -102,17 +96,30 @@ impl Fingerprint {
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
-/// Headers that some frameworks use in place of the request method. They are part of every
-/// fingerprint.
+/// Headers that some frameworks use in place of the request method.
 static METHOD_OVERRIDES: [HeaderName; 3] = [
     HeaderName::from_static("x-http-method-override"),
     HeaderName::from_static("x-http-method"),
     HeaderName::from_static("x-method-override"),
 ];
 
+/// Headers that name one of several operations at the same URL: those of Next.js Server Actions,
+/// SOAP 1.1 (§6.1.1) and AWS's JSON protocols.
+const OPERATION_HEADERS: [&str; 3] = ["next-action", "soapaction", "x-amz-target"];
+
+/// Returns whether the lowercase header `name` is a method override or names the operation,
+/// treating underscores as hyphens. Such a header is part of every fingerprint.
+pub(crate) fn selects_operation(name: &str) -> bool {
+    let names_operation = OPERATION_HEADERS
+        .iter()
+        .any(|canonical| is_same_name(canonical, name));
+
+    names_operation || is_method_override(name)
+}
+
 /// Returns whether the lowercase header `name` is a method override, treating underscores as
 /// hyphens.
-pub(crate) fn is_method_override(name: &str) -> bool {
+fn is_method_override(name: &str) -> bool {
     METHOD_OVERRIDES
         .iter()
         .any(|canonical| is_same_name(canonical.as_str(), name))
@@ -127,6 +134,20 @@ pub(crate) fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Me
         .filter(|(name, _)| is_method_override(name.as_str()))
         .flat_map(|(_, value)| value.as_bytes().split(|&byte| byte == b','))
         .filter_map(|member| Method::from_bytes(&member.trim_ascii().to_ascii_uppercase()).ok())
+}
+
+/// Hashes the path without a trailing slash, and the query.
+fn hash_target(digest: &mut Digest, target: &str) {
+    let (path, query) = match target.split_once('?') {
+        Some((path, query)) => (path, Some(query.as_bytes())),
+        None => (target, None),
+    };
+    let path = path
+        .strip_suffix('/')
+        .filter(|path| !path.is_empty())
+        .unwrap_or(path);
+
+    digest.part(path.as_bytes()).optional(query);
 }
 
 fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {

@@ -19,7 +19,7 @@ use crate::idempotency::{
     RequestHead,
     identity::{
         caller::{CallerTag, is_caller_header},
-        fingerprint::{Fingerprint, is_method_override},
+        fingerprint::{Fingerprint, selects_operation},
         key::{IdempotencyKey, KeyError},
         key_lookup::{KeyLookup, find_key},
     },
@@ -183,7 +183,7 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
     ];
     policy.key.headers().any(|header| header.as_str() == name)
         || ALWAYS.contains(&name)
-        || is_method_override(name)
+        || selects_operation(name)
         || policy
             .fingerprint
             .headers

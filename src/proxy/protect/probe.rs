@@ -24,7 +24,7 @@ use crate::{
     idempotency::{
         FieldSource, IdempotencyKey, Message, NotStored, Overload, ProbePlan, RecordId, StoredBody,
         StoredResponse, WallMillis,
-        identity::{caller::is_csrf_header, fingerprint::is_method_override},
+        identity::{caller::is_csrf_header, fingerprint::selects_operation},
         message::request::filter_headers,
         policy::{
             AuthorizeRequest, Policy,
@@ -460,11 +460,12 @@ impl Fetched {
 /// would change a GET are left out.
 fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     let first_word = name.as_str().split_once(['-', '_']).map(|(word, _)| word);
-    policy.fingerprint.headers.contains(name)
-        && !(matches!(first_word, Some("if" | "content"))
-            || name == header::RANGE
-            || is_method_override(name.as_str()))
-        && (policy.key.forward || policy.key.headers().all(|key| key != name))
+    let describes_body = first_word == Some("content");
+    let changes_get =
+        first_word == Some("if") || name == header::RANGE || selects_operation(name.as_str());
+    let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
+
+    policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
 }
 
 impl Lookup<'_> {

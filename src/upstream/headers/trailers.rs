@@ -4,11 +4,14 @@
 use http::HeaderMap;
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
-use crate::{idempotency::message::request::filter_headers, upstream::headers};
+use crate::{
+    idempotency::{identity::fingerprint::selects_operation, message::request::filter_headers},
+    upstream::headers,
+};
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
 /// proxy has checked.
-const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
+const FORBIDDEN_REQUEST_TRAILERS: [&str; 19] = [
     "authorization",
     "cookie",
     "set-cookie",
@@ -16,9 +19,6 @@ const FORBIDDEN_REQUEST_TRAILERS: [&str; 22] = [
     "x-auth-token",
     "idempotency-key",
     "x-idempotency-key",
-    "x-http-method-override",
-    "x-http-method",
-    "x-method-override",
     "content-encoding",
     "content-range",
     "content-type",
@@ -44,6 +44,7 @@ pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) 
             && !forwarded::is_forwarding(name)
             && !headers::is_record_id(name)
             && !is_one_of(name, &FRAMING)
+            && !selects_operation(name.as_str())
             && !is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
     })
 }

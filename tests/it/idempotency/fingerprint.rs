@@ -1,6 +1,10 @@
 //! The `fingerprint` setting, which determines whether a retry matches the original request.
 
-use crate::support::{client::Req, proxy::Proxy, upstream::Upstream};
+use crate::support::{
+    client::Req,
+    proxy::Proxy,
+    upstream::{Script, Upstream},
+};
 
 fn start_proxy(upstream: &Upstream, fingerprint: &str) -> Proxy {
     Proxy::builder(upstream)
@@ -348,4 +352,51 @@ fn request_hash_refuses_a_body_that_cannot_be_normalized() {
         }
         assert_eq!(upstream.executions_total(), 3, "{format}");
     }
+}
+
+const REQUEST_HASH_ROUTE: &str =
+    "name = 'pay'\npath = '/pay'\nkey.sources = ['header:Idempotency-Key', 'request-hash']";
+
+#[test]
+fn operations_that_differ_only_in_a_selecting_header_each_execute() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(REQUEST_HASH_ROUTE).start();
+
+    for name in ["Next-Action", "SOAPAction", "X-Amz-Target"] {
+        let call = |operation| Req::post("/pay").auth("a").header(name, operation);
+
+        proxy.send(&call("pay")).expect(201, "", "executed");
+        proxy.send(&call("refund")).expect(201, "", "executed");
+        proxy.send(&call("pay")).expect(201, "", "replayed");
+
+        let keyed = |operation| call(operation).key(name);
+        proxy.send(&keyed("pay")).expect(201, "", "executed");
+        proxy
+            .send(&keyed("refund"))
+            .expect(422, "key-reused", "mismatch");
+    }
+
+    assert_eq!(upstream.executions_total(), 9);
+}
+
+#[test]
+fn probe_can_use_a_selecting_header_that_is_not_listed() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target == "/pay" {
+            exchange.execute();
+            return exchange.close();
+        }
+
+        let is_found = exchange.request.target == "/refund/k";
+        exchange.respond(if is_found { 200 } else { 404 }, &[], b"{}");
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("unknown = 'probe'\nprobe.path = '/{header:Next-Action}/{key}'")
+        .start();
+
+    let call = Req::pay("k").header("Next-Action", "refund");
+    proxy.send(&call).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&call).expect(200, "", "replayed");
+
+    assert_eq!(upstream.executions("k"), 1);
 }

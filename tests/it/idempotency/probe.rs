@@ -220,6 +220,7 @@ fn probe_carries_the_fingerprinted_headers_that_select_data() {
         ("Range", "bytes=0-1"),
         ("Content-Language", "de"),
         ("X-HTTP-Method-Override", "POST"),
+        ("X-Amz-Target", "Payments.Create"),
         ("Accept-Encoding", "gzip"),
     ];
     let headers = || sent.iter().chain(&omitted);

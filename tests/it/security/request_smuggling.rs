@@ -268,6 +268,7 @@ fn connection_header_cannot_strip_significant_headers() {
         "Transfer-Encoding",
         "Content-Type",
         "X-HTTP-Method-Override",
+        "Next-Action",
         "X-Api-Version",
         "keep-alive, \u{e9}, idempotency-key",
     ];

@@ -329,6 +329,26 @@ fn covers_underscore_aliases_of_method_overrides() {
 }
 
 #[test]
+fn covers_headers_that_name_the_operation() {
+    let mut all = vec![request().raw()];
+    for name in ["next-action", "next_action", "soapaction", "x-amz-target"] {
+        all.push(request().header(name, "").raw());
+        all.push(request().header(name, "pay").raw());
+        all.push(request().header(name, "refund").raw());
+    }
+
+    assert_all_different(all);
+}
+
+#[test]
+fn operation_header_is_not_a_method_override() {
+    let name = HeaderName::from_static("soapaction");
+    let headers = HeaderMap::from_iter([(name, HeaderValue::from_static("POST"))]);
+
+    assert_eq!(overriding_methods(&headers).count(), 0);
+}
+
+#[test]
 fn overriding_methods_returns_every_list_element() {
     let overrides = |lines: &[(&'static str, &str)]| {
         let mut headers = HeaderMap::new();
