@@ -425,6 +425,7 @@ mod tests {
                 body: BodyFormat::Raw,
                 ignore: Vec::new(),
                 headers: Vec::new(),
+                detects_json: true,
             },
             in_flight: InFlight::Reject,
             lease: Duration::from_secs(30),

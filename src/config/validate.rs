@@ -31,7 +31,7 @@ use crate::{
     admin, format_host_port,
     idempotency::{
         FieldSource, Policy, RouteName,
-        policy::{FingerprintRules, InFlight, KeyRules, ReplayRules, ScopeSource},
+        policy::{FingerprintRules, InFlight, KeyRules, KeySource, ReplayRules, ScopeSource},
         record::details::MAX_REFERENCES,
     },
     proxy::{self, ListenAddress},
@@ -449,6 +449,7 @@ fn resolve_policy(
             body: rules.fingerprint.body.value,
             ignore: distinct_values(&rules.fingerprint.ignore),
             headers: distinct_values(&rules.fingerprint.headers),
+            detects_json: !key_sources.contains(&KeySource::RequestHash),
         },
         in_flight: match rules.in_flight.value {
             WhenInFlight::Reject => InFlight::Reject,

@@ -302,6 +302,9 @@ pub struct FingerprintRules {
     pub ignore: Vec<String>,
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
+    /// Whether `Auto` recognizes JSON. It does not on a route with `request-hash`, where a retry
+    /// that crosses the size limit would get another key and execute again.
+    pub detects_json: bool,
 }
 
 /// How a body is compared.
@@ -310,7 +313,8 @@ pub struct FingerprintRules {
 )]
 #[strum(serialize_all = "kebab-case")]
 pub enum BodyFormat {
-    /// `Multipart` for a multipart body, and `Raw` for any other.
+    /// `Multipart` for a multipart body, `Json` for a JSON object or array of up to 64 KiB, and
+    /// `Raw` for any other.
     Auto,
     /// Byte for byte.
     Raw,

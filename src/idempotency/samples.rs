@@ -32,6 +32,7 @@ pub(crate) fn policy() -> Policy {
             body: BodyFormat::Raw,
             ignore: Vec::new(),
             headers: Vec::new(),
+            detects_json: true,
         },
         in_flight: InFlight::Reject,
         lease: Duration::from_secs(30),

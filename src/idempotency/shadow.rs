@@ -15,7 +15,7 @@ use super::{
     identity::{
         caller::{Caller, RecordId},
         digest::Digest,
-        fingerprint::{Fingerprint, is_multipart},
+        fingerprint::{Fingerprint, MAX_DETECTED_JSON_BYTES, is_multipart, may_detect_json},
         key::IdempotencyKey,
     },
     policy::{BodyFormat, FingerprintRules, Policy},
@@ -181,9 +181,18 @@ pub(crate) fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) 
     RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
 }
 
-/// Returns whether fingerprinting must buffer the body rather than hash it while streaming.
-pub(crate) fn needs_whole_body(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
-    rules.body.names_a_format() || (rules.body == BodyFormat::Auto && is_multipart(headers))
+/// Returns the length in bytes up to which the fingerprint needs the whole body, or `None` if it
+/// never does. Any other body is hashed while it streams.
+pub(crate) fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64> {
+    let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
+
+    if rules.body.names_a_format() || detects_multipart {
+        Some(u64::MAX)
+    } else if may_detect_json(rules, headers) {
+        Some(MAX_DETECTED_JSON_BYTES as u64)
+    } else {
+        None
+    }
 }
 
 /// Hashes a request body while it streams to the upstream.
@@ -429,6 +438,28 @@ mod tests {
             ..raw
         };
         assert_eq!(fingerprint(&none, &[b"abc"]), fingerprint(&none, &[b"abd"]));
+    }
+
+    #[test]
+    fn body_is_buffered_only_as_far_as_it_is_normalized() {
+        for (body, content_type, expected) in [
+            (BodyFormat::Auto, "application/json", Some(65_536)),
+            (BodyFormat::Auto, "multipart/x; boundary=b", Some(u64::MAX)),
+            (BodyFormat::Auto, "text/plain", None),
+            (BodyFormat::Json, "text/plain", Some(u64::MAX)),
+            (BodyFormat::Raw, "application/json", None),
+            (BodyFormat::Raw, "multipart/x; boundary=b", None),
+        ] {
+            let rules = FingerprintRules {
+                body,
+                ..samples::policy().fingerprint
+            };
+            let header = (http::header::CONTENT_TYPE, content_type.parse().unwrap());
+            let headers = HeaderMap::from_iter([header]);
+
+            let limit = buffer_limit(&rules, &headers);
+            assert_eq!(limit, expected, "{body} {content_type}");
+        }
     }
 
     #[test]

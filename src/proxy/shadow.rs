@@ -472,6 +472,8 @@ struct ObservedUpload<U> {
     body: U,
     length: u64,
     limit: u64,
+    /// The length beyond which a buffered body is only hashed.
+    buffer_limit: u64,
     /// The body so far, and where to send it at the end. `None` once the body has ended or failed.
     observed: Option<(ObservedBody, oneshot::Sender<ObservedBody>)>,
 }
@@ -483,22 +485,28 @@ impl<U: Upload> ObservedUpload<U> {
         route: &Route,
     ) -> (Self, oneshot::Receiver<ObservedBody>) {
         let (sender, observed_body) = oneshot::channel();
-        let key_needs_body =
-            route.policy.key.has_body_field() || route.policy.key.has_request_hash();
-        let state = if key_needs_body
-            || shadow::needs_whole_body(&route.policy.fingerprint, &context.inbound.parts.headers)
-        {
+        let policy = &route.policy;
+
+        let key_needs_body = policy.key.has_body_field() || policy.key.has_request_hash();
+        let buffer_limit = if key_needs_body {
+            Some(u64::MAX)
+        } else {
+            shadow::buffer_limit(&policy.fingerprint, &context.inbound.parts.headers)
+        };
+        let state = if buffer_limit.is_some() {
             ObservedBody::Buffered(BytesMut::new(), context.proxy.shadow.memory.reserve())
         } else {
             ObservedBody::Hashed(BodyHasher::default())
         };
-        let limit = route.policy.max_request_body;
+
         let mut upload = Self {
             body,
             length: 0,
-            limit,
+            limit: policy.max_request_body,
+            buffer_limit: buffer_limit.unwrap_or(0),
             observed: Some((state, sender)),
         };
+
         // hyper never polls an empty body.
         if upload.body.is_end_stream() {
             upload.finish();
@@ -511,9 +519,16 @@ impl<U: Upload> ObservedUpload<U> {
             return;
         };
         self.length += data.len() as u64;
+
         match state {
             _ if self.length > self.limit => *state = ObservedBody::TooLarge,
             ObservedBody::Hashed(hasher) => hasher.update(data),
+            ObservedBody::Buffered(bytes, _) if self.length > self.buffer_limit => {
+                let mut hasher = BodyHasher::default();
+                hasher.update(bytes);
+                hasher.update(data);
+                *state = ObservedBody::Hashed(hasher);
+            }
             ObservedBody::Buffered(bytes, reservation) => {
                 if reservation.grow(data.len()) {
                     bytes.extend_from_slice(data);

@@ -22,8 +22,8 @@ fn differing_requests(key: &str) -> Vec<(&'static str, Req)> {
     vec![
         ("body", Req::pay(key).body(r#"{"amount":2}"#)),
         (
-            "one byte of white space",
-            Req::pay(key).body(r#"{"amount": 1}"#),
+            "another spelling of the number",
+            Req::pay(key).body(r#"{"amount":1.0}"#),
         ),
         ("empty body", Req::pay(key).body("")),
         ("path", Req::post("/pay2").auth("a").key(key)),

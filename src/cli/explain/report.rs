@@ -12,7 +12,7 @@ use crate::{
         PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
             caller::{VerifiedIdentity, bearer_token, compared_headers},
-            fingerprint::selects_operation,
+            fingerprint::{format_of, selects_operation},
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
@@ -628,7 +628,8 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     } else {
         format!(" without {}", list(&rules.ignore))
     };
-    parts.push(match rules.body {
+    let format = format_of(rules, &request.headers, &request.body);
+    parts.push(match format {
         BodyFormat::Auto => format!("body ({bytes}, raw unless multipart)"),
         BodyFormat::Raw => format!("body ({bytes}, raw)"),
         kind @ (BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form) => {
@@ -637,6 +638,7 @@ fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
         BodyFormat::Multipart => format!("body ({bytes}, as multipart; raw if parsing fails)"),
         BodyFormat::None => "not the body".to_owned(),
     });
+
     parts.join(", ")
 }
 
@@ -721,6 +723,15 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
             report.contains("Content-Encoding, soapaction, body"),
             "{report}"
         );
+    }
+
+    #[test]
+    fn report_says_that_auto_has_detected_json() {
+        let content_type = "Content-Type: application/json";
+        let headers = [HOST, AUTH, "Idempotency-Key: k", content_type];
+        let report = report_for("POST", "/ask", &headers, Some("{}"));
+
+        assert!(report.contains("body (2 bytes, as json;"), "{report}");
     }
 
     #[track_caller]

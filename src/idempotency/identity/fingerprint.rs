@@ -11,6 +11,7 @@ mod json;
 use http::{HeaderMap, HeaderName, Method, header};
 
 use self::content_type::ContentType;
+pub(crate) use self::content_type::has_json_type;
 use super::{digest::Digest, keyring::HashKey};
 use crate::idempotency::RequestHead;
 use crate::idempotency::{
@@ -47,7 +48,7 @@ impl Fingerprint {
     /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a
     /// content encoding other than `identity`, a syntax error, a duplicate JSON member, a repeated
     /// ignored XML element or, for `form`, a different content type, and if it is JSON, XML or a
-    /// form of over 1 MiB, or has over 10,000 form fields.
+    /// form of over 1 MiB, or has over 10,000 form fields. `auto` normalizes JSON up to 64 KiB.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
         Self::hash(rules, head, body).0
     }
@@ -95,6 +96,9 @@ impl Fingerprint {
 }
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
+
+/// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
+pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
 /// Headers that some frameworks use in place of the request method.
 static METHOD_OVERRIDES: [HeaderName; 3] = [
@@ -183,7 +187,7 @@ fn hash_body(
     body: &[u8],
 ) -> bool {
     // An arm that does not return falls back to the raw bytes.
-    match rules.body {
+    match format_of(rules, headers, body) {
         BodyFormat::None => {
             digest.part(b"none");
             return true;
@@ -237,6 +241,7 @@ fn hash_body(
             }
         }
     }
+
     // Hash the multipart boundary too if it occurs in the body, because it determines how the body
     // is split.
     let boundary = content_type
@@ -244,6 +249,29 @@ fn hash_body(
         .filter(|boundary| multipart::contains_delimiter(body, boundary));
     digest.part(b"raw").optional(boundary).part(body);
     false
+}
+
+/// Returns the format in which `body` is compared: `Json` if `Auto` detects that, and otherwise the
+/// configured one.
+pub(crate) fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> BodyFormat {
+    if body.len() > MAX_DETECTED_JSON_BYTES || !may_detect_json(rules, headers) {
+        return rules.body;
+    }
+
+    // A lone string such as `"&op=pay&"` can be read as a form too. Its escapes would change a
+    // `form:` field, on which the route or a probe may depend.
+    let is_container = matches!(body.trim_ascii_start(), [b'{' | b'[', ..]);
+    if is_container {
+        BodyFormat::Json
+    } else {
+        rules.body
+    }
+}
+
+/// Returns whether `fingerprint.body = "auto"` compares a request with these headers as JSON,
+/// provided that its body is small enough.
+pub(crate) fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
+    rules.body == BodyFormat::Auto && rules.detects_json && has_json_type(headers)
 }
 
 /// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None`

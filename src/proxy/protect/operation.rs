@@ -216,6 +216,7 @@ async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<Hea
         body: BodyFormat::Auto,
         ignore: Vec::new(),
         headers: Vec::new(),
+        detects_json: false,
     };
     let hash = fingerprint(context, &rules, body)
         .await

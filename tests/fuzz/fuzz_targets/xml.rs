@@ -22,6 +22,7 @@ fuzz_target!(|data: &[u8]| {
         body: BodyFormat::Xml,
         ignore: vec![path.to_owned()],
         headers: Vec::new(),
+        detects_json: true,
     };
     let head = RequestHead {
         method: &Method::POST,

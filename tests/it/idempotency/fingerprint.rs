@@ -151,15 +151,54 @@ fn form_ignores_name_order_and_encoding() {
     );
 }
 
+const PAYMENT: &str = r#"{"amount":5,"to":"a"}"#;
+const REORDERED: &str = r#"{"to":"a","amount":5}"#;
+
+#[test]
+fn default_ignores_the_member_order_of_json() {
+    let different = [r#"{"to":"a","amount":5.0}"#, r#"{"to":"b","amount":5}"#];
+
+    assert_fingerprints("{}", "application/json", PAYMENT, &[REORDERED], &different);
+}
+
 #[test]
 fn default_compares_other_bodies_raw() {
-    assert_fingerprints(
-        "{}",
-        "application/json",
-        r#"{"a":1}"#,
-        &[r#"{"a":1}"#],
-        &[r#"{"a": 1}"#],
-    );
+    let form = "application/x-www-form-urlencoded";
+
+    assert_fingerprints("{}", "text/plain", PAYMENT, &[PAYMENT], &[REORDERED]);
+    assert_fingerprints("{}", form, "a=1&b=2", &["a=1&b=2"], &["b=2&a=1"]);
+}
+
+#[test]
+fn default_refuses_a_retry_that_crosses_the_size_limit_of_json() {
+    let padded = |body: &str, length: usize| body.to_owned() + &" ".repeat(length - body.len());
+    let at_limit = padded(REORDERED, 64 << 10);
+    let over_limit = padded(PAYMENT, (64 << 10) + 1);
+    let reordered_over_limit = padded(REORDERED, (64 << 10) + 1);
+
+    let json = "application/json";
+    assert_fingerprints("{}", json, PAYMENT, &[&at_limit], &[&over_limit]);
+
+    let different = [PAYMENT, &reordered_over_limit];
+    assert_fingerprints("{}", json, &over_limit, &[&over_limit], &different);
+}
+
+#[test]
+fn default_compares_json_raw_on_a_route_with_request_hash() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(REQUEST_HASH_ROUTE).start();
+    let call = |body: &str| Req::post("/pay").auth("a").body(body);
+
+    proxy.send(&call(PAYMENT)).expect(201, "", "executed");
+    proxy.send(&call(REORDERED)).expect(201, "", "executed");
+
+    let keyed = |body| call(body).key("k");
+    proxy.send(&keyed(PAYMENT)).expect(201, "", "executed");
+    proxy
+        .send(&keyed(REORDERED))
+        .expect(422, "key-reused", "mismatch");
+
+    assert_eq!(upstream.executions_total(), 3);
 }
 
 #[test]

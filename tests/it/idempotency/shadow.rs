@@ -256,3 +256,23 @@ fn report_rejects_non_json_log() {
         "{output:?}"
     );
 }
+
+#[test]
+fn default_fingerprint_of_json_is_predicted_on_both_sides_of_its_size_limit() {
+    let upstream = Upstream::payments();
+    let proxy = proxy_builder(&upstream).start();
+
+    for (index, length) in [1, 70_000].into_iter().enumerate() {
+        let text = "x".repeat(length);
+        let first = Req::pay(&format!("k{index}")).body(format!(r#"{{"a":1,"b":"{text}"}}"#));
+        let reordered = first.clone().body(format!(r#"{{"b":"{text}","a":1}}"#));
+
+        for request in [&first, &first.clone().chunked(), &reordered] {
+            send_and_count(&proxy, request);
+        }
+    }
+
+    let stats = shadow_stats(&proxy);
+    assert_eq!(stats["would_replay"], 3, "{stats}");
+    assert_eq!(stats["would_reject"]["key-reused"], 1, "{stats}");
+}

@@ -96,6 +96,19 @@ impl<'a> Multipart<'a> {
 
 const BOUNDARY: &[u8] = b"boundary";
 
+/// Returns whether the only `Content-Type` is `application/json`, `text/json` or an `application`
+/// type with the suffix `+json` (RFC 6839 §3.1).
+pub(crate) fn has_json_type(headers: &HeaderMap) -> bool {
+    let mut values = headers.get_all(header::CONTENT_TYPE).iter();
+    let (Some(value), None) = (values.next(), values.next()) else {
+        return false;
+    };
+
+    let media_type = essence(value.as_bytes()).to_ascii_lowercase();
+    let has_suffix = media_type.starts_with(b"application/") && media_type.ends_with(b"+json");
+    has_suffix || media_type == b"application/json" || media_type == b"text/json"
+}
+
 /// Returns the media type without its parameters.
 fn essence(value: &[u8]) -> &[u8] {
     trim_ows(value.split(|&byte| byte == b';').next().unwrap_or_default())

@@ -74,6 +74,7 @@ fn rules(body: BodyFormat) -> FingerprintRules {
         body,
         ignore: Vec::new(),
         headers: Vec::new(),
+        detects_json: true,
     }
 }
 
@@ -599,6 +600,62 @@ fn ignored_json_members_are_omitted() {
             .body(r#"{"a":2,"meta":{"sent_at":1}}"#)
             .fingerprint(&json)
     );
+}
+
+/// Returns whether `rules` compare the body of `request` as JSON.
+fn is_compared_as_json(request: &Request, other_rules: &FingerprintRules) -> bool {
+    let fingerprint = request.fingerprint(other_rules);
+    let is_json = fingerprint == request.fingerprint(&rules(BodyFormat::Json));
+
+    assert_eq!(is_json, fingerprint != request.raw());
+    is_json
+}
+
+#[test]
+fn auto_detects_json_by_its_content_type() {
+    for (content_type, expected) in [
+        ("application/json", true),
+        ("Application/JSON ; charset=utf-8", true),
+        ("application/merge-patch+json", true),
+        ("text/json", true),
+        ("application/x-ndjson", false),
+        ("application/x-www-form-urlencoded", false),
+        ("multipart/x+json", false),
+        ("text/plain; type=application/json", false),
+    ] {
+        let request = request().content_type(content_type);
+
+        let is_json = is_compared_as_json(&request, &rules(BodyFormat::Auto));
+        assert_eq!(is_json, expected, "{content_type}");
+    }
+
+    let repeated = request().header("content-type", "application/json");
+    assert!(!is_compared_as_json(&repeated, &rules(BodyFormat::Auto)));
+}
+
+#[test]
+fn auto_detects_only_objects_and_arrays_of_up_to_64_kib() {
+    let of_length = |length: usize| format!("[{}]", " ".repeat(length - 2));
+
+    for (body, expected) in [
+        (" \n{}".to_owned(), true),
+        (of_length(65_536), true),
+        (of_length(65_537), false),
+        (r#""&op=pay&""#.to_owned(), false),
+    ] {
+        let is_json = is_compared_as_json(&request().body(&body), &rules(BodyFormat::Auto));
+        assert_eq!(is_json, expected, "{} bytes", body.len());
+    }
+}
+
+#[test]
+fn auto_compares_json_raw_if_detection_is_off() {
+    let without_detection = FingerprintRules {
+        detects_json: false,
+        ..rules(BodyFormat::Auto)
+    };
+
+    assert!(!is_compared_as_json(&request(), &without_detection));
 }
 
 const FORM: &str = "application/x-www-form-urlencoded";
