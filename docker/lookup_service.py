@@ -1,16 +1,14 @@
 """An example lookup service for `probe.upstream`. Usage: python3 lookup_service.py DATABASE [PORT]
 
-GET /transfers/KEY/TO/AMOUNT returns the SOAP response for that transfer, or 404 if there is none.
-
+GET /transfers/KEY?to=TO&amount=AMOUNT returns the SOAP response for that transfer, or 404 if there is none.
 It does not authenticate the caller, which is safe only because KEY is a secret random UUID. With any other key, add
-the caller to the query. See docs/guides/lookup-service.md.
-"""
+the caller to the query. See docs/guides/lookup-service.md."""
 
 import sqlite3
 import sys
 from contextlib import closing
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from urllib.parse import unquote
+from urllib.parse import parse_qsl, unquote
 
 # The other values are compared too, because a key can be used again after its record has expired.
 # oncegate trims XML text, but the API may have stored the whitespace.
@@ -23,14 +21,16 @@ RESPONSE = """<s:Envelope xmlns:s="http://schemas.xmlsoap.org/soap/envelope/"><s
 
 class Lookup(BaseHTTPRequestHandler):
     def do_GET(self):
-        _, table, *values = [unquote(segment) for segment in self.path.partition("?")[0].split("/")]
+        path, _, query = self.path.partition("?")
+        table, _, key = path.rpartition("/")
+        fields = dict(parse_qsl(query))
         # 404 lets a retry execute, so nothing but an empty result may return it.
-        if table != "transfers" or len(values) != 3:
+        if table != "/transfers" or fields.keys() != {"to", "amount"}:
             return self.send_error(400)
         try:
             # This must be the primary database. A replica may not have the row yet.
             with closing(sqlite3.connect(f"file:{sys.argv[1]}?mode=ro", uri=True)) as database:
-                row = database.execute(QUERY, values).fetchone()
+                row = database.execute(QUERY, [unquote(key), fields["to"], fields["amount"]]).fetchone()
         except sqlite3.Error as error:
             print(error, file=sys.stderr)
             return self.send_error(503)

@@ -39,7 +39,7 @@ fn transfer(key: &str, amount: u32, digest: &str) -> Req {
     );
     let body = format!(
         "<Transfer><RequestId>{key}</RequestId><To>Zoë &amp; \
-         Co</To><Amount>{amount}</Amount></Transfer>"
+         Co A/S +1</To><Amount>{amount}</Amount></Transfer>"
     );
     Req::new("POST", "/soap")
         .header("Content-Type", "text/xml")
@@ -61,8 +61,8 @@ fn api(database: Connection) -> Upstream {
         let digest = text("Password");
         if !matches!(digest, "wrong" | "fail-before") {
             exchange.execute();
-            let insert =
-                "INSERT INTO transfers (request_id, recipient, amount) VALUES (?, 'Zoë & Co', ?)";
+            let insert = "INSERT INTO transfers (request_id, recipient, amount) VALUES (?, 'Zoë & \
+                 Co A/S +1', ?)";
             database
                 .lock()
                 .unwrap()
@@ -93,7 +93,7 @@ fn faults_are_resolved_by_the_example_lookup_service() {
         "CREATE TABLE transfers (id INTEGER PRIMARY KEY, request_id, recipient, amount INTEGER)";
     database
         .execute_batch(&format!(
-            "{create}; INSERT INTO transfers VALUES (1, '{}', 'Zoë & Co', 5)",
+            "{create}; INSERT INTO transfers VALUES (1, '{}', 'Zoë & Co A/S +1', 5)",
             key(3)
         ))
         .unwrap();

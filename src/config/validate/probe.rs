@@ -232,9 +232,10 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
                 &timestamp.span,
             ),
             ("`probe.fetch`", fetch.value.is_some(), &fetch.span),
+            // A lookup service is written for this probe, and its path identifies the operation.
             (
                 "a placeholder in the query",
-                target.has_query_placeholder(),
+                target.has_query_placeholder() && probe.upstream.value.is_none(),
                 &path.span,
             ),
         ];
@@ -285,18 +286,20 @@ fn check_identifies_attempt(
         timestamp,
         ..
     } = &rules.probe;
-    // With `match`, the path does not count, because the upstream may ignore its filter.
-    let templates: Vec<&Template> = if conditions.is_empty() {
-        vec![&target.0]
+
+    // The upstream may ignore a filter. The query therefore never counts, and with `match`, neither
+    // does the path.
+    let compared: Vec<&Placeholder> = if conditions.is_empty() {
+        target.placeholders_before_query().collect()
     } else {
-        conditions.values().map(|value| &value.value).collect()
+        conditions
+            .values()
+            .flat_map(|template| template.value.placeholders())
+            .map(|(_, placeholder)| placeholder)
+            .collect()
     };
-    let has = |wanted: Placeholder| {
-        templates
-            .iter()
-            .flat_map(|template| template.placeholders())
-            .any(|(_, placeholder)| *placeholder == wanted)
-    };
+    let has = |wanted: Placeholder| compared.contains(&&wanted);
+
     let has_key_fields = match &key_sources::effective(rules, file).value[..] {
         [only] if only.value != KeySource::RequestHash => only
             .value
@@ -309,30 +312,29 @@ fn check_identifies_attempt(
         .into_iter()
         .any(has);
     // An invalid setting has been dropped, so an earlier error could be the cause.
-    if !is_unique && !has_key_fields && timestamp.value.is_none() && !report.has_errors() {
-        let place = if conditions.is_empty() {
-            "probe.path"
-        } else {
-            "probe.match"
-        };
-        let span = conditions
-            .values()
-            .next()
-            .map_or(&path.span, |condition| &condition.span);
-        let hint = format!(
-            "an older operation with the same values would be reported as a success. Do one of \
-             these:\n- put `{{stamp}}`, `{{record_id}}` or `{{key}}` in `{place}`; `stamp = \
-             \"json:/reference\"` adds a stamp\n- put all fields of the route's only key source \
-             (`key.sources`) in `{place}`\n- set `probe.timestamp` to the time of a result, such \
-             as \"/created_at\""
-        );
-        report
-            .error(
-                span.clone(),
-                "the probe cannot tell this attempt from another operation",
-            )
-            .hint(hint);
+    if is_unique || has_key_fields || timestamp.value.is_some() || report.has_errors() {
+        return;
     }
+
+    let place = if !conditions.is_empty() {
+        "in `probe.match`"
+    } else if target.has_query_placeholder() {
+        "before the `?` in `probe.path`"
+    } else {
+        "in `probe.path`"
+    };
+    let hint = format!(
+        "an older operation with the same values would be reported as a success. Do one of \
+         these:\n- put `{{stamp}}`, `{{record_id}}` or `{{key}}` {place}; `stamp = \
+         \"json:/reference\"` adds a stamp\n- put all fields of the route's only key source \
+         (`key.sources`) {place}\n- set `probe.timestamp` to the time of a result, such as \
+         \"/created_at\""
+    );
+
+    let first_condition = conditions.values().next();
+    let span = first_condition.map_or(&path.span, |condition| &condition.span);
+    let message = "the probe cannot tell this attempt from another operation";
+    report.error(span.clone(), message).hint(hint);
 }
 
 /// Checks that each placeholder has the same value in a retry as in the request that the upstream

@@ -252,6 +252,14 @@ impl ProbePath {
         self.0.parts.iter().any(|(before, ..)| before.contains('?'))
     }
 
+    /// Returns the placeholders before the `?`.
+    pub fn placeholders_before_query(&self) -> impl Iterator<Item = &Placeholder> {
+        let parts = self.0.parts.iter();
+        parts
+            .take_while(|(before, ..)| !before.contains('?'))
+            .map(|(_, _, placeholder)| placeholder)
+    }
+
     /// Returns the request target, in which each value is percent-encoded.
     ///
     /// # Errors
@@ -346,6 +354,19 @@ mod tests {
                     "{path} {value}"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn placeholders_in_the_query_are_told_apart() {
+        for (text, in_path) in [
+            ("/a/{key}", 1),
+            ("/a/{key}?b=c", 1),
+            ("/a/{json:/b?}/{key}?c={stamp}", 2),
+            ("/a?b={key}&c={stamp}", 0),
+        ] {
+            let path = ProbePath::parse(text).unwrap();
+            assert_eq!(path.placeholders_before_query().count(), in_path, "{text}");
         }
     }
 

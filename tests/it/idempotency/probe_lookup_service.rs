@@ -249,3 +249,129 @@ fn check_refuses_other_addresses() {
         );
     }
 }
+
+/// A title with the characters that have a meaning in a URL.
+const TITLE: &str = "../a/b?c=d&title=e+f; 100% #é";
+const ESCAPED_TITLE: &str = "..%2Fa%2Fb%3Fc%3Dd%26title%3De%2Bf%3B%20100%25%20%23%C3%A9";
+
+fn builder_with_title(api: &Upstream, service: &Upstream) -> ProxyBuilder {
+    Proxy::builder(api)
+        .defaults("unknown = 'probe'\nprobe.settle = '0s'")
+        .defaults("probe.path = '/issues/{key}?title={json:/title}'")
+        .defaults(&format!("probe.upstream = '{}'", service.url()))
+}
+
+fn issue(key: &str, title: &str) -> Req {
+    let body = serde_json::json!({ "title": title });
+    Req::pay(key).body(body.to_string())
+}
+
+#[test]
+fn service_compares_further_values_in_the_query() {
+    let service = Upstream::start(Script::on_request(|exchange| {
+        let is_found = ["made-1", "made-2", "reused"]
+            .iter()
+            .any(|key| exchange.request.target == format!("/issues/{key}?title={ESCAPED_TITLE}"));
+        if is_found {
+            exchange.respond(
+                200,
+                &[("Content-Type", "application/json")],
+                br#"{"paid":1}"#,
+            );
+        } else {
+            not_found(exchange);
+        }
+    }));
+    let api = Upstream::start(by_method(lose_response, not_found));
+    let proxy = builder_with_title(&api, &service).start();
+
+    let made = issue("made-1", TITLE);
+    proxy.send(&made).expect(502, "outcome-unknown", "unknown");
+    proxy.send(&made).expect(200, "", "replayed");
+
+    // The service has this key from an earlier operation with another title.
+    let reused = issue("reused", "another/title");
+    // An empty value is never sent, because a service might not compare it.
+    let untitled = issue("untitled", "");
+    api.set_script(by_method(lose_request, not_found));
+    for request in [&reused, &untitled] {
+        proxy
+            .send(request)
+            .expect(502, "outcome-unknown", "unknown");
+    }
+
+    api.set_script(by_method(pay, not_found));
+    proxy
+        .send(&issue("made-2", TITLE))
+        .expect(201, "", "executed");
+    wait_for_checks(&proxy, "executed", 1);
+    proxy.send(&reused).expect(201, "", "executed");
+    proxy
+        .send(&untitled)
+        .expect(409, "outcome-unknown", "unknown");
+
+    let executions = ["made-1", "made-2", "reused", "untitled"].map(|key| api.executions(key));
+    assert_eq!(executions, [1, 1, 1, 0]);
+}
+
+#[test]
+fn service_that_compares_only_the_query_confirms_nothing() {
+    let service = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.target.ends_with(ESCAPED_TITLE) {
+            exchange.respond(200, &[], b"an older issue with that title");
+        } else {
+            not_found(exchange);
+        }
+    }));
+    let api = Upstream::start(by_method(lose_request, not_found));
+    let proxy = builder_with_title(&api, &service).start();
+
+    let request = issue("lost", TITLE);
+    proxy
+        .send(&request)
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&request)
+        .expect(409, "outcome-unknown", "unknown");
+
+    proxy.wait_log_text("the control also says");
+    assert_eq!(api.executions_total(), 0);
+}
+
+#[test]
+fn query_needs_a_service_and_a_path_that_identifies_the_operation() {
+    const SERVICE: &str = "probe.upstream = 'http://127.0.0.1:9500'";
+    const COMBINED_KEY: &str = "key.sources = [['json:/a', 'json:/b']]";
+
+    let api = Upstream::payments();
+    for (settings, path, message) in [
+        (
+            &[][..],
+            "/issues/{key}?a={json:/a}",
+            "requires `probe.match`",
+        ),
+        (&[SERVICE], "/issues?key={key}", "before the `?`"),
+        (&[SERVICE], "/issues/{json:/a}?key={key}", "before the `?`"),
+        (
+            &[SERVICE, COMBINED_KEY],
+            "/issues/{json:/a}?b={json:/b}",
+            "before the `?`",
+        ),
+        (
+            &[SERVICE],
+            "/issues/{key}?a={header:X-A}",
+            "not covered by the fingerprint",
+        ),
+    ] {
+        let settings = settings.join("\n");
+        let route = format!(
+            "name = 'a'\npath = '/a'\nunknown = 'probe'\nprobe.path = '{path}'\n{settings}"
+        );
+        let builder = Proxy::builder(&api).route(&route);
+        builder.write();
+        let output = run_cli(&["check", builder.file().to_str().unwrap()]);
+
+        assert_eq!(output.code, 78, "{path}: {output:?}");
+        assert!(output.stderr.contains(message), "{path}: {output:?}");
+    }
+}
