@@ -46,20 +46,14 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Optio
     inherited.extend(merged.get("defaults")?.get_ref().as_table()?.clone());
     let inherits_preset = inherited
         .get("outcome")
-        .is_some_and(|outcome| outcome.get_ref().is_str());
+        .is_some_and(|outcome| !outcome.get_ref().is_table());
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
         if inherits_preset
             && let Some(lists) = table
                 .get("outcome")
                 .filter(|outcome| outcome.get_ref().is_table())
         {
-            let hint = "move the preset from `[defaults]` to the routes that need it";
-            report
-                .reject(
-                    lists.span(),
-                    "status lists cannot extend an inherited `outcome` preset",
-                )
-                .hint(hint);
+            reject_extension_of_preset(lists, report);
         }
         // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
         let (route, _) = deserialize_table(table, &inherited, report, |table| {
@@ -72,6 +66,24 @@ pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Optio
         file.routes.push(route);
     }
     Some(file)
+}
+
+/// Reports the `outcome` table of a route that inherits a preset.
+fn reject_extension_of_preset(outcome: &Spanned<DeValue<'_>>, report: &mut Report) {
+    let has_conditions = ["release_if", "unknown_if"]
+        .iter()
+        .any(|key| outcome.get_ref().get(*key).is_some());
+
+    if has_conditions {
+        let message = "conditions cannot extend an inherited `outcome` preset";
+        let hint =
+            r#"name it again, as in `outcome = ["webhook", { release_if = ["body=fail"] }]`"#;
+        report.reject(outcome.span(), message).hint(hint);
+    } else {
+        let message = "status lists cannot extend an inherited `outcome` preset";
+        let hint = "move the preset from `[defaults]` to the routes that need it";
+        report.reject(outcome.span(), message).hint(hint);
+    }
 }
 
 /// Reports missing required keys. Uses the tree, because in a [`ConfigFile`] an invalid value is
@@ -173,10 +185,21 @@ fn merge<'i>(
     report: &Report,
 ) -> DeTable<'i> {
     let is_rejected = |value: &Spanned<DeValue<'_>>| report.rejected.contains(&value.span());
+    let contains_rejected = |value: &Spanned<DeValue<'_>>| {
+        let mut rejected = report.rejected.iter();
+        rejected.any(|span| value.span().contains(&span.start))
+    };
+
     let mut merged = base.clone();
     for (key, written) in table {
         let value = match (written.get_ref(), base.get(key).map(Spanned::get_ref)) {
             (_, base) if is_rejected(written) => base.cloned(),
+            // A preset and its conditions are one value, so neither is used without the other.
+            (DeValue::Array(_), base)
+                if key.get_ref() == "outcome" && contains_rejected(written) =>
+            {
+                base.cloned()
+            }
             (DeValue::Array(list), base)
                 if lists == InvalidLists::Replace && list.iter().any(is_rejected) =>
             {

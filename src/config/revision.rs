@@ -85,14 +85,19 @@ impl Revision {
 
 /// Hashes a value without its position in the file.
 fn hash_value(value: &DeValue<'_>) -> u64 {
-    match value.as_array() {
-        Some(list) => hash(
-            list.iter()
-                .map(|element| hash_value(element.get_ref()))
-                .collect::<Vec<_>>(),
-        ),
-        None => hash(format!("{value:?}")),
+    if let Some(list) = value.as_array() {
+        let elements = list.iter().map(|element| hash_value(element.get_ref()));
+        return hash(elements.collect::<Vec<_>>());
     }
+
+    if let Some(table) = value.as_table() {
+        let entries = table
+            .iter()
+            .map(|(key, value)| (key.get_ref(), hash_value(value.get_ref())));
+        return hash(entries.collect::<BTreeMap<_, _>>());
+    }
+
+    hash(format!("{value:?}"))
 }
 
 fn hash(value: impl Hash) -> u64 {

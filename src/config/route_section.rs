@@ -132,7 +132,7 @@ pub(super) struct Rules {
     pub(super) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an
     /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
-    /// `webhook`.
+    /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body=fail"] }]`.
     pub(super) outcome: OutcomeSetting,
     /// Status returned when a key is reused for a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
@@ -223,7 +223,7 @@ pub(super) struct Probe {
     pub(super) results: Located<Option<JsonPointer>>,
     /// The members that identify the operation's element, or its object if there is no `results`,
     /// such as `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with
-    /// a placeholder in the query.
+    /// a placeholder in the query unless `upstream` is set.
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(super) conditions: BTreeMap<String, Located<Template>>,

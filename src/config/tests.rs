@@ -385,6 +385,61 @@ fn preset_replaces_lists_but_lists_cannot_extend_preset() {
 }
 
 #[test]
+fn conditions_follow_a_preset_and_are_inherited_with_it() {
+    let text = with_upstream(
+        "[defaults]\n\
+         outcome = ['webhook', { release_if = ['body=fail'], unknown_if = ['body=busy'] }]\n\
+         [[route]]\nname = 'a'\npath = '/a'\n\
+         [[route]]\nname = 'b'\npath = '/b'\noutcome = 'webhook'",
+    );
+    let settings = settings(&text);
+
+    let inheriting = &settings.routes.routes[0].policy;
+    assert!(inheriting.outcome.is_webhook());
+    assert!(inheriting.key.per_path);
+    assert_eq!(inheriting.release_if, ["body=fail".parse().unwrap()]);
+    assert_eq!(inheriting.unknown_if, ["body=busy".parse().unwrap()]);
+
+    let replacing = &settings.routes.routes[1].policy;
+    assert!(replacing.release_if.is_empty());
+}
+
+#[test]
+fn invalid_preset_with_conditions_gets_one_error() {
+    for (outcome, expected) in [
+        ("[]", "expected a preset and a table"),
+        ("['webhook']", "expected a preset and a table"),
+        ("['webhook', {}, {}]", "expected a preset and a table"),
+        ("['webhook', 'stripe']", "a table of conditions"),
+        ("['webhook', 404]", "a table of conditions"),
+        ("['webhok', {}]", "did you mean"),
+        ("['webhook', { store = [404] }]", "unknown key `store`"),
+        ("['webhook', { release_if = ['a=b'] }]", "invalid condition"),
+        ("['webhook', { release_if = ['body'] }]", "requires a value"),
+    ] {
+        let text = with_upstream(&format!("[defaults]\noutcome = {outcome}"));
+        let errors = messages(&text);
+
+        assert_eq!(errors.len(), 1, "{outcome}: {errors:?}");
+        assert!(errors[0].contains(expected), "{outcome}: {errors:?}");
+    }
+}
+
+#[test]
+fn conditions_cannot_extend_an_inherited_preset() {
+    for inherited in ["'webhook'", "['webhook', {}]"] {
+        let text = with_upstream(&format!(
+            "[defaults]\noutcome = {inherited}\n\
+             [[route]]\nname = 'a'\npath = '/a'\noutcome.release_if = ['body=fail']"
+        ));
+        let errors = messages(&text);
+
+        assert_eq!(errors.len(), 1, "{errors:?}");
+        assert!(errors[0].contains("name it again"), "{errors:?}");
+    }
+}
+
+#[test]
 fn interpolated_strings_convert_to_numbers_and_booleans() {
     let env = |name: &str| match name {
         "PORT" => Some("9001".to_owned()),

@@ -45,6 +45,10 @@ pub enum FieldSource {
     /// `query:NAME`: a query parameter.
     #[display("query:{_0}")]
     Query(String),
+    /// `body`: the whole text of a response, without surrounding whitespace. Only a condition can
+    /// name it, so `FromStr` refuses it.
+    #[display("body")]
+    Body,
 }
 
 impl FieldSource {
@@ -66,6 +70,7 @@ impl FieldSource {
                     .transpose()
             }),
             Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
+            Self::Body => message.read_body(whole_text),
         }
     }
 
@@ -104,7 +109,7 @@ impl FieldSource {
             Self::Xml(path) => {
                 message.read_body(|body| Ok(path.select(&xml::decode(body)?)?.map(drop)))
             }
-            Self::Form(_) | Self::Query(_) => match self.extract(message) {
+            Self::Form(_) | Self::Query(_) | Self::Body => match self.extract(message) {
                 // These errors concern only the value, such as an uploaded file.
                 Err(ExtractError::NotText | ExtractError::TooLarge) => return Ok(true),
                 found => found.map(|value| value.map(drop)),
@@ -120,12 +125,16 @@ impl FieldSource {
             Self::Json(pointer) => pointer.as_str(),
             Self::Xml(path) => path.as_str(),
             Self::Form(name) | Self::Query(name) => name,
+            Self::Body => "",
         }
     }
 
     /// Returns whether the value is in the body.
     pub fn reads_body(&self) -> bool {
-        matches!(self, Self::Json(_) | Self::Xml(_) | Self::Form(_))
+        match self {
+            Self::Json(_) | Self::Xml(_) | Self::Form(_) | Self::Body => true,
+            Self::Header(_) | Self::Query(_) => false,
+        }
     }
 }
 
@@ -377,6 +386,21 @@ fn bounded(value: &[u8]) -> Result<&[u8], ExtractError> {
 
 fn text(bytes: &[u8]) -> Result<String, ExtractError> {
     String::from_utf8(bounded(bytes)?.to_vec()).map_err(|_| ExtractError::NotText)
+}
+
+/// Returns the content without surrounding whitespace, or `None` if nothing else is left.
+fn whole_text(body: &Body<'_>) -> Result<Option<String>, ExtractError> {
+    // UTF-16 text can also be valid UTF-8, and would then differ from every configured value.
+    let charset = parameter(body.parameters, "charset")?;
+    if charset.is_some_and(|charset| !extends_ascii(&charset)) {
+        return Err(ExtractError::Encoded);
+    }
+
+    let trimmed = body.content.trim_ascii();
+    if trimmed.is_empty() {
+        return Ok(None);
+    }
+    text(trimmed).map(Some)
 }
 
 /// Returns the field `name` of a form body.

@@ -261,7 +261,10 @@ fn sent_keys(rules: &KeyRules, parts: &Parts, admission: &Admission) -> Option<V
                         .map(|(_, value)| value.as_bytes().to_vec()),
                 );
             }
-            FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => match admission {
+            FieldSource::Json(_)
+            | FieldSource::Xml(_)
+            | FieldSource::Form(_)
+            | FieldSource::Body => match admission {
                 Admission::Protect(key) | Admission::Shadow(Ok(key)) => {
                     keys.extend(
                         key.parts()

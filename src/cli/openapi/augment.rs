@@ -251,7 +251,9 @@ fn missing_parameter(
     let (location, name) = match field {
         FieldSource::Header(name) => ("header", humanize::header(name)),
         FieldSource::Query(name) => ("query", name.clone()),
-        FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) => return None,
+        FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Body => {
+            return None;
+        }
     };
     let is_required = is_parameter_required(&route.policy);
     let ignores_case = matches!(field, FieldSource::Header(_));

@@ -52,6 +52,7 @@ pub(super) fn key_fields(policy: &Policy) -> String {
         FieldSource::Xml(path) => format!("the XML field `{}`", path.as_str()),
         FieldSource::Form(name) => format!("the form field `{name}`"),
         FieldSource::Query(name) => format!("the query parameter `{name}`"),
+        FieldSource::Body => "the body".to_owned(),
     };
     policy.key.describe(describe)
 }

@@ -3,17 +3,17 @@
 
 use std::fmt;
 
-use schemars::JsonSchema;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
     Deserialize, Deserializer,
-    de::{Error, MapAccess, Visitor, value::MapAccessDeserializer},
+    de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
 };
 
 use crate::{
     config::{
         report::Report,
         suggest::quoted_list,
-        value::{FromText, List, Located, Span, ValueError, parse_value},
+        value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
     },
     idempotency::policy::{
         Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition,
@@ -34,7 +34,8 @@ pub(in crate::config) struct StatusLists {
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
     /// Conditions that mean the request was not executed although its status is stored:
-    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE` or `header:NAME=VALUE`. Any match releases the key.
+    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. Any match
+    /// releases the key.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
     /// Conditions that leave the outcome unknown although the status is stored, such as
@@ -42,6 +43,30 @@ pub(in crate::config) struct StatusLists {
     /// not.
     #[schemars(extend("default" = []))]
     unknown_if: List<Condition>,
+}
+
+/// The conditions that follow a preset.
+#[derive(Clone, Deserialize, JsonSchema)]
+#[serde(expecting = "a table of conditions after the preset")]
+pub(in crate::config) struct PresetConditions {
+    /// Conditions that mean the request was not executed although the preset stores its status.
+    #[schemars(with = "List<Condition>")]
+    release_if: Option<List<Condition>>,
+    /// Conditions that leave the outcome unknown although the preset stores the status.
+    #[schemars(with = "List<Condition>")]
+    unknown_if: Option<List<Condition>>,
+}
+
+/// Returns the JSON Schema of a list that holds a preset and its conditions.
+fn preset_with_conditions_schema(generator: &mut SchemaGenerator) -> Schema {
+    let preset = generator.subschema_for::<Located<Preset>>();
+    let conditions = generator.subschema_for::<PresetConditions>();
+    json_schema!({
+        "type": "array",
+        "minItems": 2,
+        "maxItems": 2,
+        "items": { "title": "a preset or a table of conditions", "anyOf": [preset, conditions] },
+    })
 }
 
 /// The value of the `outcome` key.
@@ -52,6 +77,9 @@ pub(in crate::config) enum OutcomeSetting {
     Preset(#[schemars(with = "Located<Preset>")] Preset),
     /// Explicit status lists, such as `outcome = { store = […], … }`.
     Lists(Box<StatusLists>),
+    /// A preset and conditions, such as `outcome = ["webhook", { release_if = ["body=fail"] }]`.
+    #[schemars(schema_with = "preset_with_conditions_schema")]
+    PresetWithConditions(Preset, Box<PresetConditions>),
 }
 
 // `#[serde(untagged)]` would lose spans and error messages.
@@ -81,21 +109,47 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
             .map(Box::new)
             .map(OutcomeSetting::Lists)
     }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<OutcomeSetting, A::Error> {
+        let preset = list.next_element::<Located<Preset>>()?;
+        let conditions = list.next_element::<Box<PresetConditions>>()?;
+        let surplus = list.next_element::<IgnoredAny>()?;
+
+        if let (Some(preset), Some(conditions), None) = (preset, conditions, surplus) {
+            return Ok(OutcomeSetting::PresetWithConditions(
+                preset.value,
+                conditions,
+            ));
+        }
+
+        let error = ValueError {
+            span: None,
+            error: ParseError::new("expected a preset and a table of conditions")
+                .hint(r#"for example `outcome = ["webhook", { release_if = ["body=fail"] }]`"#),
+            redacted: None,
+        };
+        Err(error.into_serde())
+    }
 }
 
 impl OutcomeSetting {
-    /// Returns `release_if` and `unknown_if`. A preset has neither.
+    /// Returns `release_if` and `unknown_if`.
     pub(in crate::config) fn conditions(&self) -> [&[Located<Condition>]; 2] {
-        let Self::Lists(lists) = self else {
-            return [&[], &[]];
+        let lists = match self {
+            Self::Preset(_) => [None, None],
+            Self::Lists(lists) => [Some(&lists.release_if), Some(&lists.unknown_if)],
+            Self::PresetWithConditions(_, conditions) => [
+                conditions.release_if.as_ref(),
+                conditions.unknown_if.as_ref(),
+            ],
         };
-        [&lists.release_if.value, &lists.unknown_if.value]
+        lists.map(|list| list.map(|list| list.value.as_slice()).unwrap_or_default())
     }
 
     /// Builds the status classification, reporting every status that appears in two lists.
     pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
         match self {
-            Self::Preset(preset) => (*preset).into(),
+            Self::Preset(preset) | Self::PresetWithConditions(preset, _) => (*preset).into(),
             Self::Lists(lists) => lists.classes(report),
         }
     }

@@ -14,44 +14,41 @@ use crate::{
 /// fingerprint. Requests with equal fingerprints must get the same route, or a retry could get
 /// another record ID or probe.
 pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
-    let (when, mut rules) = (&route.selector.when.value, route.rules.clone());
-    for (
-        index,
-        Located {
-            value: condition,
-            span,
-        },
-    ) in when.iter().enumerate()
-    {
-        let field = &condition.field;
+    let when = &route.selector.when.value;
+    let mut rules = route.rules.clone();
+
+    for (index, condition) in when.iter().enumerate() {
+        let field = &condition.value.field;
+        let span = &condition.span;
+
         if let FieldSource::Header(name) = field {
             rules.fingerprint.headers.value.push(Located {
                 value: name.clone(),
                 span: span.clone(),
             });
+        } else if *field == FieldSource::Body {
+            let hint = "use `json:/POINTER`, `xml:/PATH` or `form:NAME`; `body` is only for \
+                 `outcome.release_if` and `outcome.unknown_if`";
+            report
+                .error(span.clone(), "`body` is not a field of a request")
+                .hint(hint);
         } else if !is_fingerprinted(field, &rules) {
+            let message = format!("`{field}` in `when` is not covered by the fingerprint");
             let hint = "a retry could change it and get another route; change `fingerprint.body` \
                  or `fingerprint.ignore`";
-            report
-                .error(
-                    span.clone(),
-                    format!("`{field}` in `when` is not covered by the fingerprint"),
-                )
-                .hint(hint);
+            report.error(span.clone(), message).hint(hint);
         }
-        if when[..index]
+
+        let is_contradicted = when[..index]
             .iter()
-            .any(|earlier| earlier.value.contradicts(condition))
-        {
+            .any(|earlier| earlier.value.contradicts(&condition.value));
+        if is_contradicted {
+            let message = format!("`when` requires two values of `{field}`");
             let hint = "all conditions must hold; write one route for each value";
-            report
-                .error(
-                    span.clone(),
-                    format!("`when` requires two values of `{field}`"),
-                )
-                .hint(hint);
+            report.error(span.clone(), message).hint(hint);
         }
     }
+
     rules
 }
 
@@ -64,7 +61,7 @@ pub(super) fn resolve_outcome(rules: &Rules, report: &mut Report) -> [Vec<Condit
     } in release_if.iter().chain(unknown_if)
     {
         if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
-            let hint = "use `json:/POINTER`, `xml:/PATH` or `header:NAME`";
+            let hint = "use `json:/POINTER`, `xml:/PATH`, `header:NAME` or `body`";
             report
                 .error(
                     span.clone(),

@@ -171,7 +171,10 @@ fn is_in_ignored_array(field: &FieldSource, rules: &Rules) -> bool {
                 .map(|(at, _)| &pointer.as_str()[..at])
         }
         FieldSource::Form(name) => name.split_once("[0]").map(|(array, _)| array),
-        FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Query(_) => None,
+        FieldSource::Header(_)
+        | FieldSource::Xml(_)
+        | FieldSource::Query(_)
+        | FieldSource::Body => None,
     };
     let Some(array) = array else { return false };
     let contains_array =

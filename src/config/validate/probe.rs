@@ -472,8 +472,9 @@ pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
         (FieldSource::Form(name), BodyFormat::Form) => !ignored.any(|other| other == name),
         (FieldSource::Json(_), BodyFormat::Xml) | (FieldSource::Xml(_), BodyFormat::Json) => true,
         // A body can be valid in both formats, so any ignored part might contain the field.
-        (FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_), _) => {
-            ignored.next().is_none()
-        }
+        (
+            FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Body,
+            _,
+        ) => ignored.next().is_none(),
     }
 }

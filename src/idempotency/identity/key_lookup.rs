@@ -60,7 +60,8 @@ pub(crate) fn find_key<'r>(
                 FieldSource::Json(_)
                 | FieldSource::Xml(_)
                 | FieldSource::Form(_)
-                | FieldSource::Query(_) => {
+                | FieldSource::Query(_)
+                | FieldSource::Body => {
                     match field.extract(&Message::request(head, body.unwrap_or_default())) {
                         Ok(value) => {
                             parsed_body |= field.reads_body();

@@ -102,9 +102,10 @@ impl Insertion {
             _ if field.extract(request)?.is_some() => Err(NotStamped::Present),
             FieldSource::Form(name) => Self::in_form(name, request)?.ok_or(NotStamped::NoParent),
             // The configuration allows only JSON and forms.
-            FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Query(_) => {
-                Err(NotStamped::NoParent)
-            }
+            FieldSource::Header(_)
+            | FieldSource::Xml(_)
+            | FieldSource::Query(_)
+            | FieldSource::Body => Err(NotStamped::NoParent),
         }
     }
 

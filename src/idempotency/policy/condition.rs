@@ -3,7 +3,7 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::idempotency::message::{ExtractError, FieldSource, Message};
+use crate::idempotency::message::{ExtractError, FieldSource, Message, ParseSourceError};
 
 /// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this
 /// syntax.
@@ -49,20 +49,27 @@ impl FromStr for Condition {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (field, value) = text
-            .split_once('=')
-            .map_or((text, None), |(field, value)| (field, Some(value)));
-        if field.trim() != field
-            || value.is_some_and(|value| value.is_empty() || value.trim() != value)
-        {
+        let (field, value) = match text.split_once('=') {
+            Some((field, value)) => (field, Some(value)),
+            None => (text, None),
+        };
+
+        let is_padded = |text: &str| text.trim() != text;
+        if is_padded(field) || value.is_some_and(|value| value.is_empty() || is_padded(value)) {
             return Err(
                 "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded"
                     .to_owned(),
             );
         }
-        let field = field
-            .parse::<FieldSource>()
-            .map_err(|error| error.to_string())?;
+
+        let field = match field.parse::<FieldSource>() {
+            Ok(field) => field,
+            Err(_) if field == "body" => FieldSource::Body,
+            Err(error @ ParseSourceError::UnknownKind) => {
+                return Err(format!("{error}, or `body` for a response"));
+            }
+            Err(error) => return Err(error.to_string()),
+        };
         Ok(Self {
             field,
             value: value.map(str::to_owned),
@@ -155,6 +162,51 @@ mod tests {
     }
 
     #[test]
+    fn body_is_the_whole_trimmed_text() {
+        for (condition, content, expected) in [
+            ("body=fail", "fail", true),
+            ("body=fail", "\u{FEFF} fail\r\n", true),
+            ("body=not ok", "not ok", true),
+            ("body=fail", "failure", false),
+            ("body=fail", "FAIL", false),
+            ("body=fail", r#""fail""#, false),
+            ("body=fail", "", false),
+            ("body", "null", true),
+            ("body", " \n", false),
+        ] {
+            let found = holds(condition, content);
+            assert_eq!(found, Ok(expected), "{condition} in {content:?}");
+        }
+    }
+
+    #[test]
+    fn body_that_is_not_utf_8_cannot_be_compared() {
+        let condition: Condition = "body=no".parse().unwrap();
+        for (content_type, body, expected) in [
+            ("text/plain; charset=GBK", &b"no"[..], Ok(true)),
+            ("text/plain; charset=GBK", b"\xB7\xF1", Err(NotText)),
+            ("text/plain; charset=UTF-16LE", b"n\0o\0", Err(Encoded)),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("content-type", content_type.parse().unwrap());
+            let message = Message {
+                headers: &headers,
+                query: "",
+                body,
+            };
+
+            assert_eq!(condition.holds(&message), expected, "{content_type}");
+        }
+    }
+
+    #[test]
+    fn only_an_unknown_kind_of_field_suggests_body() {
+        let error = |text: &str| text.parse::<Condition>().unwrap_err();
+        assert!(error("text=fail").contains("`body`"));
+        assert!(!error("json:a=fail").contains("`body`"));
+    }
+
+    #[test]
     fn contradiction_and_implication_need_the_same_field() {
         for (one, other, contradicts, implies) in [
             ("json:/a=x", "json:/a=y", true, false),
@@ -183,6 +235,8 @@ mod tests {
             "header:a=\"b\"",
             "xml:/a/@b=c:d",
             "form:a",
+            "body",
+            "body=a=b",
         ] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
         }
@@ -194,6 +248,7 @@ mod tests {
             "json:a=x",
             "header:=x",
             "a=x",
+            "body:a=x",
         ] {
             assert!(text.parse::<Condition>().is_err(), "{text}");
         }

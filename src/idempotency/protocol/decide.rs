@@ -401,6 +401,7 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
     };
     let class = match policy.outcome.class(status, headers) {
         StatusClass::Store => class_by_conditions(policy, headers, content)
+            .or_else(|| may_hide_webhook_failure(policy, content).then_some(StatusClass::Unknown))
             .or_else(|| {
                 is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
             })
@@ -415,6 +416,16 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
             response: Some(response),
         },
     }
+}
+
+/// Returns whether a webhook handler reports failures in its body, and this body is unavailable.
+///
+/// Storing such a response could lose the event without a trace, because the sender would only be
+/// refused until it gives up. An unknown outcome is shown to an operator.
+fn may_hide_webhook_failure(policy: &Policy, content: Option<&[u8]>) -> bool {
+    // Shadow mode never reads the body, and ignores the conditions on it.
+    let reads_body = policy.mode == Mode::Enforce && policy.outcome_reads_body();
+    policy.outcome.is_webhook() && reads_body && content.is_none()
 }
 
 /// Returns the class of a response that matches `outcome.release_if` or `outcome.unknown_if`. A

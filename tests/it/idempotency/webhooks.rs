@@ -1,7 +1,10 @@
 //! The recipes in `docs/guides/webhooks.md`, in front of a handler that verifies each sender's
 //! signature.
 
+use std::io::Write as _;
+
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use flate2::{Compression, write::GzEncoder};
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
@@ -517,4 +520,163 @@ fn check_warns_about_a_key_inside_a_batch() {
             .contains("`json:/events/0/id` is inside an array"),
         "{output:?}"
     );
+}
+
+/// Returns a handler that answers 200 with `body`, and counts no execution.
+fn answer(headers: &'static [(&str, &str)], body: impl Into<Vec<u8>>) -> Script {
+    let body = body.into();
+    Script::on_request(move |exchange| exchange.respond(200, headers, &body))
+}
+
+/// Returns a handler that handles the event, and answers 200 with `body`.
+fn acknowledge(body: &'static str) -> Script {
+    Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.respond(200, &[], body.as_bytes());
+    })
+}
+
+fn alipay_event(id: &str) -> Req {
+    form(
+        "alipay",
+        &format!("notify_id={id}&trade_status=TRADE_SUCCESS"),
+    )
+}
+
+#[test]
+fn event_is_handled_once_after_failures_inside_a_200() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("alipay")).start();
+    let event = alipay_event("n1");
+
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(b"fail").unwrap();
+    let compressed = encoder.finish().unwrap();
+
+    for failure in [
+        answer(&[], "fail"),
+        answer(
+            &[("Content-Type", "text/html; charset=GBK")],
+            "\r\nfailure\n",
+        ),
+        answer(&[("Content-Encoding", "gzip")], compressed),
+    ] {
+        upstream.set_script(failure);
+        proxy.send(&event).expect(200, "", "released");
+    }
+
+    // The preset still applies. By default, a 500 would be stored.
+    upstream.set_script(Script::on_request(|exchange| {
+        exchange.respond(500, &[], b"")
+    }));
+    proxy.send(&event).expect(500, "", "released");
+
+    upstream.set_script(acknowledge("success"));
+    proxy.send(&event).expect(200, "", "executed");
+    let replay = proxy.send(&event);
+
+    assert_eq!(replay.expect(200, "", "replayed").text(), "success");
+    assert_eq!(upstream.requests().len(), 5);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn event_is_handled_once_after_a_failure_in_xml() {
+    let upstream = Upstream::start(answer(
+        &[],
+        "<xml><return_code><![CDATA[FAIL]]></return_code></xml>",
+    ));
+    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
+    let event = Req::new("POST", "/webhooks/wechat-pay")
+        .header("Content-Type", "text/xml")
+        .body("<xml><transaction_id><![CDATA[42]]></transaction_id></xml>");
+
+    proxy.send(&event).expect(200, "", "released");
+
+    upstream.set_script(acknowledge(
+        "<xml><return_code><![CDATA[SUCCESS]]></return_code></xml>",
+    ));
+    proxy.send(&event).expect(200, "", "executed");
+    proxy.send(&event).expect(200, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn delivery_waits_for_a_different_forgery_that_fails_inside_a_200() {
+    let latch = Latch::new();
+    let script_latch = latch.clone();
+    let upstream = Upstream::start(Script::on_request(move |exchange| {
+        if exchange.request.header("X-Tenant-Id").is_some() {
+            script_latch.wait();
+            exchange.respond(200, &[], b"fail");
+        } else {
+            exchange.execute();
+            exchange.respond(200, &[], b"success");
+        }
+    }));
+    let proxy = Proxy::builder(&upstream).route(&recipe("alipay")).start();
+
+    let forgery = alipay_event("n1").header("X-Tenant-Id", "other");
+    let mut forged = forgery.begin(proxy.address());
+    latch.wait_for_waiters(1);
+    let mut real = alipay_event("n1").begin(proxy.address());
+    proxy.wait_for_waiters(1);
+    latch.open();
+
+    forged.response().expect(200, "", "released");
+    real.response().expect(200, "", "executed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn body_that_could_hide_a_failure_is_an_unknown_outcome() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("max_response_body = '1KiB'")
+        .route(&recipe("alipay"))
+        .start();
+
+    let truncated = Script::on_request(|exchange| {
+        exchange.send(b"HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\nfail");
+        exchange.close();
+    });
+    let undecodable = answer(&[("Content-Encoding", "gzip")], "fail");
+    let too_large = answer(&[], format!("{:2000}", "fail"));
+
+    for (id, script) in [("n1", truncated), ("n2", undecodable), ("n3", too_large)] {
+        upstream.set_script(script);
+        let first = proxy.send(&alipay_event(id));
+        assert_eq!(first.idempotency_status(), "unknown", "{id}: {first:?}");
+
+        let redelivery = proxy.send(&alipay_event(id));
+        redelivery.expect(409, "outcome-unknown", "unknown");
+    }
+    assert_eq!(upstream.requests().len(), 3);
+}
+
+#[test]
+fn check_refuses_body_outside_the_conditions_on_a_response() {
+    let upstream = Upstream::payments();
+    for (setting, remedy) in [
+        ("when = ['body=a']", "only for `outcome.release_if`"),
+        ("when = ['body']", "only for `outcome.release_if`"),
+        ("key.sources = ['body']", "`request-hash`"),
+        ("key.sources = [['form:a', 'body']]", "`json:/POINTER`"),
+        ("reference = ['body']", "`json:/POINTER`"),
+        ("stamp = 'body'", "`json:/POINTER`"),
+        ("forward_auth.identity = 'body'", "`json:/POINTER`"),
+        ("probe.total = 'body'", "`json:/POINTER`"),
+        (
+            "unknown = 'probe'\nprobe.path = '/{key}/{body}'",
+            "`{json:/order_id}`",
+        ),
+    ] {
+        let route = format!("name = 'a'\npath = '/a'\n{setting}");
+        let builder = Proxy::builder(&upstream).route(&route);
+        builder.write();
+        let output = run_cli(&["check", builder.file().to_str().unwrap()]);
+
+        assert_eq!(output.code, 78, "{setting}: {output:?}");
+        assert!(output.stderr.contains(remedy), "{setting}: {output:?}");
+    }
 }

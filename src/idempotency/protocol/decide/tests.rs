@@ -1070,6 +1070,57 @@ fn release_rules_and_slash_redirects_release_only_a_stored_status() {
 }
 
 #[test]
+fn webhook_whose_needed_body_is_unavailable_has_an_unknown_outcome() {
+    let is_unknown = |mode, preset: Preset, condition: &str, content| {
+        let policy = Policy {
+            mode,
+            outcome: preset.into(),
+            release_if: vec![condition.parse().unwrap()],
+            ..samples::policy()
+        };
+        let outcome = Outcome::Responded {
+            status: StatusCode::OK,
+            headers: &HeaderMap::new(),
+            content,
+            response: response(Some(200), full_body(b"x")),
+        };
+        matches!(on_outcome(&policy, outcome), Disposition::Unknown { .. })
+    };
+
+    assert!(is_unknown(
+        Mode::Enforce,
+        Preset::Webhook,
+        "body=fail",
+        None
+    ));
+
+    assert!(!is_unknown(
+        Mode::Enforce,
+        Preset::Webhook,
+        "body=fail",
+        Some(&b""[..])
+    ));
+    assert!(!is_unknown(
+        Mode::Enforce,
+        Preset::Webhook,
+        "header:a=b",
+        None
+    ));
+    assert!(!is_unknown(
+        Mode::Enforce,
+        Preset::Stripe,
+        "body=fail",
+        None
+    ));
+    assert!(!is_unknown(
+        Mode::Shadow,
+        Preset::Webhook,
+        "body=fail",
+        None
+    ));
+}
+
+#[test]
 fn status_class_does_not_depend_on_body() {
     let policy = samples::policy();
     for body in [

@@ -20,6 +20,7 @@ pub(super) fn key_location(policy: &Policy) -> String {
         FieldSource::Xml(path) => format!("XML field {}", path.as_str()),
         FieldSource::Form(name) => format!("form field {name}"),
         FieldSource::Query(name) => format!("query parameter {name}"),
+        FieldSource::Body => "body".to_owned(),
     };
     policy.key.describe(describe)
 }
