@@ -134,6 +134,8 @@ pub struct ConfigSnapshot {
     pub tracer: Tracer,
     /// Metrics for each route, indexed by its position in `routes`.
     route_metrics: Vec<Arc<RouteMetrics>>,
+    /// What traffic has shown about each route, indexed like `route_metrics`.
+    evidence: Vec<Arc<report::Evidence>>,
     /// The `forward-auth` cache. A reload discards it, because the upstream may have changed.
     identities: protect::forward_auth::IdentityCache,
     /// The warning about forwarding headers from an untrusted peer. It is logged again after a
@@ -156,6 +158,8 @@ impl ConfigSnapshot {
         let route_metrics = all
             .map(|route| metrics.route(&route.name, route.policy.mode))
             .collect();
+        let evidence = routes.all().map(|_| Arc::default()).collect();
+
         let services = settings.lookup_services.iter();
         Self {
             lookup_services: services
@@ -169,6 +173,7 @@ impl ConfigSnapshot {
             identities: protect::forward_auth::IdentityCache::default(),
             untrusted_peer_warning: Once::new(),
             route_metrics,
+            evidence,
         }
     }
 
@@ -188,6 +193,20 @@ impl ConfigSnapshot {
     /// Returns the metrics for `route`, which must belong to this snapshot.
     fn route_metrics(&self, route: &Route) -> &Arc<RouteMetrics> {
         &self.route_metrics[route.index]
+    }
+
+    /// Returns the evidence for `route`, which must belong to this snapshot.
+    fn evidence(&self, route: &Route) -> &Arc<report::Evidence> {
+        &self.evidence[route.index]
+    }
+
+    /// Takes over the evidence that still holds from the snapshot that this one replaces.
+    fn keep_evidence(&mut self, previous: &Self) {
+        for route in self.routes.all() {
+            if let Some(same) = previous.routes.same_route(route, &self.routes) {
+                self.evidence[route.index] = Arc::clone(previous.evidence(same));
+            }
+        }
     }
 }
 
@@ -259,7 +278,9 @@ impl Proxy {
     }
 
     /// Replaces the configuration for new requests. Running requests are unaffected.
-    pub(crate) fn reload(&self, config: ConfigSnapshot) {
+    pub(crate) fn reload(&self, mut config: ConfigSnapshot) {
+        config.keep_evidence(&self.config.load());
+
         self.memory.resize(config.settings.body_memory);
         self.shadow.resize(config.settings.body_memory);
         self.config.store(Arc::new(config));

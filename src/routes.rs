@@ -12,6 +12,7 @@
 
 mod host;
 pub(crate) mod id_settings;
+pub(crate) mod near_miss;
 mod path;
 pub(crate) mod report;
 mod when;
@@ -447,7 +448,7 @@ mod tests {
         }
     }
 
-    fn route(name: &str, path: &str, methods: &[Method]) -> Route {
+    pub(super) fn route(name: &str, path: &str, methods: &[Method]) -> Route {
         let matcher = Matcher {
             path: PathTemplate::parse(path).unwrap(),
             ..Matcher::any()
@@ -485,7 +486,7 @@ mod tests {
         }
     }
 
-    fn table(routes: Vec<Route>) -> RouteTable {
+    pub(super) fn table(routes: Vec<Route>) -> RouteTable {
         let defaults = Route {
             name: RouteName::DEFAULTS.into(),
             matcher: Matcher::any(),

@@ -24,15 +24,20 @@ use crate::{
         policy::Mode,
         shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
     },
-    routes::report::{Finding, Report, Requests, RouteReport, SUSPECTED_LOG_TARGET, requests},
+    routes::report::{
+        Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET, Report, RouteReport,
+        SUSPECTED_LOG_TARGET, Shown, rejections, requests,
+    },
 };
 
 /// Show what each route guarantees, and its problems
 ///
-/// For each route, shows how many requests had a key, what happens after a lost response, and the
-/// problems found in real traffic, each with a remedy. For a shadow route, also shows what
-/// enforcing it would have done. With `log.path = true`, lists the busiest paths that matched no
-/// route.
+/// For each route, shows whether traffic has shown that it protects anything: protected, observed
+/// (in shadow mode), unverified, problem or off. An unverified route says what arrived instead.
+///
+/// Also shows how many requests had a key, what happens after a lost response, and the problems
+/// found in real traffic, each with a remedy. For a shadow route, shows what enforcing it would
+/// have done. With `log.path = true`, lists the busiest paths that matched no route.
 ///
 /// By default, asks one instance about the time since its startup. Use --log to add up shadow
 /// results and suspected duplicates over several instances or restarts.
@@ -45,11 +50,11 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["config", "admin"])]
     log: Vec<PathBuf>,
 
-    /// Only report on this route
+    /// Only report on this route, and check only it (repeatable)
     #[arg(long, value_name = "NAME")]
-    route: Option<String>,
+    route: Vec<String>,
 
-    /// Exit with 1 if a route has a problem
+    /// Exit with 1 if a route has a problem or is unverified, or if none is protected or observed
     #[arg(long)]
     check: bool,
 
@@ -64,21 +69,38 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     } else {
         read_logs(&args.log)?
     };
-    if let Some(only) = &args.route {
-        report.routes.retain(|route| route.name == *only);
-        // A mistyped name must not pass the check.
-        if report.routes.is_empty() {
-            return Err(CliError::failed(format!(
-                "the report has no route `{only}`; omit --route to see all"
-            )));
-        }
-    }
+    select_routes(&mut report, &args.route)?;
+
     let printed = output::print(&match args.format {
         Format::Text => render(&report),
         Format::Json => format!("{:#}\n", json!(report)),
     });
-    let has_failed = args.check && report.routes.iter().any(|route| !route.problems.is_empty());
-    Ok(if has_failed { Exit::Failed } else { printed })
+
+    let failures = report.check(&args.route);
+    if args.check && !failures.is_empty() {
+        let reasons = failures.join("; ");
+        return Err(CliError::failed(format!("the check failed: {reasons}")));
+    }
+    Ok(printed)
+}
+
+/// Removes the routes that are not in `names`, unless that is empty.
+///
+/// # Errors
+/// Fails if a name is not in the report, because a mistyped name must not pass the check.
+fn select_routes(report: &mut Report, names: &[String]) -> Result<(), CliError> {
+    for name in names {
+        if !report.routes.iter().any(|route| route.name == *name) {
+            return Err(CliError::failed(format!(
+                "the report has no route `{name}`; omit --route to see all"
+            )));
+        }
+    }
+
+    if !names.is_empty() {
+        report.routes.retain(|route| names.contains(&route.name));
+    }
+    Ok(())
 }
 
 fn render(report: &Report) -> String {
@@ -112,41 +134,30 @@ fn render(report: &Report) -> String {
 }
 
 fn route_text(route: &RouteReport) -> String {
-    let mut text = format!("{} ({})", route.name, route.mode).replace(char::is_control, "");
-    if let Some(Requests {
-        with_key,
-        without_key,
-    }) = route.requests
-    {
-        let _ = write!(text, ": {} with a key", requests(with_key));
-        text.extend(without_key.map(|count| format!(", {count} without")));
+    let title = format!("[{}] {} ({})", route.protection, route.name, route.mode);
+    let mut text = title.replace(char::is_control, "");
+    if let Some(counts) = &route.requests {
+        let _ = write!(text, ": {} with a key", requests(counts.with_key));
+        if let Some(without_key) = counts.without_key {
+            let _ = write!(text, ", {without_key} without");
+        }
     }
     text.push('\n');
-    text.extend(
-        route
-            .shadow
-            .iter()
-            .flat_map(shadow_lines)
-            .map(|line| line + "\n"),
-    );
-    text.extend(
-        route
-            .lost_response
-            .iter()
-            .map(|finding| finding_text("  ", "after a lost response", finding)),
-    );
-    text.extend(
-        route
-            .problems
-            .iter()
-            .map(|problem| finding_text("  ", "problem", problem)),
-    );
-    text.extend(
-        route
-            .notes
-            .iter()
-            .map(|note| finding_text("  ", "note", note)),
-    );
+
+    for line in route.shadow.iter().flat_map(shadow_lines) {
+        let _ = writeln!(text, "{line}");
+    }
+
+    for (label, findings) in [
+        ("after a lost response", route.lost_response.as_slice()),
+        ("problem", &route.problems),
+        ("unverified", &route.causes),
+        ("note", &route.notes),
+    ] {
+        for finding in findings {
+            text.push_str(&finding_text("  ", label, finding));
+        }
+    }
     text
 }
 
@@ -251,14 +262,17 @@ struct Line<'a> {
     timestamp: &'a str,
     #[serde(borrow)]
     route: std::borrow::Cow<'a, str>,
-    /// For a suspected duplicate, the mode of its route.
+    /// For a warning, the mode of its route.
     mode: &'a str,
+    /// For an ignored key, the name of its header.
+    header: &'a str,
     verdict: &'a str,
     #[serde(borrow)]
     reason: std::borrow::Cow<'a, str>,
     /// For a duplicate, the outcome of the original request.
     first: &'a str,
     status: Option<u16>,
+    stored_success: bool,
     method: &'a str,
     /// For a request that matched no route, this is logged only with `log.path`.
     path: Option<String>,
@@ -269,10 +283,68 @@ struct Line<'a> {
 struct LogTotals {
     /// The first and last timestamp of the lines that were counted.
     period: Option<(String, String)>,
-    /// By route name and mode: the shadow results, and the number of warnings about suspected
-    /// duplicates.
-    routes: BTreeMap<(String, String), (Option<ShadowStats>, u64)>,
+    /// By route name and mode.
+    routes: BTreeMap<(String, String), RouteLog>,
     unmatched: UnmatchedPaths,
+}
+
+/// What the logs have shown about one route in one mode.
+#[derive(Default)]
+struct RouteLog {
+    shadow: Option<ShadowStats>,
+    /// Whether a request in shadow mode has had a stored 2xx or 3xx.
+    has_success: bool,
+    /// The number of warnings about suspected duplicates.
+    suspected_duplicates: u64,
+    /// The headers that the warnings about ignored keys have named.
+    ignored_keys: Examples,
+}
+
+impl RouteLog {
+    fn into_report(self, name: String, mode_name: String) -> RouteReport {
+        // A route in another mode appears only through a warning, so it always has a problem.
+        let mode = match self.shadow {
+            Some(_) => Mode::Shadow,
+            None => Mode::Enforce,
+        };
+        let shown = self.shown();
+
+        let mut report = RouteReport {
+            name,
+            mode: mode_name,
+            ..RouteReport::default()
+        };
+        report.add_suspected_duplicates(self.suspected_duplicates);
+        let ignored_keys = self.ignored_keys.count() * IGNORED_KEYS_FOR_PROBLEM;
+        report.add_ignored_keys(ignored_keys, &self.ignored_keys);
+        if let Some(stats) = self.shadow {
+            report.add_shadow(stats);
+        }
+
+        // Requests that need no key and have none are not logged.
+        if let Some(counts) = &mut report.requests {
+            counts.without_key = None;
+        }
+
+        report.conclude(mode, shown);
+        report
+    }
+
+    fn shown(&self) -> Shown {
+        if self.has_success {
+            return Shown::Success;
+        }
+        let Some(stats) = &self.shadow else {
+            return Shown::NoSuccess(Vec::new());
+        };
+
+        let mut causes = rejections(&stats.would_reject, Mode::Shadow);
+        if causes.is_empty() {
+            let message = "the logs have no request with a key that got a stored 2xx or 3xx";
+            causes.push(Finding::new("no-success", message));
+        }
+        Shown::NoSuccess(causes)
+    }
 }
 
 /// Returns the combined report for `files`.
@@ -328,9 +400,14 @@ impl LogTotals {
             // Requests that matched no route are logged with the route name `RouteName::DEFAULTS`.
             let contains = |text: &str| memchr::memmem::find(json, text.as_bytes()).is_some();
             if has_oncegate_lines
-                && ![LOG_TARGET, SUSPECTED_LOG_TARGET, RouteName::DEFAULTS]
-                    .into_iter()
-                    .any(contains)
+                && ![
+                    LOG_TARGET,
+                    SUSPECTED_LOG_TARGET,
+                    KEY_IGNORED_LOG_TARGET,
+                    RouteName::DEFAULTS,
+                ]
+                .into_iter()
+                .any(contains)
             {
                 continue;
             }
@@ -341,14 +418,17 @@ impl LogTotals {
                 .target
                 .starts_with(concat!(env!("CARGO_CRATE_NAME"), "::"));
             if event.target == LOG_TARGET {
-                let stats = self
-                    .route(&event, Mode::Shadow.as_str())
-                    .0
-                    .get_or_insert_default();
+                let route = self.route(&event, Mode::Shadow.as_str());
+                route.has_success |= event.stored_success;
+
+                let stats = route.shadow.get_or_insert_default();
                 // Unrecognized verdicts, which other oncegate versions may write, are ignored.
                 stats.add(event.verdict, &event.reason, event.first, event.status);
             } else if event.target == SUSPECTED_LOG_TARGET {
-                self.route(&event, event.mode).1 += 1;
+                self.route(&event, event.mode).suspected_duplicates += 1;
+            } else if event.target == KEY_IGNORED_LOG_TARGET {
+                let route = self.route(&event, event.mode);
+                route.ignored_keys.add(event.header);
             } else if let (Some(path), RouteName::DEFAULTS) = (&event.path, &*event.route) {
                 self.unmatched.add(event.method, path);
             }
@@ -356,7 +436,7 @@ impl LogTotals {
     }
 
     /// Extends the period to `line`, and returns the totals of its route.
-    fn route(&mut self, line: &Line<'_>, mode: &str) -> &mut (Option<ShadowStats>, u64) {
+    fn route(&mut self, line: &Line<'_>, mode: &str) -> &mut RouteLog {
         let time = line.timestamp.to_owned();
         let (since, until) = self
             .period
@@ -370,27 +450,11 @@ impl LogTotals {
     }
 
     fn into_report(self) -> Report {
-        let routes = self
-            .routes
-            .into_iter()
-            .map(|((name, mode), (shadow, suspected))| {
-                let mut route = RouteReport {
-                    name,
-                    mode,
-                    ..RouteReport::default()
-                };
-                route.add_suspected_duplicates(suspected);
-                if let Some(stats) = shadow {
-                    route.add_shadow(stats);
-                }
-                route.requests = route.requests.map(|requests| Requests {
-                    without_key: None,
-                    ..requests
-                });
-                route
-            });
-        let limits = "logs show only shadow results and some suspected duplicates, so there may be \
-             other problems";
+        let routes = self.routes.into_iter();
+        let routes = routes.map(|((name, mode), log)| log.into_report(name, mode));
+
+        let limits = "logs show only shadow results, ignored keys and some suspected duplicates, \
+             so there may be other problems, and routes that are not listed may be unverified";
         let notes = vec![
             Finding::new("coverage", limits).remedy("run `oncegate report` without --log too"),
         ];
@@ -412,7 +476,7 @@ mod tests {
     const LOG: &str = concat!(
         r#"{"timestamp":"2026-12-01T10:00:00.000Z","level":"INFO","target":"oncegate::app","message":"oncegate starting"}"#,
         "\n",
-        r#"{"timestamp":"2026-12-01T10:00:02.000Z","level":"INFO","target":"oncegate::shadow","message":"shadow","route":"pay","verdict":"would_execute","reason":"","first":"","status":201,"record_id":"aa"}"#,
+        r#"{"timestamp":"2026-12-01T10:00:02.000Z","level":"INFO","target":"oncegate::shadow","message":"shadow","route":"pay","verdict":"would_execute","reason":"","first":"","status":201,"stored_success":true,"record_id":"aa"}"#,
         "\nnot JSON oncegate::shadow\n",
         r#"{"timestamp":"2026-12-01T10:00:03.000Z","level":"INFO","target":"oncegate::shadow","message":"shadow","route":"pay","verdict":"would_replay","reason":"","first":"201","status":201,"record_id":"aa"}"#,
         "\n",
@@ -462,7 +526,7 @@ mod tests {
         let expected = "\
     Routes in the logs, 2026-12-01T10:00:01.000Z to 2026-12-01T10:00:03.000Z
 
-pay (shadow): 4 requests with a key
+[problem] pay (shadow): 4 requests with a key
            1   33.3 %  would have been executed (first use of the key)
            1   33.3 %  would have been replayed
            1   33.3 %  would have been rejected: key-reused (same key, different request)
@@ -472,7 +536,8 @@ pay (shadow): 4 requests with a key
   problem: 1 request repeated an earlier one and reached the API
     check the API for duplicates, and set mode = 'enforce' (docs/guides/shadow-rollout.md)
 
-note: logs show only shadow results and some suspected duplicates, so there may be other problems
+note: logs show only shadow results, ignored keys and some suspected duplicates, so there may be \
+other problems, and routes that are not listed may be unverified
   run `oncegate report` without --log too
 ";
         assert_eq!(render(&from_log(LOG)), expected);
@@ -496,6 +561,42 @@ note: logs show only shadow results and some suspected duplicates, so there may 
                 .starts_with("2 requests repeated"),
             "{report:?}"
         );
+    }
+
+    /// Returns the lines of [`LOG`] with this verdict.
+    fn lines_with(verdict: &str) -> String {
+        let lines = LOG.lines().filter(|line| line.contains(verdict));
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn only_a_stored_success_makes_a_route_observed() {
+        let stored = lines_with("would_execute");
+        let report = from_log(&stored);
+        assert!(render(&report).contains("[observed] pay (shadow)"));
+        assert!(report.check(&[]).is_empty());
+
+        for (log, cause) in [
+            (
+                stored.replace("true", "false"),
+                "no request with a key that got a stored 2xx",
+            ),
+            (
+                lines_with("would_reject"),
+                "would have got the error `key-reused`",
+            ),
+        ] {
+            let report = from_log(&log);
+            assert!(render(&report).contains(cause), "{report:?}");
+            assert_eq!(report.check(&[]), ["route `pay` is unverified"]);
+        }
+    }
+
+    #[test]
+    fn log_without_results_fails_the_check() {
+        let report = from_log(&lines_with("starting"));
+
+        assert_eq!(report.check(&[]), ["no route is protected or observed"]);
     }
 
     #[test]

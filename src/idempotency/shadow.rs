@@ -22,7 +22,7 @@ use super::{
     protocol::{claim::ClaimRequest, decide::Decision, rejection::Rejection},
     record::{
         RouteName,
-        response::{NotStored, StoredBody, StoredResponse},
+        response::{NotStored, StoredBody, StoredResponse, is_success},
     },
 };
 
@@ -118,6 +118,10 @@ pub(crate) struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
+    /// The repeated requests that reached the upstream, including those under a changed credential,
+    /// but without those that it [refused](is_refused). Any of these is a problem.
+    #[serde(skip)]
+    pub accepted_duplicates: u64,
 }
 
 /// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are
@@ -145,6 +149,12 @@ impl ShadowStats {
             NOT_OBSERVED => self.not_observed += 1,
             _ => return false,
         }
+
+        let is_repeated = !first_outcome.is_empty() || reason == Rejection::CallerChanged.label();
+        if is_repeated && !is_refused(first_outcome, status) {
+            self.accepted_duplicates += 1;
+        }
+
         if !first_outcome.is_empty() {
             let duplicate_status =
                 status.map_or_else(|| "no response".to_owned(), |status| status.to_string());
@@ -173,6 +183,13 @@ impl ShadowStats {
     pub(crate) fn total_duplicates(&self) -> u64 {
         self.duplicates.values().sum()
     }
+}
+
+/// Returns whether the upstream answered a repeated request with a 4xx, and is not known to have
+/// accepted the first one. A stranger with invented credentials can cause that.
+fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
+    let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
+    !first_has_succeeded && matches!(status, Some(400..500))
 }
 
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
@@ -493,5 +510,26 @@ mod tests {
         let busiest = paths.busiest();
         assert!((90..=100).contains(&busiest["POST /pay"]) && busiest.len() <= MAX_LISTED);
         assert!(paths.0.keys().all(|request| request.len() <= 205));
+    }
+
+    #[test]
+    fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
+        for (decision, reason, first, status, expected) in [
+            ("would_execute", "", "", Some(201), 0),
+            ("would_replay", "", "201", Some(201), 1),
+            ("would_replay", "", "201", Some(409), 1),
+            ("would_replay", "", "400", Some(201), 1),
+            ("would_replay", "", "400", Some(400), 0),
+            ("would_block", "", "running", Some(401), 0),
+            ("would_block", "", "running", Some(500), 1),
+            ("would_block", "", "running", None, 1),
+            ("would_reject", "caller-changed", "", Some(201), 1),
+            ("would_reject", "caller-changed", "", Some(403), 0),
+        ] {
+            let mut stats = ShadowStats::default();
+            stats.add(decision, reason, first, status);
+
+            assert_eq!(stats.accepted_duplicates, expected, "{stats:?}");
+        }
     }
 }

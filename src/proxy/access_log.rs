@@ -165,6 +165,11 @@ impl AccessLog {
         self.problem = Some(problem.into());
     }
 
+    /// Returns the problem type, if the response is a problem document.
+    pub(super) fn problem_type(&self) -> Option<&'static str> {
+        self.problem
+    }
+
     /// Records an unprotected upstream call. `Execution` records protected calls itself.
     pub(super) fn record_upstream_call(&mut self, status: Option<StatusCode>, elapsed: Duration) {
         self.timings.upstream += elapsed;

@@ -1,12 +1,22 @@
 //! Works out what each route guarantees, and its problems, from its settings and this instance's
 //! traffic.
+//!
+//! To add a problem or a note, push a [`Finding`] in `route_report`. The route's `protection` is
+//! derived afterwards.
+
+mod evidence;
+mod traffic;
 
 use std::sync::Arc;
 
-use super::{ConfigSnapshot, Proxy, protect::probe::check::History, request::RequestContext};
+pub(super) use self::{
+    evidence::Evidence,
+    traffic::{count_reply, count_request, count_success, find_key_header},
+};
+use super::{ConfigSnapshot, Proxy, protect::probe::check::History};
 use crate::{
     idempotency::{
-        Admission, PassthroughReason, ProbePlan, Rejection,
+        ProbePlan,
         policy::{Mode, OnUnknown},
     },
     routes::{
@@ -17,41 +27,26 @@ use crate::{
     telemetry::{metrics::RouteEvent, timestamp},
 };
 
-/// A route's own field is a problem once this many requests have lacked it, and none has had it.
+/// A route's own field is a problem once this many successful requests have lacked it, and none
+/// has had it.
 const MISSING_FIELD_REQUESTS: u64 = 10;
 
 /// This many inconclusive checks in a row are a problem. Fewer may be due to a restart of the
 /// upstream.
 const INCONCLUSIVE_CHECKS: u32 = 3;
 
-/// Counts whether a request had a key. Shadow mode counts the requests that it observes itself.
-pub(super) fn count_key(context: &RequestContext, route: &Route, admission: &Admission) {
-    let tally = &context.config.route_metrics(route).tally;
-    let counter = match admission {
-        Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::Undecided)
-            if route.policy.mode == Mode::Shadow =>
-        {
-            return context.proxy.shadow.report.record_without_key(&route.name);
-        }
-        Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => &tally.with_key,
-        Admission::Passthrough(PassthroughReason::NoKey | PassthroughReason::Undecided)
-        | Admission::Reject(Rejection::KeyMissing) => &tally.without_key,
-        Admission::Passthrough(_)
-        | Admission::Reject(_)
-        | Admission::Shadow(_)
-        | Admission::NeedsBody => return,
-    };
-    counter.inc();
-}
-
 impl Proxy {
     /// Returns the report on the current routes, for the time since startup.
     pub(crate) fn report(&self) -> Report {
         let config = self.config.load();
-        let routes = config.routes.routes.iter().chain([&config.routes.defaults]);
-        let routes = routes
-            .map(|route| self.route_report(&config, route))
-            .collect();
+
+        let mut routes = Vec::new();
+        for route in config.routes.routes.iter().chain([&config.routes.defaults]) {
+            let mut report = self.route_report(&config, route);
+            config.evidence(route).conclude(route, &mut report);
+            routes.push(report);
+        }
+
         let mut notes = Vec::new();
         if let count @ 1.. = self.metrics.unparsable_requests.get() {
             let message = format!(
@@ -75,6 +70,7 @@ impl Proxy {
         }
     }
 
+    /// Returns the counts, problems and notes of `route`, and what happens after a lost response.
     fn route_report(&self, config: &ConfigSnapshot, route: &Arc<Route>) -> RouteReport {
         let (policy, metrics) = (&route.policy, config.route_metrics(route));
         let mut report = RouteReport {
@@ -136,8 +132,9 @@ impl Proxy {
             .map(|field| ("stamp", field, &tally.stamps));
         for (setting, field, missing) in references.chain(stamps) {
             if let count @ MISSING_FIELD_REQUESTS.. = missing.never_present_in(field) {
-                let message =
-                    format!("none of {count} requests could supply the {setting} `{field}`");
+                let message = format!(
+                    "none of {count} successful requests could supply the {setting} `{field}`"
+                );
                 let remedy =
                     "correct the setting, and try it on a real request with `oncegate explain`";
                 report

@@ -32,13 +32,10 @@ use super::{
     shadow,
 };
 use crate::{
-    idempotency::{
-        Admission, PassthroughReason, Rejection, RequestHead,
-        identity::caller::strip_untrusted_headers,
-    },
-    routes::{Route, Routed},
+    idempotency::{Admission, Rejection, RequestHead, identity::caller::strip_untrusted_headers},
+    routes::Routed,
     runtime::shutdown::Phase,
-    telemetry::metrics::{RequestOutcome, RouteEvent},
+    telemetry::metrics::RequestOutcome,
 };
 
 /// A request after HTTP validation. `U` is its unread body, the upload.
@@ -129,7 +126,7 @@ pub(crate) async fn respond(
 
     // A method override header can be rejected on any route.
     let is_enforced = is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
-    report::count_key(&context, &route, &admission);
+    let unread_key = report::count_request(&context, &route, &admission);
 
     // The protected and shadow futures are boxed, so that passthrough requests do not reserve
     // memory for them.
@@ -171,13 +168,13 @@ pub(crate) async fn respond(
             ))
             .await;
         }
-        Admission::Passthrough(reason) => {
-            count_ignored_key(&context, &route, reason);
-            if reason == PassthroughReason::Undecided {
-                config.route_metrics(&route).record(RouteEvent::Undecided);
-            }
+        Admission::Passthrough(_) => {
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
+            if let Some(header) = unread_key {
+                let evidence = config.evidence(&route);
+                evidence.record_unread_key(&route, &header, response.status());
+            }
             return response;
         }
     };
@@ -194,40 +191,9 @@ pub(crate) async fn respond(
             .await
         }
     };
-    finish(reply, is_enforced, parts, access)
-}
 
-/// Counts an unprotected request that has a key header, and warns about the first of each method.
-/// Its client expects protection, so the configuration probably lacks a method or route.
-fn count_ignored_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
-    let parts = &context.inbound.parts;
-    if !context
-        .config
-        .settings
-        .key_headers
-        .iter()
-        .any(|name| parts.headers.contains_key(name))
-    {
-        return;
-    }
-    let cause = match reason {
-        PassthroughReason::Method => "no route for its path lists its method; add it to `methods`",
-        PassthroughReason::Off if route.template().is_none() => {
-            "it matches no route; set `log.path = true` to see its path"
-        }
-        PassthroughReason::NoKey | PassthroughReason::Undecided => {
-            "its route does not read that header; check `key.sources`"
-        }
-        PassthroughReason::Grpc => "gRPC is not supported",
-        PassthroughReason::Off | PassthroughReason::Preflight => return,
-    };
-    if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
-        tracing::warn!(
-            method, route = %route.name,
-            "a request with an idempotency key was forwarded unprotected, because {cause} (logged \
-             once per method)"
-        );
-    }
+    report::count_reply(&config, &route, &reply, access.problem_type());
+    finish(reply, is_enforced, parts, access)
 }
 
 /// Records the reply in the access log and returns its response, with `Idempotency-Status` if the

@@ -28,6 +28,8 @@ use super::{
         claim,
         identify::{self, Identified, from_request, with_forward_auth},
     },
+    reply::IdempotencyStatus,
+    report::find_key_header,
     request::{self, InboundHead, RequestContext, key_forwarding},
     suspected_duplicates::RequestHash,
 };
@@ -35,10 +37,10 @@ use crate::{
     BoxError,
     idempotency::{
         Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
-        Outcome, Rejection,
+        Outcome, Rejection, SwapResult,
         identity::caller::VerifiedIdentity,
         protocol::{acquire::Event, decide},
-        record::UnknownReason,
+        record::{UnknownReason, response::is_success},
         shadow::{self, BodyHasher, ShadowDecision},
     },
     routes::Route,
@@ -247,20 +249,9 @@ impl Observer {
         let (claim, request_hash) = match claim {
             Ok(built) => built,
             Err(NoClaim::Rejected(rejection)) => {
-                let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
-                return self.report_prediction(
-                    None,
-                    &ShadowDecision::Reject(rejection.label()),
-                    status,
-                );
+                return self.report_rejected(&rejection, forwarded).await;
             }
-            Err(NoClaim::NoKey) => {
-                return self
-                    .proxy
-                    .shadow
-                    .report
-                    .record_without_key(&self.route.name);
-            }
+            Err(NoClaim::NoKey) => return self.report_without_key(forwarded).await,
             Err(NoClaim::Skipped(reason)) => return self.report_skipped(reason),
         };
         // The time for all claim attempts is the same as on an enforcing route.
@@ -286,23 +277,114 @@ impl Observer {
                 &disposition,
             );
         }
-        if owns_claim {
-            self.store_outcome(&claim, disposition).await;
+
+        let stored_success = if owns_claim {
+            self.finish(&claim, status, disposition).await
+        } else {
+            self.record_repeat(&prediction, status)
+        };
+        if stored_success {
+            self.config.evidence(&self.route).record_success();
         }
-        self.report_prediction(Some(&claim), &prediction, status);
+
+        self.proxy.shadow.report.record_verdict(
+            &self.route.name,
+            Some(&claim.id),
+            &prediction,
+            status,
+            stored_success,
+        );
     }
 
-    fn report_prediction(
+    /// Stores the outcome of a key's first use. Returns whether the store has acknowledged a 2xx or
+    /// 3xx.
+    async fn finish(
         &self,
-        claim: Option<&Claim>,
-        prediction: &ShadowDecision,
+        claim: &Claim,
         status: Option<StatusCode>,
+        disposition: Disposition,
+    ) -> bool {
+        let stores_success = disposition.stores_success();
+        let result = match disposition {
+            Disposition::Complete(_) => IdempotencyStatus::Executed,
+            Disposition::Release => IdempotencyStatus::Released,
+            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
+        };
+
+        let is_stored = self.store_outcome(claim, disposition).await;
+        let evidence = self.config.evidence(&self.route);
+        if !is_stored {
+            evidence.record_failure(status, IdempotencyStatus::Unrecorded.as_str());
+        } else if !stores_success {
+            evidence.record_failure(status, result.as_str());
+        }
+        is_stored && stores_success
+    }
+
+    /// Records a request whose key already has a shadow record. Returns whether it would have got a
+    /// stored 2xx or 3xx.
+    fn record_repeat(&self, prediction: &ShadowDecision, status: Option<StatusCode>) -> bool {
+        let evidence = self.config.evidence(&self.route);
+        match prediction {
+            ShadowDecision::Replay { first_status } if first_status.is_some_and(is_success) => {
+                return true;
+            }
+            ShadowDecision::Reject(problem_type) => evidence.record_rejection(problem_type),
+            ShadowDecision::Execute | ShadowDecision::Replay { .. } | ShadowDecision::Block => {
+                evidence.record_failure(status, "repeated");
+            }
+        }
+        false
+    }
+
+    /// Reports a request that would have been rejected before its claim.
+    async fn report_rejected(
+        &self,
+        rejection: &Rejection,
+        forwarded: oneshot::Receiver<Forwarded>,
     ) {
-        let record_id = claim.map(|claim| &claim.id);
+        let status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
+
+        if *rejection == Rejection::KeyMissing {
+            self.record_missing_key(status);
+        }
+        let evidence = self.config.evidence(&self.route);
+        evidence.record_rejection(rejection.label());
+
+        let record_id = None;
+        let stored_success = false;
+        self.proxy.shadow.report.record_verdict(
+            &self.route.name,
+            record_id,
+            &ShadowDecision::Reject(rejection.label()),
+            status,
+            stored_success,
+        );
+    }
+
+    /// Reports a request whose body turned out to have no key, on a route that requires none.
+    async fn report_without_key(&self, forwarded: oneshot::Receiver<Forwarded>) {
+        // Waiting holds a permit, and the status matters only if a header seems to have the key.
+        let mut status = None;
+        if find_key_header(&self.inbound.parts.headers).is_some() {
+            status = forwarded.await.unwrap_or(Forwarded::CANCELLED).status;
+        }
+
+        self.record_missing_key(status);
         self.proxy
             .shadow
             .report
-            .record_verdict(&self.route.name, record_id, prediction, status);
+            .record_without_key(&self.route.name);
+    }
+
+    fn record_missing_key(&self, status: Option<StatusCode>) {
+        let evidence = self.config.evidence(&self.route);
+        let unread_header = find_key_header(&self.inbound.parts.headers);
+
+        evidence.record_without_key(unread_header);
+        if let (Some(header), Some(status)) = (unread_header, status) {
+            evidence.record_unread_key(&self.route, header, status);
+        }
     }
 
     fn report_skipped(&self, reason: &str) {
@@ -429,9 +511,9 @@ impl Observer {
         None
     }
 
-    /// Stores the outcome in the shadow record. If this fails, a later retry is reported as a
-    /// concurrent duplicate.
-    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) {
+    /// Stores the outcome in the shadow record, and returns whether it has been stored. If not, a
+    /// later retry is reported as a concurrent duplicate.
+    async fn store_outcome(&self, claim: &Claim, disposition: Disposition) -> bool {
         let write = claim.finish(disposition);
         for _ in 0..STORE_ATTEMPTS {
             match self
@@ -440,12 +522,14 @@ impl Observer {
                 .swap(&claim.id, Expect::HeldBy(claim.token), &write)
                 .await
             {
-                Ok(_) => return,
+                Ok(SwapResult::Applied | SwapResult::Recreated) => return true,
+                Ok(SwapResult::Conflict { .. }) => return false,
                 Err(error) => {
                     tracing::debug!(record_id = %claim.id, %error, "failed to store a shadow outcome")
                 }
             }
         }
+        false
     }
 }
 

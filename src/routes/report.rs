@@ -4,10 +4,19 @@
 //! `proxy::report` builds it for a running instance. The findings here are those that a log can
 //! show too.
 
+mod arrivals;
+mod examples;
+mod protection;
+
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::{
+    arrivals::{Arrivals, rejections},
+    examples::Examples,
+    protection::{Protection, Shown},
+};
 use crate::idempotency::{Rejection, shadow::ShadowStats};
 
 /// The log target of the warning about a suspected duplicate, which `oncegate report --log` filters
@@ -19,6 +28,15 @@ pub(crate) const SUSPECTED_LOG_TARGET: &str =
 pub(crate) const SUSPECTED_REMEDY: &str = "if credentials change between attempts, set scope = \
      ['forward-auth'] or ['jwt:sub'], or key.uniqueness = 'global' for random keys \
      (docs/guides/caller-scope.md)";
+
+/// The log target of the warning that a route has the problem `key-ignored`.
+pub(crate) const KEY_IGNORED_LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::key_ignored");
+
+pub(crate) const KEY_IGNORED_REMEDY: &str =
+    "add the header to key.sources, or correct the clients (docs/guides/key-sources.md)";
+
+/// This many successful requests whose key header is not read are a problem.
+pub(crate) const IGNORED_KEYS_FOR_PROBLEM: u64 = 3;
 
 /// The report on all routes. `docs/reference/report.md` describes each member. Timestamps are
 /// RFC 3339 in UTC.
@@ -39,9 +57,12 @@ pub(crate) struct Report {
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct RouteReport {
     pub(crate) name: String,
+    pub(crate) protection: Protection,
+    /// What has arrived instead of a request that shows protection. Empty once there has been one.
+    pub(crate) causes: Vec<Finding>,
     pub(crate) mode: String,
     pub(crate) requests: Option<Requests>,
-    /// What happens to a retry after a lost response.
+    /// What happens to a retry after a lost response. `None` until traffic has shown protection.
     pub(crate) lost_response: Option<Finding>,
     /// Any of these fails `oncegate report --check`.
     pub(crate) problems: Vec<Finding>,
@@ -95,26 +116,32 @@ impl RouteReport {
         }
     }
 
+    /// Adds the problem of `count` successful requests without a key that had one of `headers`, if
+    /// there are enough.
+    pub(crate) fn add_ignored_keys(&mut self, count: u64, headers: &Examples) {
+        if count < IGNORED_KEYS_FOR_PROBLEM {
+            return;
+        }
+
+        let message = format!(
+            "at least {count} requests succeeded without a key, although they had the header \
+             {headers}"
+        );
+        let problem = Finding::new("key-ignored", message).remedy(KEY_IGNORED_REMEDY);
+        self.problems.push(problem);
+    }
+
     /// Adds the results of shadow mode, and the problems that they show.
     pub(crate) fn add_shadow(&mut self, stats: ShadowStats) {
-        let rejected = |rejection: Rejection| {
-            stats
-                .would_reject
-                .get(rejection.label())
-                .copied()
-                .unwrap_or(0)
-        };
-        let (missing, changed) = (
-            rejected(Rejection::KeyMissing),
-            rejected(Rejection::CallerChanged),
-        );
+        let missing = stats.would_reject.get(Rejection::KeyMissing.label());
+        let missing = missing.copied().unwrap_or(0);
         let with_key = stats.observed() + stats.not_observed - missing;
         self.requests = Some(Requests {
             with_key,
             without_key: Some(stats.without_key + missing),
         });
-        let duplicates = stats.total_duplicates() + changed;
-        if duplicates > 0 {
+
+        if let duplicates @ 1.. = stats.accepted_duplicates {
             let message = format!(
                 "{} repeated an earlier one and reached the API",
                 requests(duplicates)
@@ -124,6 +151,7 @@ impl RouteReport {
             self.problems
                 .push(Finding::new("shadow-duplicates", message).remedy(remedy));
         }
+
         self.shadow = Some(stats);
     }
 }

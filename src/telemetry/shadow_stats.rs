@@ -23,13 +23,15 @@ pub(crate) struct ShadowRegistry {
 
 impl ShadowRegistry {
     /// Counts and logs how enforce mode would have handled one request. `status` is `None` if the
-    /// upstream did not respond.
+    /// upstream did not respond. `stored_success` is whether the request's shadow record has been
+    /// completed with a 2xx or 3xx.
     pub(crate) fn record_verdict(
         &self,
         route: &RouteName,
         record_id: Option<&RecordId>,
         verdict: &ShadowDecision,
         status: Option<StatusCode>,
+        stored_success: bool,
     ) {
         let status = status.map(|status| status.as_u16());
         // For a duplicate, `first` is the outcome of the first request with its key. Otherwise it
@@ -39,7 +41,10 @@ impl ShadowRegistry {
             stats.add(label, reason, &first, status);
         });
         let record_id = record_id.map(tracing::field::display);
-        tracing::info!(target: LOG_TARGET, %route, verdict = label, reason, first, status, record_id, "shadow");
+        tracing::info!(
+            target: LOG_TARGET, %route, verdict = label, reason, first, status, stored_success,
+            record_id, "shadow"
+        );
     }
 
     /// Counts a request without a key on a route where the key is optional.

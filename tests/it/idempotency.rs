@@ -16,6 +16,7 @@ mod probe_control;
 mod probe_lookup_service;
 mod probe_search;
 mod probe_time;
+mod protection;
 mod record_identity;
 mod replay;
 mod report;

@@ -70,7 +70,8 @@ function showReport({ routes, notes }) {
       "article",
       { class: "card stack" },
       element("h3", {}, `${route.name} `, detail),
-      finding("After a lost response", "", route.lost_response),
+      ...(route.lost_response ? [finding("After a lost response", "", route.lost_response)] : []),
+      ...route.causes.map((cause) => finding("Unverified", "notice warning", cause)),
       ...route.problems.map((problem) => finding("Problem", "notice error", problem)),
       ...route.notes.map((note) => finding("Note", "notice warning", note)),
     );

@@ -12,8 +12,9 @@ use crate::idempotency::{
         keyring::HashKey,
     },
     record::{
-        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis, details::RequestDetails,
-        response::StoredResponse,
+        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis,
+        details::RequestDetails,
+        response::{StoredResponse, is_success},
     },
 };
 
@@ -197,6 +198,16 @@ pub enum Disposition {
         /// The upstream's response, if any, stored for the operator to inspect.
         response: Option<StoredResponse>,
     },
+}
+
+impl Disposition {
+    /// Returns whether this completes the record with a 2xx or 3xx.
+    pub(crate) fn stores_success(&self) -> bool {
+        match self {
+            Self::Complete(stored) => stored.status.is_some_and(is_success),
+            Self::Release | Self::Unknown { .. } => false,
+        }
+    }
 }
 
 /// A public identifier of a claim, which does not reveal its token.

@@ -204,6 +204,12 @@ fn is_per_response(name: &str) -> bool {
     EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
+/// Returns whether `status` reports a success. A redirect does, because it is how a server answers
+/// a form that it has accepted.
+pub(crate) fn is_success(status: StatusCode) -> bool {
+    status.is_success() || status.is_redirection()
+}
+
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;

@@ -34,7 +34,9 @@ use crate::{
         UnknownReason,
         probe::shape::Sample,
         protocol::decide,
-        record::response::{BODY_HASH_HEADER, is_replayable, replayable_headers, set_trace_link},
+        record::response::{
+            BODY_HASH_HEADER, is_replayable, is_success, replayable_headers, set_trace_link,
+        },
     },
     proxy::{
         ConfigSnapshot, Proxy,
@@ -42,6 +44,7 @@ use crate::{
         error::ProxyError,
         limits,
         reply::{self, IdempotencyStatus, Reply, content_coding},
+        report,
         request::{InboundHead, client::HalfCloseGrace, key_forwarding, request_head},
         suspected_duplicates::RequestHash,
     },
@@ -120,6 +123,10 @@ pub(super) async fn execute(
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
     if let Ok(Executed::Reply(reply)) = &mut result {
+        if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
+            operation.count_fields();
+        }
+
         key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
         let body = reply.response.body_mut();
         // A body of unknown length may still be streaming, and may never be stored for replay.
@@ -208,8 +215,14 @@ impl Execution {
                 &disposition,
             );
         }
+
+        let stores_success = disposition.stores_success();
         let started = Instant::now();
         let status = guard.finish(disposition, result.reservation()).await;
+        if stores_success && status == IdempotencyStatus::Executed {
+            report::count_success(&self.config, &self.route);
+        }
+
         // Held until now, so that responses cannot pile up in memory when the store is slower than
         // the upstream.
         drop(upstream_permit);

@@ -13,10 +13,7 @@ use crate::{
         Stamp,
         identity::stamp::Insertion,
         policy::{BodyFormat, FingerprintRules},
-        record::{
-            details::{Reference, References},
-            reference,
-        },
+        record::{details::References, reference},
     },
     proxy::{
         access_log::AccessLog,
@@ -115,6 +112,25 @@ impl<'a> Operation<'a> {
         })
     }
 
+    /// Counts which of the route's own fields this request could supply, for the report. Call this
+    /// only after a success, because a stranger's request need not have them.
+    pub(super) fn count_fields(&self) {
+        let tally = &self.context.config.route_metrics(self.route).tally;
+        let own_fields = &self.route.own_fields;
+
+        let details = self.claim_request.details.as_deref();
+        if let Some(References::Plain(found)) = details.map(|details| &details.references) {
+            for field in &own_fields.references {
+                let is_present = found.iter().any(|reference| reference.source == *field);
+                tally.references.record(field, is_present);
+            }
+        }
+
+        if let Some(field) = &own_fields.stamp {
+            tally.stamps.record(field, self.insertion.is_some());
+        }
+    }
+
     /// Returns whether the client accepts response trailers.
     pub(super) fn wants_trailers(&self) -> bool {
         let parts = &self.context.inbound.parts;
@@ -171,7 +187,6 @@ async fn collect_details(
             .await
             .unwrap_or_default()
     };
-    count_fields(context, route, &references, stamp.is_some());
     references.extend(
         route
             .policy
@@ -239,25 +254,4 @@ async fn fingerprint(
     let computed = blocking::run_for_body(body.len(), compute).await;
     // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
     computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
-}
-
-/// Counts which of the route's own fields a protected request could supply, for the report.
-fn count_fields(
-    context: &RequestContext,
-    route: &Route,
-    references: &[Reference],
-    has_stamp: bool,
-) {
-    let tally = &context.config.route_metrics(route).tally;
-    for field in &route.own_fields.references {
-        tally.references.record(
-            field,
-            references
-                .iter()
-                .any(|reference| reference.source == *field),
-        );
-    }
-    if let Some(field) = &route.own_fields.stamp {
-        tally.stamps.record(field, has_stamp);
-    }
 }

@@ -13,8 +13,9 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Overload, Rejection, StoredResponse, policy::AuthorizeRequest,
-        record::response::BODY_HASH_HEADER,
+        Overload, Rejection, StoredResponse,
+        policy::AuthorizeRequest,
+        record::response::{BODY_HASH_HEADER, is_success},
     },
     proxy::{
         access_log::AccessLog,
@@ -23,6 +24,7 @@ use crate::{
             self, IdempotencyStatus, Reply,
             content_coding::{self, DecodedBody},
         },
+        report,
         request::RequestContext,
     },
     routes::Route,
@@ -95,6 +97,11 @@ pub(super) async fn replay(
             .route_metrics(operation.route)
             .record(RouteEvent::ReplayedServerError);
     }
+    if is_success(response.status()) {
+        report::count_success(&operation.context.config, operation.route);
+        operation.count_fields();
+    }
+
     let outcome = if access.timings.waited.is_zero() {
         RequestOutcome::Replayed
     } else {

@@ -26,6 +26,9 @@ pub enum RouteEvent {
     /// Duplicate requests that were replayed or blocked instead of forwarded
     #[strum(serialize = "oncegate_duplicates_prevented")]
     PreventedDuplicate,
+    /// Requests with a key on an enforcing route that got a stored or replayed 2xx or 3xx
+    #[strum(serialize = "oncegate_protected_successes")]
+    ProtectedSuccess,
     /// Requests that executed again with the same key and fingerprint, under another credential
     #[strum(serialize = "oncegate_suspected_duplicates")]
     SuspectedDuplicate,

@@ -17,11 +17,9 @@ use crate::{
 fn route(proxy: &Proxy, name: &str) -> Value {
     let output = proxy.report(&["--check", "--route", name, "--format", "json"]);
     let route = serde_json::from_str::<Value>(&output.stdout).unwrap()["routes"][0].take();
-    assert_eq!(
-        output.code,
-        i32::from(route["problems"] != json!([])),
-        "{output:?}"
-    );
+
+    let is_healthy = route["protection"] == "protected" || route["protection"] == "observed";
+    assert_eq!(output.code, i32::from(!is_healthy), "{output:?}");
     route
 }
 
@@ -58,20 +56,19 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
     proxy.send(&post("/mail").body(r#"{"id": 1}"#));
     assert_eq!(upstream.executions_total(), 5);
     let counts = |with_key: u32, without_key: u32| json!({ "with_key": with_key, "without_key": without_key });
-    for (name, requests, lost_response) in [
-        ("pay", counts(3, 1), "operator"),
-        ("mail", counts(1, 1), "executes-again"),
-        ("watched", counts(0, 0), "unprotected"),
-        ("off", Value::Null, "unprotected"),
-        ("_defaults", counts(0, 1), "operator"),
+    for (name, protection, requests, lost_response) in [
+        ("pay", "protected", counts(3, 1), Some("operator")),
+        ("mail", "protected", counts(1, 1), Some("executes-again")),
+        ("watched", "unverified", counts(0, 0), None),
+        ("off", "off", Value::Null, Some("unprotected")),
+        ("_defaults", "unverified", counts(0, 1), None),
     ] {
         let route = route(&proxy, name);
-        assert_eq!(
-            (&route["requests"], &route["lost_response"]["kind"]),
-            (&requests, &json!(lost_response)),
-            "{name}"
-        );
+        assert_eq!(route["protection"], protection, "{name}");
+        assert_eq!(route["requests"], requests, "{name}");
+        assert_eq!(route["lost_response"]["kind"].as_str(), lost_response);
     }
+
     let text = proxy.report(&[]).stdout;
     assert!(text.contains(
         "pay (enforce): 3 requests with a key, 1 without\n  after a lost response: an operator"
@@ -80,8 +77,6 @@ fn every_route_is_listed_with_its_requests_and_guarantee() {
         text.contains("cannot see") && !text.contains("no duplicate"),
         "{text}"
     );
-    proxy.expect_no_problem();
-    assert_eq!(proxy.report(&["--check", "--route", "mistyped"]).code, 1);
 }
 
 #[test]
@@ -205,6 +200,12 @@ fn unparsable_requests_are_counted_logged_and_noted() {
         "{}",
         proxy.log_text()
     );
+    assert_eq!(upstream.requests().len(), 0);
+
+    proxy.send(&Req::pay("k")).expect(201, "", "");
+    proxy.wait_until("the defaults are observed", || {
+        route(&proxy, "_defaults")["protection"] == "observed"
+    });
     let output = proxy.report(&["--check"]);
     assert!(
         output.code == 0
@@ -213,7 +214,6 @@ fn unparsable_requests_are_counted_logged_and_noted() {
                 .contains("note: 30 requests could not be parsed"),
         "{output:?}"
     );
-    assert_eq!(upstream.requests().len(), 0);
 }
 
 /// Sends a first transfer, and returns the route's report once its check has ended.
@@ -228,14 +228,11 @@ fn after_a_check(proxy: &Proxy, key: &str) -> Value {
 const SETTLE: &str = "probe.settle = '0s'";
 
 #[test]
-fn probe_is_unchecked_then_confirms_then_recovers() {
+fn probe_confirms_and_then_recovers() {
     let api = Transfers::start();
     let builder = Proxy::builder(&api.upstream).defaults(BY_STAMP);
     let proxy = builder.start();
-    assert_eq!(
-        route(&proxy, "_defaults")["lost_response"]["kind"],
-        "unchecked"
-    );
+    assert_eq!(route(&proxy, "_defaults")["lost_response"], Value::Null);
     let confirms = after_a_check(&proxy, "first")["lost_response"].take();
     assert!(
         confirms["kind"] == "confirms-only" && confirms.to_string().contains("probe.settle"),
@@ -310,6 +307,14 @@ fn with_constant_lookup(status: u16, body: &'static str) -> (Upstream, Proxy) {
         Proxy::builder(&upstream).defaults("unknown = 'probe'\nprobe.path = '/transfers/{key}'");
     let proxy = builder.defaults(SETTLE).start();
     (upstream, proxy)
+}
+
+#[test]
+fn probe_is_unchecked_until_a_check_finds_an_operation() {
+    let (_upstream, proxy) = with_constant_lookup(500, "");
+
+    let route = after_a_check(&proxy, "first");
+    assert_eq!(route["lost_response"]["kind"], "unchecked");
 }
 
 #[test]

@@ -60,7 +60,9 @@ fn request_without_key_is_counted_separately() {
     let (status, stats) = send_and_count(&proxy, &Req::post("/pay").auth("a"));
     assert_eq!((status, &stats["without_key"]), (201, &1.into()));
     assert_eq!(
-        report(&proxy, &[]).matches("1 request had no key").count(),
+        report(&proxy, &[])
+            .matches("1 request had no key and")
+            .count(),
         1
     );
 }

@@ -1,0 +1,136 @@
+//! What traffic has shown about whether one route protects anything, under its current settings.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+
+use http::{HeaderName, Method, StatusCode};
+use parking_lot::Mutex;
+
+use crate::routes::{
+    Route,
+    report::{
+        Arrivals, Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET,
+        KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
+    },
+};
+
+/// The evidence for one route. Its size is bounded, and a route that has had a success records only
+/// requests that seem to carry a key which is not used.
+#[derive(Debug, Default)]
+pub(crate) struct Evidence {
+    has_success: AtomicBool,
+    /// This is not part of `arrivals`, so that an ordinary unprotected request takes no lock.
+    without_key: AtomicU64,
+    arrivals: Mutex<Arrivals>,
+    /// The names of the headers in which successful requests without a key seem to have had one.
+    ignored_keys: Mutex<Examples>,
+    /// The unsafe methods of requests that had a key header, but that no route protects.
+    unprotected_methods: Mutex<Examples>,
+}
+
+impl Evidence {
+    /// Records that a request with a key has got a stored or replayed 2xx or 3xx.
+    pub(in crate::proxy) fn record_success(&self) {
+        // Reading first keeps the worker threads from writing to one cache line for every request.
+        if !self.has_success() {
+            self.has_success.store(true, Relaxed);
+        }
+    }
+
+    pub(super) fn has_success(&self) -> bool {
+        self.has_success.load(Relaxed)
+    }
+
+    /// Calls `update`, unless the route has had a success and so needs no explanation.
+    pub(super) fn record_arrival(&self, update: impl FnOnce(&mut Arrivals)) {
+        if !self.has_success() {
+            update(&mut self.arrivals.lock());
+        }
+    }
+
+    /// Records a request without a key. `unread_header` is a header in which it seems to have one.
+    pub(in crate::proxy) fn record_without_key(&self, unread_header: Option<&HeaderName>) {
+        if self.has_success() {
+            return;
+        }
+
+        self.without_key.fetch_add(1, Relaxed);
+        if let Some(header) = unread_header {
+            self.record_arrival(|arrivals| arrivals.unread_headers.add(header.as_str()));
+        }
+    }
+
+    /// Records a request that oncegate rejected, or would have rejected in enforce mode.
+    pub(in crate::proxy) fn record_rejection(&self, problem_type: &'static str) {
+        self.record_arrival(|arrivals| {
+            let count = arrivals.rejected.entry(problem_type.to_owned());
+            *count.or_default() += 1;
+        });
+    }
+
+    /// Records a request with a key that was forwarded, and stored no success. `status` is `None`
+    /// if there was no response, and `result` is a word such as `released`.
+    pub(in crate::proxy) fn record_failure(&self, status: Option<StatusCode>, result: &str) {
+        self.record_arrival(|arrivals| {
+            let status = status.as_ref().map_or("no response", StatusCode::as_str);
+            arrivals.unsuccessful.add(&format!("{status} ({result})"));
+        });
+    }
+
+    /// Records the response to a request without a key that seems to have had one in `header`. Only
+    /// a 2xx counts, so that a stranger whom the API refuses cannot cause a problem.
+    pub(in crate::proxy) fn record_unread_key(
+        &self,
+        route: &Route,
+        header: &HeaderName,
+        status: StatusCode,
+    ) {
+        if !status.is_success() {
+            return;
+        }
+
+        let mut ignored = self.ignored_keys.lock();
+        ignored.add(header.as_str());
+        if ignored.count() == IGNORED_KEYS_FOR_PROBLEM {
+            tracing::warn!(
+                target: KEY_IGNORED_LOG_TARGET, route = %route.name,
+                mode = route.policy.mode.as_str(), header = %format_args!("{:.64}", header.as_str()),
+                "requests succeed unprotected, because their route does not read the header that \
+                 seems to have their key; {KEY_IGNORED_REMEDY}"
+            );
+        }
+    }
+
+    /// Records a request that has a key header, and an unsafe method that no route protects.
+    pub(super) fn record_unprotected_method(&self, method: &Method) {
+        self.unprotected_methods.lock().add(method.as_str());
+    }
+
+    /// Adds the findings about ignored keys to `report`, and then concludes it.
+    pub(super) fn conclude(&self, route: &Route, report: &mut RouteReport) {
+        let ignored = self.ignored_keys.lock().clone();
+        report.add_ignored_keys(ignored.count(), &ignored);
+
+        let methods = self.unprotected_methods.lock().clone();
+        if let count @ 1.. = methods.count() {
+            let message = format!(
+                "{} had a key header, but a method that is not protected: {methods}",
+                requests(count)
+            );
+            let remedy = "if those need protection, add the method to methods";
+            let note = Finding::new("unprotected-method", message).remedy(remedy);
+            report.notes.push(note);
+        }
+
+        report.conclude(route.policy.mode, self.shown(route));
+    }
+
+    fn shown(&self, route: &Route) -> Shown {
+        if self.has_success() {
+            return Shown::Success;
+        }
+
+        let mut arrivals = self.arrivals.lock().clone();
+        arrivals.without_key = self.without_key.load(Relaxed);
+        Shown::NoSuccess(arrivals.causes(route))
+    }
+}

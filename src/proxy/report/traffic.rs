@@ -1,0 +1,208 @@
+//! Counts each request for the report, when it has been routed and when oncegate has answered it.
+
+use std::cell::LazyCell;
+
+use http::{HeaderMap, HeaderName};
+
+use crate::{
+    idempotency::{
+        Admission, PassthroughReason, Rejection, policy::Mode, record::response::is_success,
+    },
+    proxy::{
+        ConfigSnapshot,
+        reply::{IdempotencyStatus, Reply},
+        request::{RequestContext, request_head},
+    },
+    routes::{Route, canonical, near_miss::NearMiss},
+    telemetry::metrics::{RequestOutcome, RouteEvent},
+};
+
+/// Counts a request that has been routed and admitted.
+///
+/// If the request is forwarded for lack of a key, returns the header in which it seems to have one.
+/// The caller must pass that to `Evidence::record_unread_key`, with the response's status.
+pub(in crate::proxy) fn count_request(
+    context: &RequestContext,
+    route: &Route,
+    admission: &Admission,
+) -> Option<HeaderName> {
+    let tally = &context.config.route_metrics(route).tally;
+    let evidence = context.config.evidence(route);
+
+    match admission {
+        Admission::Passthrough(reason) => return count_unprotected(context, route, *reason),
+        Admission::Reject(Rejection::KeyMissing) => {
+            tally.without_key.inc();
+            evidence.record_without_key(find_key_header(&context.inbound.parts.headers));
+        }
+        Admission::Protect(_) | Admission::Reject(Rejection::KeyInvalid(_)) => {
+            tally.with_key.inc();
+        }
+        // Shadow mode counts the requests that it observes itself.
+        Admission::Reject(_) | Admission::Shadow(_) | Admission::NeedsBody => {}
+    }
+
+    evidence.record_arrival(|arrivals| arrivals.candidates += 1);
+    count_near_misses(context, route);
+    None
+}
+
+/// Counts a request on an enforcing route whose 2xx or 3xx the store has acknowledged or returned.
+pub(in crate::proxy) fn count_success(config: &ConfigSnapshot, route: &Route) {
+    config.evidence(route).record_success();
+    config
+        .route_metrics(route)
+        .record(RouteEvent::ProtectedSuccess);
+}
+
+/// Counts the reply to a request that an enforcing route has handled, if it explains why the route
+/// has had no success. `problem_type` is set if the reply is an error from oncegate.
+///
+/// [`count_success`] is separate, because a slow response starts before it is stored.
+pub(in crate::proxy) fn count_reply(
+    config: &ConfigSnapshot,
+    route: &Route,
+    reply: &Reply,
+    problem_type: Option<&'static str>,
+) {
+    let evidence = config.evidence(route);
+    let status = reply.response.status();
+    if evidence.has_success() || (is_success(status) && reply.status == IdempotencyStatus::Executed)
+    {
+        return;
+    }
+
+    let was_forwarded = matches!(
+        reply.outcome,
+        RequestOutcome::Executed | RequestOutcome::Bypassed
+    );
+    match problem_type {
+        Some(problem_type) if !was_forwarded => evidence.record_rejection(problem_type),
+        Some(_) | None => evidence.record_failure(Some(status), reply.status.as_str()),
+    }
+}
+
+/// Returns the name of the first header that seems to carry an idempotency key.
+pub(in crate::proxy) fn find_key_header(headers: &HeaderMap) -> Option<&HeaderName> {
+    headers.keys().find(|name| suggests_key(name))
+}
+
+fn suggests_key(name: &HeaderName) -> bool {
+    const STEM: &[u8] = b"idempoten";
+
+    // A `HeaderName` is always in lowercase.
+    let mut parts = name.as_str().as_bytes().windows(STEM.len());
+    parts.any(|part| part == STEM)
+}
+
+/// Like [`count_request`], for a request that is forwarded unprotected.
+fn count_unprotected(
+    context: &RequestContext,
+    route: &Route,
+    reason: PassthroughReason,
+) -> Option<HeaderName> {
+    let config = &context.config;
+    let parts = &context.inbound.parts;
+    let evidence = config.evidence(route);
+
+    // Most of these requests have nothing like a key, and then this is the only look at the
+    // headers.
+    let is_key_header = |name| suggests_key(name) || config.settings.key_headers.contains(name);
+    let has_key_header = parts.headers.keys().any(is_key_header);
+    if has_key_header {
+        count_ignored_key(context, route, reason);
+    }
+
+    // A plain GET for a route's path is no sign of a wrong setup.
+    let is_unsafe = !parts.method.is_safe();
+    let may_need_protection = is_unsafe || has_key_header;
+    if may_need_protection {
+        count_near_misses(context, route);
+    }
+
+    match reason {
+        PassthroughReason::NoKey | PassthroughReason::Undecided => {
+            count_without_key(context, route, reason);
+
+            let mut unread_header = None;
+            if has_key_header {
+                unread_header = find_key_header(&parts.headers);
+            }
+            evidence.record_without_key(unread_header);
+            return unread_header.cloned();
+        }
+        PassthroughReason::Method => {
+            if may_need_protection {
+                let miss = NearMiss::Method(parts.method.as_str());
+                evidence.record_arrival(|arrivals| arrivals.add_near_miss(miss));
+            }
+            if is_unsafe && has_key_header {
+                evidence.record_unprotected_method(&parts.method);
+            }
+        }
+        PassthroughReason::Grpc => evidence.record_arrival(|arrivals| arrivals.grpc += 1),
+        PassthroughReason::Off | PassthroughReason::Preflight => {}
+    }
+    None
+}
+
+fn count_without_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
+    let metrics = context.config.route_metrics(route);
+    if reason == PassthroughReason::Undecided {
+        metrics.record(RouteEvent::Undecided);
+    }
+
+    if route.policy.mode == Mode::Shadow {
+        context.proxy.shadow.report.record_without_key(&route.name);
+    } else {
+        metrics.tally.without_key.inc();
+    }
+}
+
+/// Tells each `[[route]]` that has had no success why it did not get a request for its path.
+fn count_near_misses(context: &RequestContext, selected: &Route) {
+    let config = &context.config;
+    let head = LazyCell::new(|| request_head(&context.inbound));
+    let path = LazyCell::new(|| canonical(head.target));
+
+    for route in &config.routes.routes {
+        let evidence = config.evidence(route);
+        if route.policy.mode == Mode::Off || evidence.has_success() {
+            continue;
+        }
+
+        if let Some(miss) = config.routes.near_miss(route, selected, &head, &path) {
+            evidence.record_arrival(|arrivals| arrivals.add_near_miss(miss));
+        }
+    }
+}
+
+/// Counts an unprotected request that has a key header, and warns about the first of each method.
+/// Its client expects protection, so the configuration probably lacks a method or route.
+fn count_ignored_key(context: &RequestContext, route: &Route, reason: PassthroughReason) {
+    let parts = &context.inbound.parts;
+    let mut key_headers = context.config.settings.key_headers.iter();
+    if !key_headers.any(|name| parts.headers.contains_key(name)) {
+        return;
+    }
+
+    let cause = match reason {
+        PassthroughReason::Method => "no route for its path lists its method; add it to `methods`",
+        PassthroughReason::Off if route.template().is_none() => {
+            "it matches no route; set `log.path = true` to see its path"
+        }
+        PassthroughReason::NoKey | PassthroughReason::Undecided => {
+            "its route does not read that header; check `key.sources`"
+        }
+        PassthroughReason::Grpc => "gRPC is not supported",
+        PassthroughReason::Off | PassthroughReason::Preflight => return,
+    };
+
+    if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {
+        tracing::warn!(
+            method, route = %route.name,
+            "a request with an idempotency key was forwarded unprotected, because {cause} (logged \
+             once per method)"
+        );
+    }
+}

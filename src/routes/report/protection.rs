@@ -1,0 +1,249 @@
+//! Decides whether a route protects anything, and whether `oncegate report --check` passes.
+//!
+//! A list of known faults is never complete. A route therefore counts as protected only if traffic
+//! has shown that it is.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Finding, Report, RouteReport};
+use crate::{
+    idempotency::{RouteName, policy::Mode},
+    routes::{Route, RouteTable},
+};
+
+/// Whether a route protects anything.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
+#[serde(rename_all = "kebab-case")]
+#[strum(serialize_all = "kebab-case")]
+pub(crate) enum Protection {
+    /// Its mode is `off`.
+    Off,
+    /// It has a problem.
+    Problem,
+    /// It enforces, and a request with a key has got a stored or replayed 2xx or 3xx.
+    Protected,
+    /// Like `Protected`, but in shadow mode.
+    Observed,
+    /// No request has shown that it works.
+    #[default]
+    Unverified,
+}
+
+/// What a route's traffic has shown.
+pub(crate) enum Shown {
+    /// A request with a key has got a stored or replayed 2xx or 3xx.
+    Success,
+    /// No request has, for these causes.
+    NoSuccess(Vec<Finding>),
+}
+
+impl RouteReport {
+    /// Sets `protection`. Call this last, when all problems have been added.
+    pub(crate) fn conclude(&mut self, mode: Mode, shown: Shown) {
+        let has_problem = !self.problems.is_empty();
+        self.protection = match (mode, &shown) {
+            (Mode::Off, _) => Protection::Off,
+            (Mode::Enforce | Mode::Shadow, _) if has_problem => Protection::Problem,
+            (Mode::Enforce, Shown::Success) => Protection::Protected,
+            (Mode::Shadow, Shown::Success) => Protection::Observed,
+            (Mode::Enforce | Mode::Shadow, Shown::NoSuccess(_)) => Protection::Unverified,
+        };
+
+        // A route that has protected nothing states no guarantee, whether or not it has a problem.
+        if let Shown::NoSuccess(causes) = shown
+            && mode != Mode::Off
+        {
+            self.causes = causes;
+            self.lost_response = None;
+        }
+    }
+}
+
+impl Report {
+    /// Returns the reasons for which `--check` fails, or none if it passes.
+    ///
+    /// `[defaults]` may be unverified, because all traffic can match a `[[route]]`, unless it is
+    /// one of the `named` routes, which the user expects to be exercised.
+    pub(crate) fn check(&self, named: &[String]) -> Vec<String> {
+        let mut failures = Vec::new();
+        let mut has_evidence = false;
+
+        for route in &self.routes {
+            let name = route.name.escape_debug();
+            if !route.problems.is_empty() {
+                failures.push(format!("route `{name}` has a problem"));
+            }
+
+            let needs_evidence = route.name != RouteName::DEFAULTS || named.contains(&route.name);
+            match route.protection {
+                Protection::Protected | Protection::Observed => has_evidence = true,
+                Protection::Unverified if needs_evidence => {
+                    failures.push(format!("route `{name}` is unverified"));
+                }
+                Protection::Unverified | Protection::Problem | Protection::Off => {}
+            }
+        }
+
+        if failures.is_empty() && !has_evidence {
+            failures.push("no route is protected or observed".to_owned());
+        }
+        failures
+    }
+}
+
+impl RouteTable {
+    /// Returns the route of this table whose traffic is also evidence for `route` of the `reloaded`
+    /// table. Both must get the same requests, and find their keys and callers in the same way.
+    pub(crate) fn same_route(&self, route: &Route, reloaded: &Self) -> Option<&Route> {
+        let old = self.all().find(|old| old.name == route.name)?;
+
+        let has_same_rules = old.policy.mode == route.policy.mode
+            && old.policy.key == route.policy.key
+            && old.policy.scope == route.policy.scope;
+
+        let requests = |route: &Route| (route.matcher.clone(), route.policy.methods.clone());
+        let taken_by_others = |table: &Self, route: &Route| {
+            let others = table.all().filter(|other| other.takes_requests_from(route));
+            others.map(requests).collect::<Vec<_>>()
+        };
+        let has_same_requests = requests(old) == requests(route)
+            && taken_by_others(self, old) == taken_by_others(reloaded, route);
+
+        (has_same_rules && has_same_requests).then_some(old)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use http::Method;
+
+    use super::*;
+    use crate::{
+        idempotency::policy::Uniqueness,
+        routes::tests::{route, table},
+    };
+
+    fn finding() -> Finding {
+        Finding::new("kind", "message")
+    }
+
+    fn concluded(name: &str, mode: Mode, has_success: bool, has_problem: bool) -> RouteReport {
+        let mut report = RouteReport {
+            name: name.to_owned(),
+            lost_response: Some(finding()),
+            ..RouteReport::default()
+        };
+        if has_problem {
+            report.problems.push(finding());
+        }
+
+        let shown = if has_success {
+            Shown::Success
+        } else {
+            Shown::NoSuccess(vec![finding()])
+        };
+        report.conclude(mode, shown);
+        report
+    }
+
+    #[test]
+    fn protection_needs_a_success_and_no_problem() {
+        for (mode, has_success, has_problem, expected) in [
+            (Mode::Off, false, false, Protection::Off),
+            (Mode::Off, false, true, Protection::Off),
+            (Mode::Enforce, true, true, Protection::Problem),
+            (Mode::Shadow, false, true, Protection::Problem),
+            (Mode::Enforce, true, false, Protection::Protected),
+            (Mode::Shadow, true, false, Protection::Observed),
+            (Mode::Enforce, false, false, Protection::Unverified),
+            (Mode::Shadow, false, false, Protection::Unverified),
+        ] {
+            let report = concluded("pay", mode, has_success, has_problem);
+            assert_eq!(report.protection, expected, "{report:?}");
+
+            let lacks_evidence = !has_success && mode != Mode::Off;
+            assert_eq!(report.lost_response.is_none(), lacks_evidence, "{report:?}");
+            assert_eq!(report.causes.len(), usize::from(lacks_evidence));
+        }
+    }
+
+    fn check(routes: Vec<RouteReport>, named: &[String]) -> Vec<String> {
+        let report = Report {
+            routes,
+            ..Report::default()
+        };
+        report.check(named)
+    }
+
+    #[test]
+    fn check_needs_evidence_from_every_route_but_the_defaults() {
+        let protected = || concluded("pay", Mode::Enforce, true, false);
+        let unverified = |name| concluded(name, Mode::Enforce, false, false);
+        let off = || concluded("imports", Mode::Off, false, false);
+
+        let healthy = || vec![protected(), off(), unverified("_defaults")];
+        assert!(check(healthy(), &[]).is_empty());
+        assert_eq!(
+            check(healthy(), &["_defaults".to_owned()]),
+            ["route `_defaults` is unverified"]
+        );
+        assert_eq!(
+            check(vec![protected(), unverified("refund")], &[]),
+            ["route `refund` is unverified"]
+        );
+        assert_eq!(
+            check(vec![off(), unverified("_defaults")], &[]),
+            ["no route is protected or observed"]
+        );
+
+        let problem = concluded("_defaults", Mode::Enforce, true, true);
+        assert_eq!(
+            check(vec![protected(), problem], &[]),
+            ["route `_defaults` has a problem"]
+        );
+    }
+
+    fn pay() -> Route {
+        route("pay", "/pay/{id}", &[Method::POST])
+    }
+
+    /// Returns whether the last of `routes` keeps the evidence of [`pay`].
+    fn keeps_evidence(routes: Vec<Route>) -> bool {
+        let old = table(vec![pay()]);
+        let reloaded = table(routes);
+
+        let route = reloaded.routes.last().unwrap();
+        old.same_route(route, &reloaded).is_some()
+    }
+
+    #[test]
+    fn evidence_ends_when_requests_keys_or_callers_change() {
+        let edits: [fn(&mut Route); 6] = [
+            |route| route.name = "renamed".into(),
+            |route| route.policy.mode = Mode::Shadow,
+            |route| route.policy.methods.push(Method::PUT),
+            |route| route.matcher.ignore_case = true,
+            |route| route.policy.key.required = true,
+            |route| route.policy.scope.uniqueness = Uniqueness::Global,
+        ];
+        for (index, edit) in edits.into_iter().enumerate() {
+            let mut edited = pay();
+            edit(&mut edited);
+            assert!(!keeps_evidence(vec![edited]), "edit {index}");
+        }
+
+        let overlapping = route("batch", "/pay/batch", &[Method::POST]);
+        assert!(!keeps_evidence(vec![overlapping, pay()]));
+    }
+
+    #[test]
+    fn evidence_outlasts_other_changes() {
+        let mut edited = pay();
+        edited.policy.retention = Duration::from_secs(1);
+        let unrelated = route("refund", "/refund", &[Method::POST]);
+
+        assert!(keeps_evidence(vec![unrelated, edited]));
+    }
+}
