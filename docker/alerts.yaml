@@ -54,6 +54,19 @@ groups:
           description: "Find the record with `oncegate keys list --state unknown`, check whether your API executed the request, then resolve it (docs/guides/unknown-outcomes.md)."
           runbook: docs/troubleshooting.md#outcome-unknown
 
+      # One instance can get few requests, so this adds up those of a job. `_defaults` may get only requests without a key.
+      - alert: OncegateRouteProtectsNothing
+        expr: >-
+          sum by (job, route) (increase(oncegate_requests_total{mode="enforce", route!="_defaults"}[1h])) > 0
+          unless sum by (job, route) (increase(oncegate_protected_successes_total[1h])) > 0
+        for: 1h
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Route {{ $labels.route }} has had requests for an hour, but has protected none"
+          description: "No request with a key has got a stored or replayed 2xx or 3xx, so retries may be executing again. Run `oncegate report`, which says what arrived instead."
+          runbook: docs/troubleshooting.md#a-route-protects-nothing
+
       # These three also cover events before the instance's first scrape.
       - alert: OncegateSuspectedDuplicates
         expr: >-

@@ -155,6 +155,46 @@ tests:
 
   - interval: 1m
     input_series:
+      # Its clients send no key until minute 90.
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="passthrough"}'
+        values: '0+5x100'
+      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0+0x89 1+1x10'
+      # Another instance protects some of its requests.
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="refund",mode="enforce",outcome="key_missing"}'
+        values: '0+5x100'
+      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-1",route="refund"}'
+        values: '0+0x100'
+      - series: 'oncegate_protected_successes_total{job="oncegate",instance="proxy-2",route="refund"}'
+        values: '0+1x100'
+      # It gets a single request from a stranger.
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="idle",mode="enforce",outcome="invalid"}'
+        values: '0 1+0x99'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="watched",mode="shadow",outcome="passthrough"}'
+        values: '0+5x100'
+      - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="_defaults",mode="enforce",outcome="passthrough"}'
+        values: '0+5x100'
+    alert_rule_test:
+      - eval_time: 59m
+        alertname: OncegateRouteProtectsNothing
+        exp_alerts: []
+      - eval_time: 61m
+        alertname: OncegateRouteProtectsNothing
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Route pay has had requests for an hour, but has protected none"
+              description: "No request with a key has got a stored or replayed 2xx or 3xx, so retries may be executing again. Run `oncegate report`, which says what arrived instead."
+              runbook: docs/troubleshooting.md#a-route-protects-nothing
+      - eval_time: 91m
+        alertname: OncegateRouteProtectsNothing
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_suspected_duplicates_total{job="oncegate",instance="proxy-1",route="pay"}'
         values: '0 0 1+0x70'
       - series: 'oncegate_suspected_duplicates_total{job="oncegate",instance="proxy-2",route="pay"}'
