@@ -26,6 +26,17 @@ const waitForText = (page, text) => page.getByText(text).filter({ visible: true 
 const listedReferences = (page) => page.locator("#queue-rows bdi").allTextContents();
 const screenshot = (page, name) => page.screenshot({ path: `${screenshotDir}/${name}.png`, caret: "initial" });
 
+const waitForFigure = (page, id, text) => page.locator(`#${id}`).getByText(text, { exact: true }).waitFor();
+
+/** Makes the window as narrow as a phone, and asserts that nothing in it scrolls sideways. */
+async function expectToFitPhone(page) {
+  await page.setViewportSize({ width: 390, height: 720 });
+  const overflowing = await page
+    .locator("html, .card")
+    .evaluateAll((nodes) => nodes.filter((node) => node.scrollWidth > node.clientWidth).map((node) => node.textContent));
+  assert.deepEqual(overflowing, []);
+}
+
 async function press(page, ...keys) {
   for (const key of keys) await page.keyboard.press(key);
 }
@@ -91,6 +102,11 @@ const scenarios = {
     await screenshot(page, "wrong-token");
     await signIn(page);
     await waitForText(page, "No protected request has arrived yet.");
+    // An instance that is ready has not shown yet that it protects anything.
+    await waitForFigure(page, "health", "Ready");
+    await waitForFigure(page, "protection", "Unverified");
+    assert.equal(await page.getByText("After a lost response").count(), 0);
+    await screenshot(page, "unverified");
     assert.deepEqual(await page.context().storageState(), { cookies: [], origins: [] });
 
     let resume;
@@ -157,40 +173,79 @@ const scenarios = {
   },
 
   async overview(browser) {
+    const send = (path, token, key) => {
+      const headers = { Authorization: `Bearer ${token}`, "Idempotency-Key": key };
+      return fetch(`http://127.0.0.1:${argument}${path}`, { method: "POST", headers });
+    };
+    const badges = () => page.locator("#guarantees h3").allTextContents();
+
     const page = await open(browser);
     await signIn(page);
-    await waitForText(page, "no requests");
-    for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) {
-      const headers = { Authorization: "Bearer a", "Idempotency-Key": key };
-      await fetch(`http://127.0.0.1:${argument}/pay`, { method: "POST", headers });
-    }
-    await waitForText(page, /Executed9Replayed3Rejected2Unknown1/);
-    await page.locator(".timeline rect.replayed").first().waitFor();
+    await waitForFigure(page, "protection", "Unverified");
+    await waitForText(page, "Executed1Prevented1Rejected0Unknown1");
+    assert.equal(await page.locator(".summary h2").first().textContent(), "Protection");
+    assert.equal(await page.locator(".timeline").count(), 0);
+
+    // `lost` was first used with another body.
+    for (const key of [..."abcdefgh", ..."abc", "lost", "lost"]) await send("/pay", "a", key);
+    await waitForText(page, "Executed9Prevented4Rejected2Unknown1");
+    await waitForFigure(page, "prevented", "4");
+    await waitForFigure(page, "protection", "Partly verified");
+    await page.locator(".timeline rect.prevented").first().waitFor();
     await waitForText(page, "an operator decides");
-    // The same payment, under a refreshed token.
-    const headers = { Authorization: "Bearer refreshed", "Idempotency-Key": "a" };
-    await fetch(`http://127.0.0.1:${argument}/pay`, { method: "POST", headers });
-    await page.locator("#guarantees .error", { hasText: "at least 1 request executed again" }).waitFor();
+    await waitForText(page, "1 request had no key in header:idempotency-key");
+    assert.deepEqual(await badges(), [
+      "Protected create-payment",
+      "Unverified create-refund",
+      "Unverified All other requests",
+    ]);
+
     const shadowCells = await page.locator("#shadow-rows td").allTextContents();
     assert.deepEqual(shadowCells, ["create-refund", "0", "0", "0", "0", "1", "0", "0"]);
-    const routeCells = await page.locator("#route-rows td:nth-child(-n+2)").allTextContents();
-    assert.deepEqual(routeCells, ["create-payment", "enforce", "create-refund", "shadow", "_defaults", "enforce"]);
-    await waitForText(page, /^127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
+    const modes = await page.locator("#route-rows td:nth-child(2)").allTextContents();
+    assert.deepEqual(modes, ["enforce", "shadow", "enforce"]);
+    await waitForText(page, /^Store: redis · 127\.0\.0\.1:\d+\/0 · namespace oncegate$/);
+    assert.ok(!(await page.locator("body").textContent()).includes("_defaults"));
 
     const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
     const light = await background();
     await page.emulateMedia({ colorScheme: "dark" });
     assert.notEqual(await background(), light);
     await screenshot(page, "overview");
+
+    await send("/refund", "a", "refund");
+    await waitForFigure(page, "protection", "Partly protected");
+
+    // The same payment, under a refreshed token.
+    await send("/pay", "refreshed", "a");
+    await waitForFigure(page, "protection", "Problems found");
+    await page.locator("#guarantees .error", { hasText: "at least 1 request executed again" }).waitFor();
+
+    await expectToFitPhone(page);
+    await page.screenshot({ path: `${screenshotDir}/narrow-overview.png`, fullPage: true, caret: "initial" });
+  },
+
+  async summary(browser) {
+    const page = await open(browser);
+    await signIn(page);
+    await waitForFigure(page, "protection", argument);
+
+    const isGreen = await page.locator("#protection.success").count();
+    assert.equal(Boolean(isGreen), argument === "Protected");
   },
 
   async demo(browser) {
     const page = await openQueue(browser, 6, { viewport: { width: 1240, height: 520 } });
     for (const order of [1004, 1005, 1007]) await page.getByLabel(`Select order-${order}`).check();
     await screenshot(page, "queue");
-    await page.setViewportSize({ width: 390, height: 720 });
-    assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390);
+
+    await expectToFitPhone(page);
     await screenshot(page, "narrow");
+    await page.getByLabel("Select all").check();
+    await waitForText(page, "6 of 6 records");
+    await page.getByTitle("Show details").last().click();
+    await waitForText(page, "Record details");
+    await screenshot(page, "narrow-details");
   },
 };
 

@@ -175,14 +175,34 @@ fn overview_shows_traffic_and_shadow_findings() {
     let proxy = builder(&upstream, &redis)
         .route("name = \"create-refund\"\npath = \"/refund\"\nmode = \"shadow\"")
         .start();
-    make_unknown(&proxy, &upstream, &payment("lost", "order-1"));
+    let lost = payment("lost", "order-1");
+    make_unknown(&proxy, &upstream, &lost);
+    proxy.send(&lost).expect(409, "outcome-unknown", "unknown");
     proxy
         .send(&Req::post("/refund").auth("a"))
         .expect(201, "", "");
 
     browse("overview", &proxy, &proxy.port().to_string());
 
-    assert_eq!(upstream.executions_total(), 11);
+    assert_eq!(upstream.executions_total(), 12);
+}
+
+#[test]
+fn first_tile_is_green_only_if_a_route_enforces() {
+    for (mode, summary) in [
+        ("enforce", "Protected"),
+        ("shadow", "Only observing"),
+        ("off", "Not protected"),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = Proxy::builder(&upstream)
+            .defaults(&format!("mode = '{mode}'"))
+            .route("name = 'pay'\npath = '/pay'")
+            .start();
+        assert_eq!(proxy.send(&Req::pay("k")).status, 201);
+
+        browse("summary", &proxy, summary);
+    }
 }
 
 #[test]

@@ -22,6 +22,20 @@ export function untrusted(text) {
   return element("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, escape));
 }
 
+export const DEFAULTS = "_defaults";
+
+/** Returns the name under which a route is shown. */
+export const routeLabel = (name) => (name === DEFAULTS ? "All other requests" : name);
+
+/** Fills a table's `body`. Each cell gets its column's heading as a label, which a narrow screen shows instead. */
+export function showRows(body, rows) {
+  const headings = body.closest("table").tHead.rows[0].cells;
+  for (const row of rows) {
+    for (const cell of row.cells) cell.dataset.label = headings[cell.cellIndex].textContent;
+  }
+  body.replaceChildren(...rows);
+}
+
 export const countRecords = (count) => `${count.toLocaleString()} ${count === 1 ? "record" : "records"}`;
 
 const RELATIVE_TIME = new Intl.RelativeTimeFormat("en");

@@ -1,12 +1,21 @@
 // The overview page. The server keeps only totals, so the timelines are built from successive polls.
 
 import { recordPages, request } from "./api.js";
-import { byId, element, relativeTime, svgElement } from "./dom.js";
+import { DEFAULTS, byId, element, relativeTime, routeLabel, showRows, svgElement } from "./dom.js";
 
 export const POLL_SECONDS = 5;
 const TIMELINE_SECONDS = 300;
-const SERIES = { executed: "Executed", replayed: "Replayed", rejected: "Rejected", unknown: "Unknown" };
+const SERIES = { executed: "Executed", prevented: "Prevented", rejected: "Rejected", unknown: "Unknown" };
 const SERIES_NAMES = Object.keys(SERIES);
+
+/** The label and the color of each value of a route's `protection`. */
+const PROTECTION = {
+  problem: { label: "Problem", tone: "error" },
+  unverified: { label: "Unverified", tone: "warning" },
+  protected: { label: "Protected", tone: "success" },
+  observed: { label: "Observed", tone: "primary" },
+  off: { label: "Off", tone: "neutral" },
+};
 
 /** Recent `/overview` responses, oldest first, each with its arrival `time` in seconds. */
 let samples = [];
@@ -15,15 +24,15 @@ export async function refreshOverview() {
   let failure = "";
   try {
     const [overview, report] = await Promise.all([request("overview"), request("report")]);
-    const detail = [...overview.reasons, `oncegate ${overview.version} at ${location.host}`].join(" · ");
-    showFigure("health", overview.ready ? "Ready" : "Not ready", overview.ready ? "success" : "error");
-    byId("health-detail").textContent = detail;
+    showProtection(report.routes);
+    showHealth(overview);
     showConfiguration(overview.configuration);
     showRoutes(overview);
     showReport(report);
     showShadow(report.routes.filter((route) => route.shadow));
   } catch (error) {
     failure = `${error.message} The figures below are out of date.`;
+    showFigure("protection", "Not known", "warning");
     showFigure("health", "Unreachable", "error");
   }
   byId("overview-error").textContent = failure;
@@ -50,39 +59,86 @@ function showFigure(id, textContent, tone) {
   Object.assign(byId(id), { textContent, className: `figure ${tone}` });
 }
 
+/** Sums up the routes. The tile is green only if `oncegate report --check` would pass, and a route enforces. */
+function showProtection(routes) {
+  const counted = routes.filter(isExpectedToProtect);
+  const count = (protection) => counted.filter((route) => route.protection === protection).length;
+
+  if (routes.some((route) => route.problems.length)) showFigure("protection", "Problems found", "error");
+  else if (count("unverified") && count("protected")) showFigure("protection", "Partly verified", "warning");
+  else if (count("unverified")) showFigure("protection", "Unverified", "warning");
+  else if (count("protected") && count("observed")) showFigure("protection", "Partly protected", "primary");
+  else if (count("protected")) showFigure("protection", "Protected", "success");
+  else if (count("observed")) showFigure("protection", "Only observing", "warning");
+  else if (routes.some((route) => route.protection === "unverified")) showFigure("protection", "Unverified", "warning");
+  else showFigure("protection", "Not protected", "error");
+
+  const parts = Object.keys(PROTECTION)
+    .filter(count)
+    .map((protection) => `${count(protection)} ${protection === "problem" ? "with problems" : protection}`);
+  byId("protection-detail").textContent = parts.length ? `Routes: ${parts.join(", ")}` : "No request has been protected";
+}
+
+/** Returns false for defaults that have protected nothing, because all traffic may match the other routes. */
+function isExpectedToProtect({ name, protection }) {
+  return name !== DEFAULTS || !["unverified", "off"].includes(protection);
+}
+
+function showHealth({ ready, reasons, version }) {
+  showFigure("health", ready ? "Ready" : "Not ready", ready ? "neutral" : "error");
+  byId("health-detail").textContent = [...reasons, `oncegate ${version} at ${location.host}`].join(" · ");
+}
+
 function showConfiguration({ store, routes }) {
-  byId("store").textContent = store.kind;
-  byId("store-detail").textContent = [store.address, `namespace ${store.namespace}`].filter(Boolean).join(" · ");
+  const storeDetails = [`Store: ${store.kind}`, store.address, `namespace ${store.namespace}`];
+  byId("store").textContent = storeDetails.filter(Boolean).join(" · ");
+
   const rows = routes.map(({ name, mode, methods, host, path }) => {
-    const cells = [name, mode, methods.join(", "), path === null ? "All other paths" : (host ?? "") + path];
+    const cells = [routeLabel(name), mode, methods.join(", "), path === null ? "Any" : (host ?? "") + path];
     return element("tr", {}, ...cells.map((text) => element("td", {}, text)));
   });
-  byId("route-rows").replaceChildren(...rows);
+  showRows(byId("route-rows"), rows);
 }
 
 /** Shows the server's findings as they are, like `oncegate report`. */
 function showReport({ routes, notes }) {
-  const cards = routes.map((route) => {
-    const { with_key, without_key } = route.requests ?? {};
-    const counts = route.requests && `${with_key.toLocaleString()} with a key, ${without_key.toLocaleString()} without`;
-    const detail = element("span", { class: "muted" }, [route.mode, counts].filter(Boolean).join(" · "));
-    return element(
-      "article",
-      { class: "card stack" },
-      element("h3", {}, `${route.name} `, detail),
-      ...(route.lost_response ? [finding("After a lost response", "", route.lost_response)] : []),
-      ...route.causes.map((cause) => finding("Unverified", "notice warning", cause)),
-      ...route.problems.map((problem) => finding("Problem", "notice error", problem)),
-      ...route.notes.map((note) => finding("Note", "notice warning", note)),
-    );
-  });
-  byId("guarantees").replaceChildren(...cards);
+  byId("guarantees").replaceChildren(...routes.map(routeCard));
   byId("report-notes").replaceChildren(...notes.map((note) => finding("Note", "", note)));
 }
 
+function routeCard(route) {
+  const isExpected = isExpectedToProtect(route);
+  const { label, tone } = PROTECTION[route.protection];
+  const badge = element("span", { class: `badge ${isExpected ? tone : "neutral"}` }, label);
+
+  const details = [route.mode];
+  if (route.requests) {
+    const { with_key, without_key } = route.requests;
+    details.push(`${with_key.toLocaleString()} with a key, ${without_key.toLocaleString()} without`);
+  }
+
+  return element(
+    "article",
+    { class: "card stack" },
+    element("h3", {}, badge, ` ${routeLabel(route.name)}`),
+    element("p", { class: "muted" }, details.join(" · ")),
+    ...(route.lost_response ? [finding("After a lost response", "", route.lost_response)] : []),
+    ...route.problems.map((problem) => finding("Problem", "notice error", problem)),
+    ...route.causes.map((cause) => finding("Unverified", isExpected ? "notice warning" : "", cause)),
+    ...route.notes.map((note) => finding("Note", "notice warning", note)),
+  );
+}
+
 function finding(label, className, { message, remedy }) {
-  const advice = remedy ? [element("p", { class: "muted" }, `${remedy[0].toUpperCase()}${remedy.slice(1)}.`)] : [];
-  return element("div", { class: className }, element("strong", {}, `${label}: `), `${message}.`, ...advice);
+  const sentence = remedy && `${remedy[0].toUpperCase()}${remedy.slice(1)}.`;
+  const advice = sentence ? [element("p", { class: "muted" }, ...withCode(sentence))] : [];
+  const title = element("strong", {}, `${label}: `);
+  return element("div", { class: className }, title, ...withCode(`${message}.`), ...advice);
+}
+
+/** Splits `text` into nodes, with the parts between backticks as code. */
+function withCode(text) {
+  return text.split("`").map((part, index) => (index % 2 ? element("code", {}, part) : part));
 }
 
 function showRoutes({ since, routes }) {
@@ -91,11 +147,15 @@ function showRoutes({ since, routes }) {
   samples = samples.filter((sample) => sample.since === since && time - sample.time <= TIMELINE_SECONDS);
   samples.push({ since, time, routes });
   byId("since").replaceChildren("on this instance, which started ", relativeTime(since));
+
+  const prevented = Object.values(routes).reduce((sum, totals) => sum + totals.prevented, 0);
+  showFigure("prevented", prevented.toLocaleString(), prevented ? "success" : "neutral");
+
   const cards = Object.entries(routes)
     .filter(([, totals]) => SERIES_NAMES.some((series) => totals[series] > 0))
     .map(([route, totals]) => {
-      const title = element("h3", {}, route === "_defaults" ? "Requests that match no route" : route);
-      return element("article", { class: "card stack" }, title, totalsChart(totals), timeline(route, time));
+      const title = element("h3", {}, routeLabel(route));
+      return element("article", { class: "card stack" }, title, totalsChart(totals), ...timeline(route, time));
     });
   if (!cards.length) cards.push(element("p", { class: "card placeholder" }, "No protected request has arrived yet."));
   byId("routes").replaceChildren(...cards);
@@ -114,7 +174,10 @@ function totalsChart(totals) {
   return element("div", {}, ...rows);
 }
 
-/** Draws one stacked bar per poll. The x axis is seconds before `now`, and the y axis is the rate per second. */
+/**
+ * Draws one stacked bar per poll. The x axis is seconds before `now`, and the y axis is the rate per second.
+ * Returns no nodes if there has been no request.
+ */
 function timeline(route, now) {
   const bars = [];
   let peak = 0;
@@ -130,10 +193,12 @@ function timeline(route, now) {
     }
     peak = Math.max(peak, top);
   }
+  if (!bars.length) return [];
+
   const viewBox = [-TIMELINE_SECONDS, -peak, TIMELINE_SECONDS, peak].join(" ");
   const attributes = { class: "timeline", viewBox, preserveAspectRatio: "none", "aria-hidden": true };
-  const caption = `Last 5 minutes, while this page is open: ${peak ? `peak ${peak.toFixed(1)}/s` : "no requests"}`;
-  return element("div", {}, svgElement("svg", attributes, ...bars), element("small", { class: "muted" }, caption));
+  const caption = `Last 5 minutes, while this page is open: peak ${peak.toFixed(1)}/s`;
+  return [element("div", {}, svgElement("svg", attributes, ...bars), element("small", { class: "muted" }, caption))];
 }
 
 const SHADOW_COLUMNS = [
@@ -144,9 +209,9 @@ function showShadow(routes) {
   byId("shadow-empty").hidden = routes.length > 0;
   byId("shadow-table").hidden = routes.length === 0;
   const rows = routes.map(({ name, shadow }) =>
-    element("tr", {}, element("td", {}, name), ...SHADOW_COLUMNS.map((column) => shadowCell(shadow[column]))),
+    element("tr", {}, element("td", {}, routeLabel(name)), ...SHADOW_COLUMNS.map((key) => shadowCell(shadow[key]))),
   );
-  byId("shadow-rows").replaceChildren(...rows);
+  showRows(byId("shadow-rows"), rows);
 }
 
 /** `value` is a count, or an object with a count per label. */

@@ -1,7 +1,7 @@
 // The list of unknown records. It never refreshes by itself, so rows do not move while the operator selects them.
 
 import { recordPages } from "./api.js";
-import { byId, countRecords, element, relativeTime, untrusted } from "./dom.js";
+import { byId, countRecords, element, relativeTime, routeLabel, showRows, untrusted } from "./dom.js";
 import { cause, displayName, references, shortId, showDetails } from "./record.js";
 import { confirmResolution } from "./resolve.js";
 
@@ -87,7 +87,7 @@ function show({ records = [], placeholder = "", warning = "", error = "" }) {
     record,
     checkbox: element("input", { type: "checkbox", "aria-label": `Select ${displayName(record)}` }),
   }));
-  byId("queue-rows").replaceChildren(...rows.map(tableRow));
+  showRows(byId("queue-rows"), rows.map(tableRow));
   updateSelection();
 }
 
@@ -110,7 +110,7 @@ function tableRow({ record, checkbox }) {
     {},
     element("td", {}, checkbox),
     element("td", {}, ...lines),
-    element("td", {}, muted(record.method ?? ""), ` ${record.route}`),
+    element("td", {}, muted(record.method ?? ""), ` ${routeLabel(record.route)}`),
     element("td", {}, cause(record)),
     element("td", {}, relativeTime(record.since)),
     element("td", { class: expiresSoon ? "error" : "" }, relativeTime(record.expires_at)),

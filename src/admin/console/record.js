@@ -1,6 +1,6 @@
 // Describes one record, and shows the details dialog.
 
-import { byId, element, untrusted } from "./dom.js";
+import { byId, element, routeLabel, untrusted } from "./dom.js";
 
 const CAUSES = {
   response_lost: "Response lost",
@@ -27,7 +27,7 @@ export function showDetails(record) {
     ...references(record),
     ["Stamp", record.stamp],
     ["Problem", record.problem],
-    ["Route", record.route],
+    ["Route", routeLabel(record.route)],
     ["Method", record.method],
     ["Path", record.path],
     ["Cause", `${cause(record)} (${record.unknown_reason})`],

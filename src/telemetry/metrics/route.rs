@@ -143,7 +143,9 @@ impl RouteFamilies {
 #[derive(Debug, serde::Serialize)]
 pub struct RouteTotals {
     executed: u64,
-    replayed: u64,
+    /// Duplicates that were replayed or blocked.
+    prevented: u64,
+    /// Other requests that got an error instead of being forwarded.
     rejected: u64,
     unknown: u64,
 }
@@ -206,27 +208,26 @@ impl RouteMetrics {
     }
 
     pub(super) fn totals(&self) -> RouteTotals {
-        use RequestOutcome::{Abandoned, Bypassed, Executed, Passthrough, Replayed, Waited};
-        let count = |outcome: &RequestOutcome| self.requests.get(*outcome).get();
-        let is_rejected = |outcome: &&_| {
-            !matches!(
-                outcome,
-                Executed | Replayed | Waited | Passthrough | Bypassed | Abandoned
-            )
+        use RequestOutcome::{Abandoned, Bypassed, Executed, Passthrough};
+
+        let reasons = UnknownReasonKind::VARIANTS.iter();
+        let mut totals = RouteTotals {
+            executed: 0,
+            prevented: 0,
+            rejected: 0,
+            unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
         };
-        RouteTotals {
-            executed: count(&Executed),
-            replayed: count(&Replayed) + count(&Waited),
-            rejected: RequestOutcome::VARIANTS
-                .iter()
-                .filter(is_rejected)
-                .map(count)
-                .sum(),
-            unknown: UnknownReasonKind::VARIANTS
-                .iter()
-                .map(|reason| self.unknown.get(*reason).get())
-                .sum(),
+
+        for &outcome in RequestOutcome::VARIANTS {
+            let count = self.requests.get(outcome).get();
+            match outcome {
+                Executed => totals.executed += count,
+                Passthrough | Bypassed | Abandoned => {}
+                _ if outcome.is_prevented_duplicate() => totals.prevented += count,
+                _ => totals.rejected += count,
+            }
         }
+        totals
     }
 
     /// Counts a request once its outcome is decided. `overhead` is the latency added by oncegate.
