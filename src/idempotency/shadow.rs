@@ -416,6 +416,9 @@ mod tests {
                 ("running -> no response", 1)
             ]
         );
+
+        // The report's JSON has this count only as a problem.
+        stats.accepted_duplicates = 0;
         let text = serde_json::to_string(&stats).unwrap();
         assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
     }

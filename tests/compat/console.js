@@ -174,8 +174,9 @@ const scenarios = {
 
   async overview(browser) {
     const send = (path, token, key) => {
-      const headers = { Authorization: `Bearer ${token}`, "Idempotency-Key": key };
-      return fetch(`http://127.0.0.1:${argument}${path}`, { method: "POST", headers });
+      const headers = { Authorization: `Bearer ${token}`, "Idempotency-Key": key, "Content-Type": "application/json" };
+      const body = JSON.stringify({ order_id: key });
+      return fetch(`http://127.0.0.1:${argument}${path}`, { method: "POST", headers, body });
     };
     const badges = () => page.locator("#guarantees h3").allTextContents();
 
@@ -243,6 +244,15 @@ const scenarios = {
     await screenshot(page, "narrow");
     await page.getByLabel("Select all").check();
     await waitForText(page, "6 of 6 records");
+
+    // The toolbar stays above the rows that scroll past it.
+    await page.getByTitle("Show details").last().scrollIntoViewIfNeeded();
+    const isOnTop = await button(page, "Mark as executed").evaluate((node) => {
+      const { x, y, width, height } = node.getBoundingClientRect();
+      return document.elementFromPoint(x + width / 2, y + height / 2) === node;
+    });
+    assert.ok(isOnTop);
+
     await page.getByTitle("Show details").last().click();
     await waitForText(page, "Record details");
     await screenshot(page, "narrow-details");

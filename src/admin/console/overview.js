@@ -124,7 +124,7 @@ function routeCard(route) {
     element("p", { class: "muted" }, details.join(" · ")),
     ...(route.lost_response ? [finding("After a lost response", "", route.lost_response)] : []),
     ...route.problems.map((problem) => finding("Problem", "notice error", problem)),
-    ...route.causes.map((cause) => finding("Unverified", isExpected ? "notice warning" : "", cause)),
+    ...route.causes.map((cause) => finding("So far", isExpected ? "notice warning" : "", cause)),
     ...route.notes.map((note) => finding("Note", "notice warning", note)),
   );
 }
