@@ -8,6 +8,7 @@
 
 use test_support as support;
 
+mod apollo;
 mod application_servers;
 mod clients;
 mod console;

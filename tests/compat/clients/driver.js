@@ -67,6 +67,7 @@ async function inPage(script, call) {
 const CLIENTS = {
   "stripe-node": stripeNode,
   axios,
+  "Apollo Client": (call) => require("../apollo/client")(call),
   "Node.js": documentedFetch,
   Chromium: (call) => inPage(documentedFetch, call),
   fetch: (call) => inPage(singleFetch, call),

@@ -85,19 +85,17 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
         1
     );
     assert_eq!(api.executions("k"), 2);
+
     for (key, body) in [
         ("other", body(Some("UpdateProduct"))),
         ("unnamed", body(None)),
     ] {
         let failing = post("/graphql", key, &body, &error("UNAUTHENTICATED"));
-        proxy.send(&failing).expect(200, "", "unknown");
-        proxy
-            .send(&failing)
-            .expect(409, "outcome-unknown", "unknown");
-        assert_eq!(
-            (api.last_request().body.bytes, api.executions(key)),
-            (body.to_string().into_bytes(), 1)
-        );
+        proxy.send(&failing).expect(200, "", "executed");
+        proxy.send(&failing).expect(200, "", "replayed");
+
+        assert_eq!(api.last_request().body.bytes, body.to_string().into_bytes());
+        assert_eq!(api.executions(key), 1);
     }
 }
 
