@@ -21,6 +21,7 @@ pub(crate) use self::{
     identity::{caller::Caller, keyring::KeyId, stamp::Stamp},
     message::{FieldSource, Message},
     protocol::{
+        cancel::CancelHeader,
         decide::{Admission, PassthroughReason},
         rejection::{InvalidRequest, Overload, TokenRejection},
         swap::{RecordPhase, WriteKind},
@@ -37,6 +38,7 @@ pub use self::{
     message::request::RequestHead,
     policy::{Policy, probe_plan::ProbePlan},
     protocol::{
+        cancel::Intent,
         claim::{Claim, ClaimRequest, Disposition},
         decide::{Decision, Outcome, StoreFailure},
         rejection::Rejection,

@@ -18,8 +18,8 @@ pub mod failpoint {
 pub mod idempotency {
     pub use crate::idempotency::{
         CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Disposition, Expect, Fingerprint,
-        HashKey, IdempotencyKey, Keyring, NotStored, Outcome, Policy, ProbePlan, Record, RecordId,
-        RecordSlot, RecordSummary, Rejection, RequestHead, RouteName, State, StateKind,
+        HashKey, IdempotencyKey, Intent, Keyring, NotStored, Outcome, Policy, ProbePlan, Record,
+        RecordId, RecordSlot, RecordSummary, Rejection, RequestHead, RouteName, State, StateKind,
         StoreFailure, StoreKey, StoreTime, StoredBody, StoredRecord, StoredResponse, SwapResult,
         UnknownReason, WallMillis, Write,
         identity::stamp::{Insertion, Stamp},

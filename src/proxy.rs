@@ -67,8 +67,8 @@ pub struct Settings {
     pub trusted_headers: Vec<http::HeaderName>,
     /// Headers that carry the key on any route.
     pub key_headers: Vec<http::HeaderName>,
-    /// Headers that carry the key or identify the caller on any route. They are removed from
-    /// request trailers.
+    /// Headers that carry the key or identify the caller on any route, and `Idempotency-Cancel`.
+    /// They are removed from request trailers.
     pub key_and_scope_headers: Arc<[http::HeaderName]>,
     /// The client settings for each lookup service, by the URL in `probe.upstream`.
     pub lookup_services: BTreeMap<String, upstream::Settings>,

@@ -114,6 +114,8 @@ pub(crate) struct RecordDetails {
     pub(crate) lease_seconds: f64,
     pub(crate) retention_seconds: f64,
     pub(crate) response: Option<ResponseInfo>,
+    /// Whether a cancellation completed the record, so that the operation never ran.
+    pub(crate) cancelled: bool,
     pub(crate) resolved_by_operator: bool,
     pub(crate) resolved_by_probe: bool,
 }

@@ -18,7 +18,7 @@ use crate::{
     app::trial_probe::TrialProbe,
     config::Settings,
     idempotency::{
-        RequestHead, WallMillis,
+        CancelHeader, RequestHead, WallMillis,
         identity::caller::{UpstreamIdentity, VerifiedIdentity},
         probe::verdict,
     },
@@ -156,6 +156,8 @@ struct ExplainRequest {
     /// Path and query.
     target: String,
     headers: HeaderMap,
+    /// The `Idempotency-Cancel` header, which has been removed from `headers`.
+    cancel: CancelHeader,
     /// The identity in the client certificate, and the result to assume for a `forward-auth`
     /// lookup.
     credentials: VerifiedIdentity,
@@ -184,7 +186,8 @@ impl ExplainRequest {
         if uri.authority().is_some() != uri.scheme().is_some() {
             return Err(wrong_target());
         }
-        let headers = parse_headers(header_lines, "header")?;
+        let mut headers = parse_headers(header_lines, "header")?;
+        let cancel = CancelHeader::take(&mut headers);
         let authority = match (uri.authority(), headers.get(header::HOST)) {
             (Some(authority), _) => authority.as_str().to_owned(),
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
@@ -197,6 +200,7 @@ impl ExplainRequest {
             authority,
             target,
             headers,
+            cancel,
             credentials: VerifiedIdentity::default(),
             body,
         })

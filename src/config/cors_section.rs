@@ -25,7 +25,7 @@ pub(super) struct Cors {
 }
 
 impl Cors {
-    /// Validates the section. `key_headers` are the headers that carry a key on any route.
+    /// Validates the section. See [`cors::Settings::key_headers`] for `key_headers`.
     pub(super) fn resolve(
         &self,
         key_headers: Vec<HeaderName>,

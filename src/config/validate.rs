@@ -32,6 +32,7 @@ use crate::{
     idempotency::{
         FieldSource, Policy, RouteName,
         policy::{FingerprintRules, InFlight, KeyRules, KeySource, ReplayRules, ScopeSource},
+        protocol::cancel::CANCEL_HEADER,
         record::details::MAX_REFERENCES,
     },
     proxy::{self, ListenAddress},
@@ -134,7 +135,7 @@ fn build_settings(
                 .collect(),
             trusted_headers: trusted_headers(all_routes()),
             key_headers: key_headers(),
-            key_and_scope_headers: key_and_scope_headers(all_routes()).into(),
+            key_and_scope_headers: with_cancel_header(key_and_scope_headers(all_routes())).into(),
             lookup_services: lookup_services.unwrap_or_default(),
             max_connections: server.max_connections.value.as_usize(),
             max_header_bytes: usize::try_from(server.max_header_bytes.value.0)
@@ -145,7 +146,7 @@ fn build_settings(
             shutdown_delay: server.shutdown_delay.value.0,
             shutdown_grace: server.shutdown_grace.value.0,
             problem_base: server.problem_base.value.0.clone(),
-            cors: cors.resolve(key_headers(), report),
+            cors: cors.resolve(with_cancel_header(key_headers()), report),
             log_path: log.path.value,
             namespace: store.namespace.value.0.clone(),
             body_memory: limits.body_memory.value.0,
@@ -206,6 +207,12 @@ fn key_and_scope_headers<'r>(routes: impl Iterator<Item = &'r Route>) -> Vec<Hea
             .filter_map(header_of)
             .chain(policy.key.headers())
     }))
+}
+
+/// Adds `Idempotency-Cancel` to a list of request headers that are meant for the proxy.
+fn with_cancel_header(mut names: Vec<HeaderName>) -> Vec<HeaderName> {
+    names.push(HeaderName::from_static(CANCEL_HEADER));
+    names
 }
 
 fn header_of(source: &ScopeSource) -> Option<&HeaderName> {

@@ -11,6 +11,7 @@
 //! - An outcome is *unknown* if the record is marked `Unknown`, or is `Claimed` with an expired
 //!   lease.
 //! - A *takeover* replaces a record whose outcome is unknown with a new claim.
+//! - A *cancellation* is a retry that completes its claim without executing. See [`cancel`].
 //!
 //! # Record states
 //!
@@ -32,6 +33,7 @@
 //! clock.
 
 pub(crate) mod acquire;
+pub(crate) mod cancel;
 pub(crate) mod claim;
 pub(crate) mod decide;
 pub(crate) mod operator;

@@ -144,7 +144,8 @@ pub struct FirstAttempt {
 pub enum State {
     /// An instance is executing the request and renewing its lease.
     Claimed,
-    /// The request was executed and produced this response.
+    /// The request was executed and produced this response, or was cancelled and has
+    /// [`StoredResponse::cancellation`].
     Completed(StoredResponse),
     /// The upstream may have executed the request. The claim holder, a probe or an operator can
     /// resolve this state.
@@ -157,6 +158,14 @@ pub enum State {
 }
 
 impl State {
+    /// Returns whether the record was completed by a cancellation.
+    pub fn is_cancelled(&self) -> bool {
+        match self {
+            Self::Completed(response) => response.is_cancellation(),
+            Self::Claimed | Self::Unknown { .. } => false,
+        }
+    }
+
     /// Returns the stored response, if there is one.
     pub fn response(&self) -> Option<&StoredResponse> {
         match self {

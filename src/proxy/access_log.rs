@@ -47,6 +47,8 @@ pub(crate) struct AccessLog {
     route: Option<Arc<Route>>,
     route_metrics: Arc<RouteMetrics>,
     pub(super) record_id: Option<RecordId>,
+    /// Whether the request has an `Idempotency-Cancel` header.
+    pub(super) is_cancellation: bool,
     /// The `outcome` label for request metrics.
     pub(super) outcome: RequestOutcome,
     idempotency_status: Option<IdempotencyStatus>,
@@ -105,6 +107,7 @@ impl AccessLog {
             route: None,
             route_metrics: Arc::clone(&proxy.unrouted_metrics),
             record_id: None,
+            is_cancellation: false,
             // A later stage sets the real outcome, unless the client disconnects first.
             outcome: RequestOutcome::Abandoned,
             idempotency_status: None,
@@ -228,6 +231,7 @@ impl AccessLog {
             status = self.status.filter(|_| !is_abandoned).map(|status| status.as_u16()),
             outcome,
             problem = self.problem.filter(|_| !is_abandoned),
+            cancellation = self.is_cancellation.then_some(true),
             age_seconds = self.age.map(|age| (age.as_secs_f64() * 1e3).round() / 1e3),
             record_id = self.record_id.map(tracing::field::display),
             duration_ms = millis(total),

@@ -2,6 +2,7 @@
 
 mod acquire;
 pub(super) mod auth_request;
+mod cancel;
 pub(super) mod claim;
 mod execute;
 pub(super) mod forward_auth;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 use self::{
     acquire::{Acquired, Acquirer},
     auth_request::AuthResponse,
+    cancel::cancel,
     execute::{Executed, execute},
     identify::{Identified, identify},
     operation::Operation,
@@ -32,12 +34,14 @@ use super::{
     request::RequestContext,
 };
 use crate::{
-    idempotency::IdempotencyKey, routes::Route, telemetry::metrics::RequestOutcome,
+    idempotency::{IdempotencyKey, Intent},
+    routes::Route,
+    telemetry::metrics::RequestOutcome,
     upstream::headers::RequestKind,
 };
 
-/// Executes the request at most once, or replays the response of an earlier execution. `buffered`
-/// is the body, if it was already read from `upload` to find the key.
+/// Executes the request at most once, cancels it, or replays the response of an earlier execution.
+/// `buffered` is the body, if it was already read from `upload` to find the key.
 pub(super) async fn protect(
     context: &RequestContext,
     route: &Arc<Route>,
@@ -46,16 +50,21 @@ pub(super) async fn protect(
     buffered: Option<Bytes>,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    let caller = match identify(context, route, access).await? {
+    let identified = identify(context, route, access).await;
+    let caller = match identified.map_err(|cause| context.cancel.on_unidentified(cause))? {
         Identified::Caller(caller) => caller,
         Identified::Denied(response) => return Ok(Box::pin(deny(context, *response, upload)).await),
     };
     let operation = Operation::read(context, route, key, &caller, upload, buffered, access).await?;
+
     let mut acquirer = Acquirer::new(&operation);
     loop {
         match acquirer.acquire(access).await? {
             Acquired::Stored(response) => return replay(&operation, response, access).await,
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
+            Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
+                return Err(Box::pin(cancel(guard, access)).await.into());
+            }
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),
                 // The lease was too old to send the request, so claim again. `acquire` limits the

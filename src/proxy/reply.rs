@@ -55,6 +55,8 @@ pub enum IdempotencyStatus {
     Released,
     /// This request was not forwarded. An earlier one with the same key may have been.
     NotExecuted,
+    /// The operation was never executed, and no request with this key will execute it.
+    Cancelled,
 }
 
 impl IdempotencyStatus {

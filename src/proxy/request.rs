@@ -20,7 +20,7 @@ use self::{
 };
 use super::{ConfigSnapshot, Proxy, body::Body, limits::ExecutionPermit};
 use crate::{
-    idempotency::{Overload, RequestHead},
+    idempotency::{CancelHeader, Overload, RequestHead},
     routes::Route,
     upstream::headers::{self, ClientHop, RequestKind, RewriteError},
 };
@@ -32,6 +32,8 @@ pub(crate) struct RequestContext {
     pub(super) config: Arc<ConfigSnapshot>,
     pub(super) client: Arc<dyn ClientConnection>,
     pub(super) inbound: Arc<InboundHead>,
+    /// The request's `Idempotency-Cancel` header, which has been removed from `inbound`.
+    pub(super) cancel: CancelHeader,
     /// The `response_timeout` of the request's route, once that is known.
     pub(super) response_timeout: Duration,
 }
@@ -53,9 +55,10 @@ impl RequestContext {
         proxy: Arc<Proxy>,
         config: Arc<ConfigSnapshot>,
         client: Arc<dyn ClientConnection>,
-        parts: Parts,
+        mut parts: Parts,
         validated: ValidatedHead,
     ) -> Self {
+        let cancel = CancelHeader::take(&mut parts.headers);
         let (peer, is_encrypted) = (client.peer(), client.is_encrypted());
         let inbound = Arc::new(InboundHead {
             parts,
@@ -70,6 +73,7 @@ impl RequestContext {
             config,
             client,
             inbound,
+            cancel,
         }
     }
 

@@ -124,7 +124,7 @@ pub(crate) async fn respond(
     context.inbound.apply_key_forwarding(&route);
     context.response_timeout = route.policy.response_timeout;
 
-    // A method override header can be rejected on any route.
+    // A method override header or a cancellation can be rejected on any route.
     let is_enforced = is_enforced(&route, &admission) || matches!(admission, Admission::Reject(_));
     let unread_key = report::count_request(&context, &route, &admission);
 

@@ -6,6 +6,7 @@
 
 pub(crate) mod admin_records;
 pub(crate) mod caller_scope;
+pub(crate) mod cancel;
 mod client_disconnect;
 mod compression;
 mod concurrency;

@@ -1,7 +1,7 @@
 //! A claim that someone else ended stays ended, whichever instance its holder uses.
 
 use oncegate::internal::{
-    idempotency::{State, WriteKind},
+    idempotency::{Disposition, State, StoredResponse, WriteKind},
     store::{Backend, Change, MemoryBackend},
 };
 use tokio::join;
@@ -11,6 +11,7 @@ use super::*;
 store_tests! {
     holder_does_not_recreate_a_released_claim,
     holder_does_not_recreate_a_claim_that_was_taken_over,
+    cancellation_does_not_recreate_a_missing_claim,
     each_of_several_releases_is_remembered,
     refused_release_leaves_no_tombstone,
     release_and_renewal_are_mutually_exclusive,
@@ -70,6 +71,27 @@ async fn holder_does_not_recreate_a_released_claim(store: Instances) {
         operator.read(&mine.id).await.unwrap().unwrap().record.state,
         State::Completed(stored_response("paid"))
     );
+}
+
+async fn cancellation_does_not_recreate_a_missing_claim(store: Instances) {
+    let [holder, operator] = store.both();
+    let lost = claim(1, 1);
+    let released = claim(2, 1);
+    expect_applied(
+        holder
+            .swap(&released.id, Expect::Absent, &released.acquire())
+            .await,
+    );
+    force_release(operator, &released).await;
+
+    for claim in [lost, released] {
+        let cancel = claim.finish(Disposition::Complete(StoredResponse::cancellation()));
+        let swapped = holder
+            .swap(&claim.id, Expect::HeldBy(claim.token), &cancel)
+            .await;
+        assert_eq!(swapped.unwrap(), GONE);
+        assert_eq!(operator.read(&claim.id).await.unwrap(), None);
+    }
 }
 
 async fn holder_does_not_recreate_a_claim_that_was_taken_over(store: Instances) {

@@ -1,6 +1,7 @@
 //! Idempotency keys, replays and unknown outcomes. Tests that run on every store are in
 //! `tests/all_stores`.
 
+mod cancel;
 mod client_disconnect;
 mod content_coding;
 mod delayed_writes;

@@ -5,8 +5,8 @@ use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
 use oncegate::internal::idempotency::{
-    Claim, ClaimRequest, Disposition, Expect, OnUnknown, Outcome, Policy, ProbePlan, Rejection,
-    RequestHead, StoreFailure, StoredResponse, SwapResult,
+    Claim, ClaimRequest, Disposition, Expect, Intent, OnUnknown, Outcome, Policy, ProbePlan,
+    Rejection, RequestHead, StoreFailure, StoredResponse, SwapResult,
     acquire::{self, Acquire, Conditions, ProbeOutcome},
     decide::{self, LocalExecution},
 };
@@ -26,7 +26,7 @@ static NO_HEADERS: LazyLock<HeaderMap> = LazyLock::new(HeaderMap::new);
 
 impl Protocol {
     pub(super) fn arrive(&self, world: &mut World, attempt: u8) {
-        *world.machine(attempt) = Acquire::new(&self.policy);
+        *world.machine(attempt) = Acquire::new(&self.policy, Intent::Execute);
         self.start(world, attempt);
     }
 

@@ -21,6 +21,7 @@ mod all_stores;
 #[path = "../conformance/mod.rs"]
 mod conformance;
 
+mod give_up_guide;
 mod http;
 mod load;
 mod log_overflow;

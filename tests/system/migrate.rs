@@ -7,6 +7,7 @@ use serde_json::Value;
 use crate::{
     all_stores::{
         admin_records::{id_of, list_all, single_record},
+        cancel::{cancel, expect_cancelled, payment, with_verified_callers},
         encryption::{HASH_KEY, KEY, with_keys},
         keys_command::{expect_failure, expect_success},
         purge::purge,
@@ -255,6 +256,23 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     proxy.send(&order("fresh")).expect(201, "", "executed");
     assert_eq!(proxy.log_count("new namespace"), 0);
     latch.open();
+}
+
+#[test]
+fn cancelled_key_stays_cancelled() {
+    let upstream = Upstream::payments();
+    let source = Backend::embedded();
+    let destination = Backend::redis();
+    let old = with_verified_callers(source.proxy(&upstream));
+    let new = with_verified_callers(destination.proxy(&upstream));
+
+    let proxy = old.start();
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+    stop(proxy);
+
+    expect_copied(migrate(&url_of(&source, &old), &new, &[]), 1, 0);
+    expect_cancelled(&new.start().send(&payment("k1")));
+    assert_eq!(upstream.executions_total(), 0);
 }
 
 macro_rules! directions {

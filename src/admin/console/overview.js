@@ -5,7 +5,9 @@ import { DEFAULTS, byId, element, relativeTime, routeLabel, showRows, svgElement
 
 export const POLL_SECONDS = 5;
 const TIMELINE_SECONDS = 300;
-const SERIES = { executed: "Executed", prevented: "Prevented", rejected: "Rejected", unknown: "Unknown" };
+const SERIES = {
+  executed: "Executed", prevented: "Prevented", rejected: "Rejected", unknown: "Unknown", cancelled: "Cancelled",
+};
 const SERIES_NAMES = Object.keys(SERIES);
 
 /** The label and the color of each value of a route's `protection`. */
@@ -163,7 +165,9 @@ function showRoutes({ since, routes }) {
 
 function totalsChart(totals) {
   const largest = Math.max(...SERIES_NAMES.map((series) => totals[series]));
-  const rows = SERIES_NAMES.map((series) => {
+  // Most routes have no clients that cancel.
+  const shown = SERIES_NAMES.filter((series) => series !== "cancelled" || totals.cancelled > 0);
+  const rows = shown.map((series) => {
     // Keep a small count visible next to a large one.
     const percent = totals[series] && Math.max(1, (100 * totals[series]) / largest);
     const fill = svgElement("rect", { width: `${percent}%`, height: "100%" });

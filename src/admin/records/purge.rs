@@ -169,14 +169,23 @@ async fn purge_if_selected(
 }
 
 fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
+    if request.status.is_empty() {
+        return true;
+    }
+
+    // The filter selects responses of the upstream. Purging a cancellation along with them would
+    // let a delayed request execute after its client has given up.
+    if response.is_cancellation() {
+        return false;
+    }
+
     let mut patterns = request
         .status
         .iter()
         .filter_map(|text| text.parse::<StatusPattern>().ok());
-    request.status.is_empty()
-        || response
-            .status
-            .is_some_and(|status| patterns.any(|pattern| pattern.covers(status.into())))
+    response
+        .status
+        .is_some_and(|status| patterns.any(|pattern| pattern.covers(status.into())))
 }
 
 /// Checks every filter except `status`, which a summary does not contain. `idle` is the time since

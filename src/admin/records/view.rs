@@ -29,6 +29,7 @@ pub(super) fn details(id: &RecordId, stored: &StoredRecord, now: WallMillis) -> 
             State::Completed(response) => Some(response_info(response)),
             State::Unknown { response, .. } => response.as_ref().map(response_info),
         },
+        cancelled: record.state.is_cancelled(),
         resolved_by_operator: record.token.resolver() == Some(Resolver::Operator),
         resolved_by_probe: record.token.resolver() == Some(Resolver::Probe),
     }

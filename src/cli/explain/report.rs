@@ -8,8 +8,8 @@ use crate::{
     cli::{derive_id, output::pluralize},
     config::{Settings, format_duration, format_size},
     idempotency::{
-        Admission, Caller, FieldSource, Fingerprint, IdempotencyKey, InvalidRequest,
-        PassthroughReason, Policy, RecordId, TokenRejection,
+        Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent,
+        InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
             caller::{VerifiedIdentity, bearer_token, compared_headers},
             fingerprint::{format_of, selects_operation},
@@ -18,7 +18,7 @@ use crate::{
             stamp::Insertion,
         },
         policy::{BodyFormat, InFlight, KeySource, ScopeRules, ScopeSource, Uniqueness},
-        protocol::rejection::Rejection,
+        protocol::{cancel, rejection::Rejection},
         record::reference,
     },
     jwt::{self, JwksSource, KeySet},
@@ -26,6 +26,7 @@ use crate::{
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";
+const CANCEL_NOTE: &str = "never forwarded; gets 410 cancelled where a retry would be executed";
 
 /// What `--probe` needs to know about a protected request.
 pub(super) struct Protected<'s> {
@@ -94,10 +95,10 @@ pub(super) fn explain<'s>(
     }
     report.policy(policy);
 
-    match settings
+    let admission = settings
         .routes
-        .check_method_override(&request.head(), admission)
-    {
+        .check_method_override(&request.head(), admission);
+    match request.cancel.admit(policy, admission) {
         Admission::Reject(rejection) => report.rejected(&rejection),
         Admission::Passthrough(reason) => report.line(
             "protected",
@@ -311,6 +312,9 @@ impl Report {
         if policy.max_executions > 0 {
             self.line("", format!("max_executions {}", policy.max_executions));
         }
+        if cancel::check_route(policy).is_ok() {
+            self.line("", "a verified caller can send Idempotency-Cancel");
+        }
     }
 
     fn caller_rules(&mut self, rules: &ScopeRules) {
@@ -383,6 +387,9 @@ impl Report {
                 ),
             );
             self.compared_headers(&policy.scope, request);
+            if request.cancel != CancelHeader::Absent {
+                self.line("cancel", "pass --identity ID to see whether it is honoured");
+            }
             return self.line(
                 "record ID",
                 "pass the ID that the upstream reports with --identity ID",
@@ -402,8 +409,13 @@ impl Report {
                 return self.rejected(&Rejection::RequestTooLarge { limit });
             }
             Ok(derived) => derived,
-            Err(error) => return self.rejected(&error.into()),
+            Err(error) => return self.rejected(&request.cancel.on_unidentified(error.into())),
         };
+        let intent = match request.cancel.intent(policy, key, &caller) {
+            Ok(intent) => intent,
+            Err(refusal) => return self.rejected(&refusal.into()),
+        };
+
         self.line(
             "protected",
             format!("yes: {}", describe_key(policy, request)),
@@ -426,6 +438,9 @@ impl Report {
             format!("covers {}", fingerprint_inputs(policy, request)),
         );
         self.line("record ID", record_id.to_string());
+        if intent == Intent::Cancel {
+            self.line("cancel", CANCEL_NOTE);
+        }
         self.operation = Some((key.clone(), record_id));
     }
 
@@ -485,6 +500,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
                 "the JWT claim that identifies the caller is missing, or is not a string or integer"
             }
         },
+        Rejection::CancelUnsupported(refusal) => &refusal.to_string(),
         Rejection::IdentityUnavailable => "cannot load the JWT signing keys",
         Rejection::RequestTooLarge { limit } => &format!(
             "the body is larger than max_request_body = {}",
@@ -496,6 +512,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
         | Rejection::InProgress { .. }
         | Rejection::OutcomeUnknown { .. }
         | Rejection::ResponseNotStored { .. }
+        | Rejection::Cancelled
         | Rejection::StoreUnavailable
         | Rejection::Overloaded(_)
         | Rejection::Draining => rejection.label(),

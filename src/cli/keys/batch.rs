@@ -209,6 +209,13 @@ fn compare(
             "a later attempt also has an unknown outcome; export and check it again",
         ),
         (Claimed, true, _) => (Failed, "the request is still in progress"),
+        (Completed, _, true) if current.cancelled => (
+            Failed,
+            "the client was told that the operation is cancelled",
+        ),
+        (Completed, _, false) if current.cancelled => {
+            (AlreadyApplied, "the client has cancelled the operation")
+        }
         (Completed, true, true) if has_other_response => {
             (Failed, "the record was resolved with a different response")
         }

@@ -15,7 +15,8 @@ use crate::{
 
 /// Show one record
 ///
-/// Prints the record's state, timestamps and references, and whether a response is stored.
+/// Prints the record's state, timestamps and references, and whether a response is stored or the
+/// operation was cancelled.
 #[derive(Debug, clap::Args)]
 pub(super) struct Show {
     #[command(flatten)]

@@ -13,13 +13,14 @@ use super::{
     humanize, yaml,
 };
 use crate::{
-    idempotency::{FieldSource, Policy, policy::InFlight},
+    idempotency::{FieldSource, Policy, policy::InFlight, protocol::cancel},
     routes::{Route, RouteTable},
 };
 
 /// The component name of the schema shared by the added error responses.
 const SCHEMA_NAME: &str = "IdempotencyProblem";
 const STATUS_HEADER: &str = "Idempotency-Status";
+const CANCEL_HEADER: &str = "Idempotency-Cancel";
 
 /// An OpenAPI document updated by [`augment()`], with a summary of the changes.
 #[derive(Clone, Debug)]
@@ -138,6 +139,11 @@ fn extend(
                 .as_array_mut()?
                 .push(parameter);
         }
+    }
+    if let Some(parameter) = missing_cancel_parameter(document, operation, &route.policy) {
+        get_or_insert(value, &["parameters"], json!([]))?
+            .as_array_mut()?
+            .push(parameter);
     }
     if let Some(extension) = key_extension(&route.policy) {
         get_or_insert(value, &["x-idempotency-key"], extension)?;
@@ -299,6 +305,31 @@ fn missing_parameter(
     Some(parameter)
 }
 
+/// Returns the Parameter Object for `Idempotency-Cancel`, unless the route refuses cancellations or
+/// the operation already declares it.
+fn missing_cancel_parameter(
+    document: &Document,
+    operation: &OperationNode<'_>,
+    policy: &Policy,
+) -> Option<Value> {
+    let is_cancel_header = |name: &str| names_match(name, CANCEL_HEADER);
+    let declared = document.find_parameter("header", operation, is_cancel_header);
+    if declared.is_some() || cancel::check_route(policy).is_err() {
+        return None;
+    }
+
+    let description = "To give up on an operation, send its request again with this header. That \
+         request is never executed. Idempotency-Status: cancelled means that the operation did not \
+         run and will not run. Any other response is that of a retry, and nothing is undone.";
+    Some(json!({
+        "name": CANCEL_HEADER,
+        "in": "header",
+        "required": false,
+        "description": description,
+        "schema": { "type": "string", "enum": ["true"] },
+    }))
+}
+
 /// OpenAPI cannot require one of several alternatives, so a parameter is required only if it is the
 /// only source.
 fn is_parameter_required(policy: &Policy) -> bool {
@@ -427,6 +458,13 @@ fn error_responses(policy: &Policy) -> BTreeMap<u16, String> {
             (policy.mismatch_status.as_u16(), format!("The {reused}.")),
         ]);
     }
+
+    if cancel::check_route(policy).is_ok() {
+        let refused = " Or Idempotency-Cancel cannot be honoured (cancel-unsupported).";
+        all.entry(400).or_default().push_str(refused);
+        let cancelled = "The operation was cancelled, and was never executed (cancelled).";
+        all.insert(410, cancelled.to_owned());
+    }
     all
 }
 
@@ -437,7 +475,7 @@ fn add_components(root: &mut Value) -> Option<()> {
         problem_schema(),
     )?;
     let description = "What happened to the operation: executed, replayed, in-progress, released, \
-         not-executed, mismatch, unknown, unrecorded or unprotected.";
+         not-executed, mismatch, unknown, unrecorded, unprotected or cancelled.";
     let header = json!({ "description": description, "schema": { "type": "string" } });
     get_or_insert(root, &["components", "headers", STATUS_HEADER], header).map(drop)
 }

@@ -58,6 +58,7 @@ pub struct Caller {
     tag: CallerTag,
     by_unverified_jwt: bool,
     is_verified: bool,
+    has_trusted_header: bool,
     uniqueness: Uniqueness,
 }
 
@@ -174,6 +175,7 @@ impl Caller {
             tag: CallerTag(digest(TAG_DOMAIN)),
             by_unverified_jwt: false,
             is_verified: false,
+            has_trusted_header: false,
             uniqueness: Uniqueness::Caller,
         }
     }
@@ -246,6 +248,9 @@ impl Caller {
             is_verified: present
                 .iter()
                 .any(|(_, found)| !matches!(found, Credential::Raw(_) | Credential::Signed(..))),
+            has_trusted_header: present
+                .iter()
+                .any(|(source, _)| matches!(source, ScopeSource::TrustedHeader(_))),
             uniqueness: Uniqueness::Caller,
         }
     }
@@ -283,6 +288,11 @@ impl Caller {
     /// caller.
     pub fn is_verified(&self) -> bool {
         self.is_verified
+    }
+
+    /// Returns whether a trusted proxy identified the caller, in a `trusted-header:` of `scope`.
+    pub fn has_trusted_header(&self) -> bool {
+        self.has_trusted_header
     }
 
     /// Returns whether the caller was identified by an unverified JWT. The proxy warns about this

@@ -4,10 +4,14 @@
 //! [`Acquire`] performs no I/O. Its driver performs each [`Step`] and reports the result as an
 //! [`Event`]. The proxy and the model checker are both drivers. A new key takes the steps `Claim`,
 //! `Execute`; a retry takes `Claim`, `Replay`.
+//!
+//! A [cancellation](super::cancel) takes the steps of a retry, but never replaces an outcome that
+//! may have been an execution.
 
 use std::time::Duration;
 
 use super::{
+    cancel::Intent,
     claim::{Claim, ClaimRequest},
     decide::{self, Decision, LocalExecution, StoreFailure},
     rejection::{Overload, Rejection},
@@ -62,9 +66,9 @@ pub enum Step {
     /// Complete this record with a probe's response, if its outcome is still unknown. Report `Done`
     /// or `Conflict`.
     Resolve(Box<Record>, StoredResponse),
-    /// The key is claimed, so send the request to the upstream. Report `Conflict` instead if this
-    /// process turns out to be executing the key already, or `LimitReached` if a limit was reached
-    /// while the claim was being written.
+    /// The key is claimed, so carry out the request's [`Intent`]: send it to the upstream, or store
+    /// its cancellation. Report `Conflict` instead if this process turns out to be executing the
+    /// key already, or `LimitReached` if a limit was reached while the claim was being written.
     Execute,
     /// Release the claim, which must not be executed. Report `Done`, even if that has to be
     /// repeated in the background.
@@ -145,6 +149,7 @@ pub struct Conditions<'a> {
 /// or retry counts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Acquire {
+    intent: Intent,
     pending: Pending,
     /// The unused part of `wait_timeout`.
     wait_remaining: Duration,
@@ -209,8 +214,9 @@ enum IfAbsent {
 
 impl Acquire {
     /// Creates the state for one request and starts its wait timeout.
-    pub fn new(policy: &Policy) -> Self {
+    pub fn new(policy: &Policy, intent: Intent) -> Self {
         Self {
+            intent,
             wait_remaining: policy.in_flight.wait_timeout(),
             ..Self::default()
         }
@@ -319,16 +325,21 @@ impl Acquire {
     /// in this process that started executing the key while the claim was pending.
     fn may_bypass(&self, now: &Conditions<'_>) -> bool {
         let is_new_key = !self.has_seen_record && self.conflicts == 0 && now.local.is_none();
-        now.policy.store_down == OnStoreDown::Bypass && is_new_key
+        self.intent == Intent::Execute && now.policy.store_down == OnStoreDown::Bypass && is_new_key
     }
 
     /// Claims the key if this request may create a record. Otherwise only reads the record, so that
     /// a stored response can still be replayed.
     fn claim_or_read(&mut self, now: &Conditions<'_>) -> Step {
-        let if_absent = if matches!(
-            now.local,
-            Some(LocalExecution::Executing | LocalExecution::Persisting)
-        ) {
+        let is_running_here = match now.local {
+            Some(LocalExecution::Executing | LocalExecution::Persisting) => true,
+            // An operator who releases a running request allows a second execution, but does not
+            // undo the first.
+            Some(LocalExecution::ClaimLost) => self.intent == Intent::Cancel,
+            None => false,
+        };
+
+        let if_absent = if is_running_here {
             // Do not claim a key this process is executing, even if the store lost its record.
             IfAbsent::InProgress
         } else if let Some(limit) = now.exceeded_limit {
@@ -418,6 +429,8 @@ impl Acquire {
                     Rejection::CallerChanged
                 })
             }
+            // `unknown = "retry"` allows a takeover without proof that the operation did not run.
+            Decision::TryClaim(_) if self.intent == Intent::Cancel => outcome_unknown(started_at),
             Decision::TryClaim(expect) => self.take_over(expect, Some(Box::new(current.record))),
             Decision::MarkUnknown => self.issue(
                 Pending::MarkExpired { started_at },
@@ -569,7 +582,7 @@ mod tests {
                 ..samples::policy()
             };
             Self {
-                machine: Acquire::new(&policy),
+                machine: Acquire::new(&policy, Intent::Execute),
                 policy,
                 local: None,
                 exceeded_limit: None,
@@ -580,6 +593,14 @@ mod tests {
         /// Returns a request that has sent its first claim.
         fn claiming(unknown: OnUnknown) -> Self {
             let mut request = Self::new(unknown);
+            assert_eq!(request.start(), CLAIM);
+            request
+        }
+
+        /// Returns a cancellation that has sent its first claim.
+        fn cancelling(unknown: OnUnknown) -> Self {
+            let mut request = Self::new(unknown);
+            request.machine = Acquire::new(&request.policy, Intent::Cancel);
             assert_eq!(request.start(), CLAIM);
             request
         }
@@ -1049,5 +1070,56 @@ mod tests {
             request.after(SECOND, Event::Done),
             Step::Reject(Rejection::InProgress { .. })
         ));
+    }
+
+    #[test]
+    fn cancellation_claims_a_new_or_released_key_and_never_bypasses() {
+        let mut request = Request::cancelling(OnUnknown::Hold);
+        assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
+        assert_eq!(request.clone().next(completed()), Step::Replay(response()));
+
+        assert_eq!(request.next(live_claim()), Step::Wait(10 * SECOND));
+        assert_eq!(request.next(Event::Done), CLAIM);
+        assert_eq!(request.next(Event::Done), Step::Execute);
+    }
+
+    #[test]
+    fn cancelled_key_is_rejected_for_every_intent() {
+        let cancelled = found(State::Completed(StoredResponse::cancellation()), SECOND);
+
+        for mut request in [
+            Request::claiming(OnUnknown::Retry),
+            Request::cancelling(OnUnknown::Retry),
+        ] {
+            let step = request.next(cancelled.clone());
+            assert_eq!(step, Step::Reject(Rejection::Cancelled));
+        }
+    }
+
+    #[test]
+    fn cancellation_takes_over_only_after_a_probe_has_shown_absence() {
+        for unknown in [found(UNKNOWN, SETTLE), expired_claim()] {
+            let mut request = Request::cancelling(OnUnknown::Retry);
+            assert_eq!(request.next(unknown), still_unknown());
+        }
+
+        let after_a_miss = |age| {
+            let plan = samples::probe_plan(Some(SETTLE));
+            let mut request = Request::cancelling(OnUnknown::Probe(plan));
+            assert_eq!(request.next(found(UNKNOWN, age)), probe());
+            request.next(Event::Probed(ProbeOutcome::NotExecuted))
+        };
+        assert_eq!(after_a_miss(SETTLE - SECOND), still_unknown());
+        assert!(matches!(after_a_miss(SETTLE), Step::Claim { .. }));
+    }
+
+    #[test]
+    fn cancellation_does_not_claim_a_released_key_that_still_runs_here() {
+        for (intent, expected) in [(Intent::Execute, CLAIM), (Intent::Cancel, Step::Read)] {
+            let mut request = Request::new(OnUnknown::Hold);
+            request.machine = Acquire::new(&request.policy, intent);
+            request.local = Some(LocalExecution::ClaimLost);
+            assert_eq!(request.start(), expected);
+        }
     }
 }

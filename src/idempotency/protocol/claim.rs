@@ -187,7 +187,7 @@ impl Claim {
 /// The change to make to the record when an execution ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Disposition {
-    /// The request was executed. Store this response.
+    /// The request was executed or cancelled. Store this response.
     Complete(StoredResponse),
     /// The request was not executed. Release the claim.
     Release,

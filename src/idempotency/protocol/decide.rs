@@ -257,6 +257,9 @@ pub fn on_existing(
         return Decision::Reject(Rejection::KeyReused);
     }
     match &record.state {
+        State::Completed(response) if response.is_cancellation() => {
+            Decision::Reject(Rejection::Cancelled)
+        }
         State::Completed(response) => match response.body {
             // The status is `None` if an operator resolved the record without a response.
             StoredBody::Full { .. } if response.status.is_some() => {

@@ -138,6 +138,8 @@ pub(crate) enum LateOutcome {
     ResponseDiffers(Resolver),
     /// Another request claimed the key, and this one was or may have been executed too.
     MayHaveRunTwice,
+    /// The request was executed, but a client has been told that the operation is cancelled.
+    WronglyCancelled,
 }
 
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
@@ -146,6 +148,9 @@ pub(crate) fn classify_late_outcome(write: &Write, current: &Record) -> LateOutc
     // a request.
     let resolver = current.token.resolver();
     match (write, resolver) {
+        // A cancellation executes nothing, and its client was not told that it succeeded.
+        (Write::Complete(record), _) if record.state.is_cancelled() => LateOutcome::Consistent,
+        (Write::Complete(_), _) if current.state.is_cancelled() => LateOutcome::WronglyCancelled,
         (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),
         // This request was not executed, so it cannot duplicate a later claim's execution.
         (Write::Delete | Write::Restore(_) | Write::Claim(_) | Write::Renew(_), _) => {
@@ -471,6 +476,25 @@ mod tests {
                 expected,
                 "{write:?} found {current:?}"
             );
+        }
+    }
+
+    #[test]
+    fn only_a_late_execution_contradicts_a_cancellation() {
+        let other = claim(2, &policy());
+        let cancelled = other.record(State::Completed(StoredResponse::cancellation()));
+        let running = other.record(State::Claimed);
+        let execution = sample_claim().finish(Disposition::Complete(response(201, "paid")));
+        let cancellation =
+            sample_claim().finish(Disposition::Complete(StoredResponse::cancellation()));
+
+        for (write, current, expected) in [
+            (&execution, &cancelled, LateOutcome::WronglyCancelled),
+            (&Write::Delete, &cancelled, LateOutcome::Consistent),
+            (&cancellation, &cancelled, LateOutcome::Consistent),
+            (&cancellation, &running, LateOutcome::Consistent),
+        ] {
+            assert_eq!(classify_late_outcome(write, current), expected);
         }
     }
 }

@@ -54,6 +54,10 @@ pub enum Rejection {
         /// The status of the first response, if known.
         original_status: Option<StatusCode>,
     },
+    /// The operation was cancelled, by this request or an earlier one, and was never executed.
+    Cancelled,
+    /// The request has an `Idempotency-Cancel` header that cannot be honoured.
+    CancelUnsupported(CancelRefusal),
     /// The store is unavailable.
     StoreUnavailable,
     /// A resource limit was reached.
@@ -90,6 +94,54 @@ pub enum InvalidRequest {
     /// The target, authority or framing is not valid HTTP. The message never includes data from the
     /// client.
     Http(&'static str),
+}
+
+/// The reason a cancellation cannot be honoured. The messages are sent to clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum CancelRefusal {
+    /// The header is repeated, misspelled or has another value.
+    #[display("the header must be sent once, exactly as `Idempotency-Cancel: true`")]
+    InvalidHeader,
+    /// The route has `mode = "off"`.
+    #[display("requests to this endpoint are not protected")]
+    Off,
+    /// The route has `mode = "shadow"`.
+    #[display("this endpoint is in shadow mode, which forwards every request")]
+    Shadow,
+    /// The route does not protect the method.
+    #[display("requests with this method are not protected")]
+    Method,
+    /// The request is gRPC.
+    #[display("gRPC requests are not protected")]
+    Grpc,
+    /// The request has no key.
+    #[display("the request has no idempotency key")]
+    NoKey,
+    /// The key is a `request-hash`, whose record lasts only for `key.window`.
+    #[display("the request is identified by its content instead of an idempotency key")]
+    RequestHash,
+    /// The route has `store_down = "bypass"`.
+    #[display(
+        "this endpoint executes requests without a record if the store is down (`store_down`)"
+    )]
+    Bypass,
+    /// The route has `outcome = "webhook"`.
+    #[display("this endpoint keeps no record of a failed attempt (the `webhook` preset)")]
+    Webhook,
+    /// Nothing has verified the caller.
+    #[display(
+        "the caller is not identified by `jwt:`, `forward-auth`, `client-cert` or `trusted-header:`"
+    )]
+    UnverifiedCaller,
+    /// A refreshed credential would give the cancellation another record ID than the operation.
+    #[display("`scope` lists `Authorization` or a cookie, which can change between attempts")]
+    UnstableCaller,
+}
+
+impl From<CancelRefusal> for Rejection {
+    fn from(refusal: CancelRefusal) -> Self {
+        Self::CancelUnsupported(refusal)
+    }
 }
 
 /// The limit that caused an `overloaded` rejection.

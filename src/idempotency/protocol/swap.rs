@@ -338,6 +338,12 @@ impl Transition {
         let (kind, phases): (_, &[RecordPhase]) = match (expect, write) {
             (Expect::Absent, Write::Claim(_)) => (Kind::Claim, &[Absent]),
 
+            // A cancellation never recreates its record. While the record was missing, another
+            // request may have executed, and its record may be gone too.
+            (Expect::HeldBy(_), Write::Complete(record)) if record.state.is_cancelled() => {
+                (Kind::Completion, &[Running, LeaseExpired, Unknown])
+            }
+
             // `Absent` lets a holder recreate a record that the store has lost. If someone else
             // released the claim (`Released`), the holder may only store the response, since that
             // is the real outcome.

@@ -5,7 +5,7 @@
 //! not replay.
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE};
 
 use crate::idempotency::policy::ReplayRules;
 
@@ -73,6 +73,36 @@ impl NotStored {
 const MAX_DETACHED_BODY: usize = 64 << 10;
 
 impl StoredResponse {
+    /// Returns what is stored for an operation that was cancelled before it was executed.
+    ///
+    /// This release reads only the mark. The rest is a complete response, so that a release which
+    /// does not know the mark replays an error instead of reporting an execution.
+    pub fn cancellation() -> Self {
+        let mark = HeaderName::from_static(CANCELLED_HEADER);
+        let headers = vec![
+            (mark, HeaderValue::from_static("true")),
+            (CONTENT_TYPE, HeaderValue::from_static("text/plain")),
+        ];
+        let body = StoredBody::Full {
+            bytes: Bytes::from_static(b"The operation was cancelled.\n"),
+            trailers: Vec::new(),
+        };
+
+        Self {
+            status: Some(StatusCode::GONE),
+            headers,
+            body,
+        }
+    }
+
+    /// Returns whether this is a [`cancellation`](Self::cancellation). No response of the upstream
+    /// can be one, because [`is_replayable`] keeps the mark from being stored.
+    pub fn is_cancellation(&self) -> bool {
+        self.headers
+            .iter()
+            .any(|(name, _)| name == CANCELLED_HEADER)
+    }
+
     /// Returns the total size in bytes of the headers, body and trailers.
     pub fn size(&self) -> usize {
         let size_of = |list: &HeaderList| {
@@ -178,6 +208,9 @@ pub(crate) const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding"
 /// The header name under which a record stores the reason phrase, unless that is the standard one
 /// for the status.
 pub(crate) const REASON_HEADER: &str = "oncegate.reason";
+
+/// The header name that marks a stored response as a [`StoredResponse::cancellation`].
+const CANCELLED_HEADER: &str = "oncegate.cancelled";
 
 /// The response header that reports how a request with an idempotency key was handled.
 pub(crate) const STATUS_HEADER: &str = "idempotency-status";
@@ -453,5 +486,22 @@ mod tests {
         assert!(detached == response);
         drop(response);
         assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn upstream_cannot_forge_a_cancellation() {
+        let cancellation = StoredResponse::cancellation();
+        assert!(cancellation.is_cancellation());
+
+        let sent = HeaderMap::from_iter(cancellation.headers.clone());
+        let rules = ReplayRules {
+            keep_headers: sent.keys().cloned().collect(),
+            ..ReplayRules::default()
+        };
+        let forged = StoredResponse {
+            headers: replayable_headers(&sent, &rules),
+            ..cancellation
+        };
+        assert!(!forged.is_cancellation());
     }
 }

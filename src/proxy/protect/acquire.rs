@@ -16,8 +16,8 @@ use super::{
 };
 use crate::{
     idempotency::{
-        Expect, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse, SwapResult,
-        UnknownReason, Write,
+        Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
+        SwapResult, UnknownReason, Write,
         protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
         record::{FirstAttempt, Resolver},
     },
@@ -34,7 +34,7 @@ use crate::{
 
 /// The result of [`Acquirer::acquire`].
 pub(super) enum Acquired {
-    /// The request holds the claim and must now be executed.
+    /// The request holds the claim and must now be executed or cancelled.
     Claim(Box<ClaimGuard>),
     /// The operation has already completed with this response.
     Stored(StoredResponse),
@@ -64,7 +64,7 @@ impl<'a> Acquirer<'a> {
     pub(super) fn new(operation: &'a Operation<'a>) -> Self {
         Self {
             operation,
-            machine: Acquire::new(&operation.route.policy),
+            machine: Acquire::new(&operation.route.policy, operation.intent),
             last_transition: BootTime::now(),
             key_quota: KeyQuota::Due,
         }
@@ -218,9 +218,13 @@ impl RecordIo<'_> {
         // `UnknownFor` is the precondition for replacing an unknown outcome that a probe found to
         // be not executed.
         if let Expect::UnknownFor(..) = expect {
+            let action = match self.operation.intent {
+                Intent::Execute => "execute",
+                Intent::Cancel => "cancel",
+            };
             tracing::info!(
                 record_id = %self.id(), route = %route.name,
-                "probe found that the operation was not executed; the retry will execute it"
+                "probe found that the operation was not executed; the retry will {action} it"
             );
         }
         self.read_started = BootTime::now();
@@ -511,6 +515,7 @@ mod tests {
             context,
             route,
             key: &IdempotencyKey::parse(b"k1", &route.policy.key).unwrap(),
+            intent: Intent::Execute,
             claim_request: samples::claim_request(&route.policy),
             body: bytes::Bytes::new(),
             body_hash: None,

@@ -9,8 +9,8 @@ use tokio::time::Instant;
 use super::claim;
 use crate::{
     idempotency::{
-        Caller, ClaimRequest, Fingerprint, IdempotencyKey, RecordId, Rejection, RequestDetails,
-        Stamp,
+        Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, RecordId, Rejection,
+        RequestDetails, Stamp,
         identity::stamp::Insertion,
         policy::{BodyFormat, FingerprintRules},
         record::{details::References, reference},
@@ -32,6 +32,7 @@ pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
     pub(super) key: &'a IdempotencyKey,
+    pub(super) intent: Intent,
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
     /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
@@ -56,6 +57,8 @@ impl<'a> Operation<'a> {
         buffered: Option<Bytes>,
         access: &mut AccessLog,
     ) -> Result<Self, Rejection> {
+        let intent = context.cancel.intent(&route.policy, key, caller)?;
+
         let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
         // `keyed` replaces a hash with its HMAC if `store.hash_key` is set.
         let id = RecordId::derive(&settings.namespace, caller, key).keyed(&proxy.hash_key);
@@ -104,6 +107,7 @@ impl<'a> Operation<'a> {
             context,
             route,
             key,
+            intent,
             claim_request,
             body,
             body_hash,

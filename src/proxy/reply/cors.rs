@@ -31,7 +31,7 @@ pub struct Settings {
     pub allow_origins: Vec<String>,
     /// Whether scripts may read responses to requests that were sent with cookies.
     pub allow_credentials: bool,
-    /// The headers that carry an idempotency key on any route.
+    /// The headers that carry an idempotency key on any route, and `Idempotency-Cancel`.
     pub key_headers: Vec<HeaderName>,
 }
 

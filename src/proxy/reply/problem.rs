@@ -229,6 +229,19 @@ impl Problem {
                 "original_status",
                 original_status.map(|status| json!(status.as_u16())),
             ),
+            Rejection::Cancelled => Self::new(
+                ProblemType::Cancelled,
+                "The operation with this idempotency key was cancelled. It was not executed, and \
+                 a retry will not execute it. Use a new key to start the operation again.",
+            )
+            .idempotency_status(IdempotencyStatus::Cancelled),
+            Rejection::CancelUnsupported(reason) => Self::new(
+                ProblemType::CancelUnsupported,
+                format!(
+                    "The operation cannot be cancelled: {reason}. This request was not executed, \
+                     but an earlier one may have been, or may still be."
+                ),
+            ),
             Rejection::StoreUnavailable => Self::unavailable(
                 ProblemType::StoreUnavailable,
                 "The idempotency store is unavailable. This request was not executed; retry with \

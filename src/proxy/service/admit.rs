@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    idempotency::{Admission, Rejection, policy::Mode, protocol::decide::is_grpc},
+    idempotency::{Admission, CancelHeader, Rejection, policy::Mode, protocol::decide::is_grpc},
     proxy::{
         access_log::AccessLog,
         body::{self, Upload},
@@ -72,6 +72,11 @@ pub(super) async fn admit(
     admitted.admission = config
         .routes
         .check_method_override(&head, admitted.admission);
+
+    access.is_cancellation = context.cancel != CancelHeader::Absent;
+    admitted.admission = context
+        .cancel
+        .admit(&admitted.route.policy, admitted.admission);
     admitted
 }
 

@@ -28,6 +28,8 @@ pub enum RequestOutcome {
     NotStored,
     /// The key was first used with a different credential or tenant header (409).
     CallerChanged,
+    /// The operation was cancelled, by this request or an earlier one (410).
+    Cancelled,
     /// A required key is missing (400).
     KeyMissing,
     /// The key, the credentials or the HTTP message is invalid (usually 400 or 401).
@@ -63,7 +65,9 @@ impl RequestOutcome {
             Rejection::KeyInvalid(_)
             | Rejection::CallerUnknown
             | Rejection::CallerUnverified(_)
+            | Rejection::CancelUnsupported(_)
             | Rejection::RequestInvalid(_) => Self::Invalid,
+            Rejection::Cancelled => Self::Cancelled,
             Rejection::IdentityUnavailable => Self::RejectedIdentity,
             Rejection::CallerChanged => Self::CallerChanged,
             Rejection::RequestTimeout | Rejection::RequestTooLarge { .. } => Self::RejectedLimit,

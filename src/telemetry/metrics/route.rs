@@ -148,6 +148,7 @@ pub struct RouteTotals {
     /// Other requests that got an error instead of being forwarded.
     rejected: u64,
     unknown: u64,
+    cancelled: u64,
 }
 
 /// The metrics of one route, preserved across configuration reloads.
@@ -208,7 +209,7 @@ impl RouteMetrics {
     }
 
     pub(super) fn totals(&self) -> RouteTotals {
-        use RequestOutcome::{Abandoned, Bypassed, Executed, Passthrough};
+        use RequestOutcome::{Abandoned, Bypassed, Cancelled, Executed, Passthrough};
 
         let reasons = UnknownReasonKind::VARIANTS.iter();
         let mut totals = RouteTotals {
@@ -216,12 +217,14 @@ impl RouteMetrics {
             prevented: 0,
             rejected: 0,
             unknown: reasons.map(|reason| self.unknown.get(*reason).get()).sum(),
+            cancelled: 0,
         };
 
         for &outcome in RequestOutcome::VARIANTS {
             let count = self.requests.get(outcome).get();
             match outcome {
                 Executed => totals.executed += count,
+                Cancelled => totals.cancelled += count,
                 Passthrough | Bypassed | Abandoned => {}
                 _ if outcome.is_prevented_duplicate() => totals.prevented += count,
                 _ => totals.rejected += count,

@@ -73,7 +73,7 @@ fn overview_counts_protected_requests() {
     assert_eq!(overview["ready"], true);
     assert_eq!(
         overview["routes"],
-        json!({ "_defaults": { "executed": 2, "prevented": 3, "rejected": 4, "unknown": 1 } })
+        json!({ "_defaults": { "executed": 2, "prevented": 3, "rejected": 4, "unknown": 1, "cancelled": 0 } })
     );
 }
 

@@ -461,3 +461,35 @@ fn existing_responses_gain_the_problem_type_and_status_header() {
         yaml(document)["paths"]["/a"]["get"]
     );
 }
+
+#[test]
+fn cancellation_is_documented_on_routes_that_allow_it() {
+    let config = "[upstream]\nurl = 'http://127.0.0.1:9000'\n\
+        [[route]]\nname = 'verified'\npath = '/verified'\nscope = ['forward-auth']\n\
+        forward_auth = { request = 'GET /me', identity = 'json:/id' }\n";
+    let operation = json!({ "post": { "responses": { "201": { "description": "Created" } } } });
+    let document = json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Payments", "version": "1" },
+        "paths": { "/verified": operation, "/other": operation },
+    });
+
+    let (output, _) = Workspace::new(config, "a.json", &document.to_string()).run("a.json", &[]);
+    let paths = &yaml(&output)["paths"];
+
+    let verified = &paths["/verified"]["post"];
+    assert_eq!(verified["parameters"][1]["name"], "Idempotency-Cancel");
+    assert!(verified["responses"]["410"]["content"].is_object());
+    assert!(
+        verified["responses"]["400"]
+            .to_string()
+            .contains("cancel-unsupported")
+    );
+
+    let other = paths["/other"].to_string();
+    assert!(other.contains("Idempotency-Key"));
+    assert!(!other.to_lowercase().contains("cancel"), "{other}");
+
+    let (again, _) = Workspace::new(config, "a.json", &output).run("a.json", &[]);
+    assert_eq!(again, output);
+}

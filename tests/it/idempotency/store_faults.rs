@@ -11,12 +11,13 @@ use futures_util::{FutureExt, future::BoxFuture};
 use oncegate::internal::{
     idempotency::WriteKind,
     runtime::Phase,
-    store::{Backend, LoadError, StoreError, Written},
+    store::{Backend, LoadError, StoreError, SuspendReason, Written},
 };
 use tokio::sync::Barrier;
 
 use super::delayed_writes::{InProcessProxy, busy_once};
 use crate::{
+    all_stores::cancel::{cancel, expect_cancelled, payment},
     conformance::fixtures::intercepted,
     support::{
         client::{Client, Req, Response},
@@ -581,4 +582,62 @@ fn result_of_a_probe_is_replayed_only_once_it_is_stored() {
         ),
         (3, 1)
     );
+}
+
+/// The settings under which callers may cancel.
+const VERIFIED_CALLERS: &str =
+    "scope = ['trusted-header:X-User']\n[server]\ntrusted_proxies = ['127.0.0.0/8']";
+
+#[test]
+fn cancellation_is_reported_only_once_it_is_stored() {
+    let upstream = Upstream::payments();
+    let (resume, resumed) = tokio::sync::oneshot::channel::<()>();
+    let faults = [
+        Fault::reply(WriteKind::Claim, unreachable()),
+        Fault::reply(WriteKind::Completion, unreachable()),
+        Fault::delay(WriteKind::Completion, resumed.map(drop)),
+    ];
+    let setup = Setup::start(&upstream, VERIFIED_CALLERS, faults);
+    let send = |request: Req| request.send(&setup.proxy.address);
+
+    // First the claim fails, and then the write of the outcome.
+    for _ in 0..2 {
+        send(cancel(payment("k1"))).expect(503, "store-unavailable", "not-executed");
+    }
+    for request in [cancel(payment("k1")), payment("k1")] {
+        send(request).expect(409, "in-progress", "in-progress");
+    }
+
+    drop(resume);
+    setup.wait_for_writes(WriteKind::Completion, 2);
+    expect_cancelled(&send(payment("k1")));
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn cancellation_whose_replies_are_lost_is_confirmed_by_repeating_its_writes() {
+    let upstream = Upstream::payments();
+    let faults = [WriteKind::Claim, WriteKind::Completion]
+        .map(|kind| Fault::reply(kind, indeterminate()).applied());
+    let setup = Setup::start(&upstream, VERIFIED_CALLERS, faults);
+
+    expect_cancelled(&cancel(payment("k1")).send(&setup.proxy.address));
+    expect_cancelled(&payment("k1").send(&setup.proxy.address));
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn cancellation_is_not_reported_if_it_is_fenced_or_the_store_has_lost_data() {
+    let upstream = Upstream::payments();
+    let after_data_loss = Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
+
+    for fault in [
+        Fault::reply(WriteKind::Completion, Ok(Written::Conflict(None))),
+        Fault::reply(WriteKind::Claim, after_data_loss).applied(),
+    ] {
+        let setup = Setup::start(&upstream, VERIFIED_CALLERS, [fault]);
+        let response = cancel(payment("k1")).send(&setup.proxy.address);
+        response.expect(503, "store-unavailable", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
 }

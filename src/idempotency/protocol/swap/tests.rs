@@ -1050,3 +1050,22 @@ fn only_matching_claim_and_late_completion_need_response() {
         "another caller"
     );
 }
+
+#[test]
+fn cancellation_completes_only_its_own_existing_claim() {
+    let cancel = claim(MINE).finish(Disposition::Complete(StoredResponse::cancellation()));
+    let apply =
+        |mut slot: RecordSlot, idle| slot.swap(Expect::HeldBy(token(MINE)), &cancel, after(idle));
+
+    assert_eq!(apply(claimed(MINE), TICK), SwapResult::Applied);
+    assert_eq!(apply(claimed(MINE), LEASE + TICK), SwapResult::Applied);
+    assert_eq!(apply(unknown(MINE), TICK), SwapResult::Applied);
+
+    let missing = SwapResult::Conflict { current: None };
+    assert_eq!(apply(RecordSlot::default(), TICK), missing);
+    assert_eq!(apply(claimed(MINE), RETENTION), missing);
+    assert!(matches!(
+        apply(claimed(OTHER), TICK),
+        SwapResult::Conflict { .. }
+    ));
+}

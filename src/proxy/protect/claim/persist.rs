@@ -167,6 +167,10 @@ pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&
             "another request replaced this claim before its outcome was stored; the operation may \
              have run twice"
         ),
+        LateOutcome::WronglyCancelled => tracing::error!(
+            target: AUDIT_TARGET, audit = true, %record_id, %route, outcome, stored_outcome,
+            "this operation was reported as cancelled, but it was executed; undo it in the API"
+        ),
     }
 }
 
@@ -175,6 +179,7 @@ fn describe(record: Option<&Record>) -> String {
     match record.map(|record| &record.state) {
         None => "not executed".to_owned(),
         Some(State::Claimed) => "claimed".to_owned(),
+        Some(State::Completed(response)) if response.is_cancellation() => "cancelled".to_owned(),
         Some(State::Completed(response)) => match response.status {
             Some(status) => format!("executed, {}", status.as_u16()),
             None => "executed".to_owned(),

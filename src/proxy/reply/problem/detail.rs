@@ -57,6 +57,11 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
              the upstream server could not confirm the result yet. It will be executed again only \
              if the server confirms that it did not run. Retry later with the same key."
         }
+        // On such a route, only a cancellation is rejected.
+        (OnUnknown::Retry, Some(_)) => {
+            "An earlier request with this idempotency key may or may not have been executed, so it \
+             cannot be cancelled. A retry without Idempotency-Cancel will execute it again."
+        }
         (OnUnknown::Hold | OnUnknown::Retry | OnUnknown::Probe(_), _) => {
             "An earlier request with this idempotency key may or may not have been executed. It \
              will not be executed again. Check the result through the API before using a new key."

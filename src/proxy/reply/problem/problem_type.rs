@@ -18,6 +18,8 @@ pub(crate) enum ProblemType {
     OutcomeUnknown,
     ResponseNotStored,
     CallerChanged,
+    Cancelled,
+    CancelUnsupported,
     RequestTooLarge,
     KeyReused,
     NotImplemented,
@@ -44,6 +46,8 @@ impl ProblemType {
             Self::OutcomeUnknown => (StatusCode::CONFLICT, "Outcome unknown"),
             Self::ResponseNotStored => (StatusCode::CONFLICT, "Response not stored"),
             Self::CallerChanged => (StatusCode::CONFLICT, "Caller changed"),
+            Self::Cancelled => (StatusCode::GONE, "Operation cancelled"),
+            Self::CancelUnsupported => (StatusCode::BAD_REQUEST, "Cancellation unsupported"),
             Self::RequestTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "Request too large"),
             Self::KeyReused => (StatusCode::UNPROCESSABLE_ENTITY, "Idempotency key reused"),
             Self::NotImplemented => (
@@ -67,10 +71,12 @@ impl ProblemType {
             | Self::OutcomeUnknown
             | Self::ResponseNotStored
             | Self::CallerChanged
+            | Self::Cancelled
             | Self::KeyReused => true,
             Self::KeyMissing
             | Self::KeyInvalid
             | Self::CallerUnknown
+            | Self::CancelUnsupported
             | Self::RequestInvalid
             | Self::MethodNotAllowed
             | Self::RequestTimeout

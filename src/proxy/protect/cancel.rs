@@ -1,0 +1,28 @@
+//! Ends the claim of a cancellation, a request with `Idempotency-Cancel`, without sending it.
+
+use tokio::time::Instant;
+
+use super::claim::ClaimGuard;
+use crate::{
+    idempotency::{Disposition, Rejection, StoredResponse},
+    proxy::{access_log::AccessLog, reply::IdempotencyStatus},
+};
+
+/// Completes the claim as cancelled, and returns the answer for the client.
+///
+/// The claim is never dispatched, so dropping this future releases it. The key is then untouched,
+/// or cancelled if the store applies the write first.
+pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Rejection {
+    let started = Instant::now();
+    let disposition = Disposition::Complete(StoredResponse::cancellation());
+    let is_acknowledged = guard.finish(disposition, None).await == IdempotencyStatus::Executed;
+    access.timings.store += started.elapsed();
+
+    // Until the store has the outcome, the claim can expire, and a retry can then take it over and
+    // execute. The client repeats the cancellation to learn which of the two happened.
+    if is_acknowledged {
+        Rejection::Cancelled
+    } else {
+        Rejection::StoreUnavailable
+    }
+}

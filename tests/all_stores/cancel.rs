@@ -1,0 +1,118 @@
+//! `Idempotency-Cancel`: what a cancellation stores, and what later requests and operators see.
+
+use super::{
+    admin_records::{get, id_of, single_record},
+    encryption::{KEY, with_keys},
+    probe::{by_method, lose_request, not_found, with_probe},
+    purge::purge,
+};
+use crate::support::{
+    backend::{Backend, each_durable_store, each_store},
+    client::{Req, Response},
+    proxy::ProxyBuilder,
+    upstream::Upstream,
+};
+
+each_store! {
+    cancelled_key_never_executes => absent_record;
+    unknown_outcome_is_cancelled_once_a_probe_shows_absence => probe_shows_absence;
+    purge_by_status_keeps_cancellations => purge_by_status;
+}
+
+each_durable_store! {
+    encrypted_cancellation_survives_a_crash => restart;
+}
+
+/// Identifies callers by `X-User`, which the test client is trusted to set.
+pub(crate) fn with_verified_callers(builder: ProxyBuilder) -> ProxyBuilder {
+    builder
+        .set("server", "trusted_proxies = ['127.0.0.0/8']")
+        .defaults("scope = ['trusted-header:X-User']")
+}
+
+/// Returns a payment of a caller who may cancel it.
+pub(crate) fn payment(key: &str) -> Req {
+    Req::post("/pay").key(key).header("X-User", "alice")
+}
+
+pub(crate) fn cancel(request: Req) -> Req {
+    request.header("Idempotency-Cancel", "true")
+}
+
+#[track_caller]
+pub(crate) fn expect_cancelled(response: &Response) {
+    response.expect(410, "cancelled", "cancelled");
+    assert!(!response.is_replay());
+}
+
+fn absent_record(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let proxy = with_verified_callers(backend.proxy(&upstream)).start();
+
+    let first = proxy.send(&cancel(payment("k1")));
+    expect_cancelled(&first);
+
+    for request in [payment("k1"), cancel(payment("k1")), payment("k1")] {
+        let later = proxy.send(&request);
+        expect_cancelled(&later);
+        assert_eq!(later.text(), first.text());
+    }
+
+    let other_body = payment("k1").body("{}");
+    for request in [other_body.clone(), cancel(other_body)] {
+        proxy.send(&request).expect(422, "key-reused", "mismatch");
+    }
+    assert_eq!(upstream.connections(), 0);
+
+    let id = id_of(&single_record(&proxy, ""));
+    assert_eq!(first.json()["record_id"], id.as_str());
+
+    let record = get(&proxy, &format!("/records/{id}")).json();
+    assert_eq!(record["state"], "completed");
+    assert_eq!(record["cancelled"], true);
+
+    // A release that does not know the mark replays this response.
+    assert_eq!(record["response"]["stored"], true);
+    assert_eq!(record["response"]["status"], 410);
+}
+
+fn probe_shows_absence(backend: &Backend) {
+    let upstream = Upstream::start(by_method(lose_request, not_found));
+    let builder = with_verified_callers(backend.proxy(&upstream));
+    let proxy = with_probe(builder, "0s").start();
+    proxy
+        .send(&payment("k1"))
+        .expect(502, "outcome-unknown", "unknown");
+
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+    expect_cancelled(&proxy.send(&payment("k1")));
+
+    let requests = upstream.requests();
+    let posts = requests.iter().filter(|request| request.method == "POST");
+    assert_eq!(posts.count(), 1);
+}
+
+fn purge_by_status(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let proxy = with_verified_callers(backend.proxy(&upstream)).start();
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+
+    purge(&proxy, "--status 4xx --all-ages --reason test");
+    expect_cancelled(&proxy.send(&payment("k1")));
+
+    purge(&proxy, "--route _defaults --all-ages --reason test");
+    proxy.send(&payment("k1")).expect(201, "", "executed");
+}
+
+fn restart(backend: &Backend) {
+    let upstream = Upstream::payments();
+    let builder = with_verified_callers(backend.proxy(&upstream));
+    let mut proxy = with_keys(builder, &format!("[{KEY:?}]")).start();
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+
+    proxy.kill_9();
+    proxy.restart();
+
+    expect_cancelled(&proxy.send(&payment("k1")));
+    assert_eq!(upstream.executions_total(), 0);
+}

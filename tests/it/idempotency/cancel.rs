@@ -1,0 +1,550 @@
+//! `Idempotency-Cancel`: who may cancel, and what a cancellation gets in each state of the record.
+//! `store_faults` tests cancellations whose writes fail.
+
+use serde_json::json;
+
+use crate::{
+    all_stores::{
+        admin_records::{
+            execute_and_disconnect, execute_and_wait, expect_transition, get, id_of, list_all,
+            release, resolve, single_record,
+        },
+        cancel::{cancel, expect_cancelled, payment, with_verified_callers},
+        keys_command::{expect_success, keys},
+        probe::{by_method, lose_request, lose_response, not_found, pay, with_probe},
+        waiting::with_wait,
+    },
+    support::{
+        client::{Req, Response},
+        jwt::{AUDIENCE, ISSUER, Signer, claims, jwks},
+        metrics::Scrape,
+        proxy::{Proxy, ProxyBuilder, log_field, run_cli_in},
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
+};
+
+fn builder(upstream: &Upstream) -> ProxyBuilder {
+    with_verified_callers(Proxy::builder(upstream))
+}
+
+#[track_caller]
+fn expect_unsupported(response: &Response, reason: &str) {
+    response.expect(400, "cancel-unsupported", "not-executed");
+    assert!(response.text().contains(reason), "{}", response.text());
+}
+
+#[track_caller]
+fn expect_unknown(response: &Response) {
+    response.expect(409, "outcome-unknown", "unknown");
+}
+
+/// Sends a payment that the upstream does not answer, and returns the ID of its record.
+fn lose(proxy: &Proxy, key: &str) -> String {
+    let response = proxy.send(&payment(key));
+    response.expect(502, "outcome-unknown", "unknown");
+    response.json()["record_id"].as_str().unwrap().to_owned()
+}
+
+#[test]
+fn running_operation_is_not_aborted_and_is_then_replayed() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&upstream).start();
+    let mut first = payment("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+
+    let cancellation = cancel(payment("k1"));
+    proxy
+        .send(&cancellation)
+        .expect(409, "in-progress", "in-progress");
+
+    latch.open();
+    first.response().expect(201, "", "executed");
+    proxy.send(&cancellation).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn waiting_cancellation_is_decided_by_the_outcome() {
+    for (status, expected) in [
+        (201, (201, "", "replayed")),
+        (502, (409, "outcome-unknown", "unknown")),
+        (429, (410, "cancelled", "cancelled")),
+    ] {
+        let latch = Latch::new();
+        let upstream = Upstream::start(execute_and_wait(&latch, status, ""));
+        let proxy = with_wait(builder(&upstream)).start();
+        let _first = payment("k1").begin(proxy.address());
+        upstream.wait_requests(1);
+
+        let mut waiters = [(); 3].map(|()| cancel(payment("k1")).begin(proxy.address()));
+        proxy.wait_for_waiters(3);
+        latch.open();
+
+        let (status, problem, idempotency_status) = expected;
+        for waiter in &mut waiters {
+            waiter
+                .response()
+                .expect(status, problem, idempotency_status);
+        }
+        assert_eq!(upstream.requests().len(), 1);
+    }
+}
+
+#[test]
+fn waiting_retry_and_waiting_cancellation_agree_after_a_release() {
+    let latch = Latch::new();
+    let upstream = Upstream::start(execute_and_wait(&latch, 429, ""));
+    let proxy = with_wait(builder(&upstream)).start();
+    let _first = payment("k1").begin(proxy.address());
+    upstream.wait_executions(1);
+    upstream.set_script(Script::pay());
+
+    let mut retry = payment("k1").begin(proxy.address());
+    let mut cancellation = cancel(payment("k1")).begin(proxy.address());
+    proxy.wait_for_waiters(2);
+    latch.open();
+
+    // Either request can win the released key.
+    let retry = retry.response();
+    let cancellation = cancellation.response();
+    if cancellation.status == 410 {
+        expect_cancelled(&retry);
+        assert_eq!(upstream.requests().len(), 1);
+    } else {
+        retry.expect(201, "", "executed");
+        cancellation.expect(201, "", "replayed");
+        assert_eq!(upstream.requests().len(), 2);
+    }
+}
+
+#[test]
+fn unknown_outcome_is_not_cancelled_without_proof() {
+    for policy in ["unknown = 'hold'", "unknown = 'retry'"] {
+        let upstream = Upstream::start(execute_and_disconnect());
+        let proxy = builder(&upstream).defaults(policy).start();
+        lose(&proxy, "k1");
+
+        let response = proxy.send(&cancel(payment("k1")));
+        expect_unknown(&response);
+        assert_eq!(upstream.requests().len(), 1);
+
+        let warns_of_a_retry = response.text().contains("will execute it again");
+        assert_eq!(warns_of_a_retry, policy.contains("retry"));
+    }
+}
+
+#[test]
+fn probe_that_finds_the_operation_gives_the_replay() {
+    let found = by_method(lose_response, |exchange| {
+        exchange.respond(200, &[("oncegate.cancelled", "true")], b"paid");
+    });
+    let upstream = Upstream::start(found);
+    let proxy = with_probe(builder(&upstream), "0s").start();
+    lose(&proxy, "k1");
+
+    proxy
+        .send(&cancel(payment("k1")))
+        .expect(200, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn probe_that_would_not_allow_a_retry_does_not_allow_a_cancellation() {
+    for probe in [
+        "probe = { path = '/payments/{key}', verify = false }",
+        "probe = { path = '/payments/{key}', verify = false, settle = '1h' }",
+        // No check has passed yet.
+        "probe = { path = '/payments/{key}', settle = '0s' }",
+    ] {
+        let upstream = Upstream::start(by_method(lose_request, not_found));
+        let config = builder(&upstream).defaults("unknown = 'probe'");
+        let proxy = config.defaults(probe).start();
+        lose(&proxy, "k1");
+
+        expect_unknown(&proxy.send(&cancel(payment("k1"))));
+    }
+}
+
+#[test]
+fn cancellation_follows_the_verdict_of_an_operator() {
+    let upstream = Upstream::start(execute_and_disconnect());
+    let proxy = builder(&upstream).start();
+
+    let not_executed = json!({ "executed": false, "reason": "a test" });
+    resolve(&proxy, &lose(&proxy, "k1"), not_executed);
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+
+    let gone = json!({ "executed": true, "status": 410, "reason": "a test" });
+    resolve(&proxy, &lose(&proxy, "k2"), gone);
+    proxy
+        .send(&cancel(payment("k2")))
+        .expect(410, "", "replayed");
+
+    let executed = json!({ "executed": true, "reason": "a test" });
+    resolve(&proxy, &lose(&proxy, "k3"), executed);
+    proxy
+        .send(&cancel(payment("k3")))
+        .expect(409, "response-not-stored", "executed");
+}
+
+#[test]
+fn request_that_an_operator_released_is_in_progress_while_it_runs() {
+    let (upstream, latch) = Upstream::with_latch();
+    let proxy = builder(&upstream).start();
+    let mut first = payment("k1").begin(proxy.address());
+    upstream.wait_requests(1);
+
+    let id = id_of(&single_record(&proxy, ""));
+    expect_transition(release(&proxy, &id, true), "claimed", "free");
+    let cancellation = cancel(payment("k1"));
+    proxy
+        .send(&cancellation)
+        .expect(409, "in-progress", "in-progress");
+
+    latch.open();
+    assert_eq!(first.response().status, 201);
+    proxy.send(&cancellation).expect(201, "", "replayed");
+}
+
+#[test]
+fn api_cannot_forge_a_cancellation() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.execute();
+        let headers = [
+            ("oncegate.cancelled", "true"),
+            ("Idempotency-Status", "cancelled"),
+        ];
+        exchange.respond(410, &headers, b"The operation was cancelled.\n");
+    }));
+    let proxy = builder(&upstream).start();
+
+    proxy.send(&payment("k1")).expect(410, "", "executed");
+    proxy
+        .send(&cancel(payment("k1")))
+        .expect(410, "", "replayed");
+
+    let id = id_of(&single_record(&proxy, ""));
+    let record = get(&proxy, &format!("/records/{id}")).json();
+    assert_eq!(record["cancelled"], false);
+}
+
+#[test]
+fn cancellation_affects_only_its_own_caller() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .route("name = 'global'\npath = '/global'\nkey = { uniqueness = 'global' }")
+        .start();
+    let request = |path, key, user| Req::post(path).key(key).header("X-User", user);
+
+    expect_cancelled(&proxy.send(&cancel(request("/pay", "k1", "alice"))));
+    proxy
+        .send(&request("/pay", "k1", "bob"))
+        .expect(201, "", "executed");
+
+    // With global keys, the first caller owns the key, whether it cancels or executes.
+    expect_cancelled(&proxy.send(&cancel(request("/global", "k2", "alice"))));
+    proxy
+        .send(&request("/global", "k3", "alice"))
+        .expect(201, "", "executed");
+    for other in [
+        request("/global", "k2", "bob"),
+        cancel(request("/global", "k2", "bob")),
+        cancel(request("/global", "k3", "bob")),
+    ] {
+        proxy
+            .send(&other)
+            .expect(409, "caller-changed", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 2);
+}
+
+#[test]
+fn refreshed_jwt_finds_the_record_and_an_invalid_one_gets_401() {
+    let upstream = Upstream::payments();
+    let signer = Signer::es256("k");
+    let config = Proxy::builder(&upstream)
+        .defaults("scope = ['jwt:sub']")
+        .set("jwt", "jwks = 'file:jwks.json'")
+        .set("jwt", &format!("issuer = {ISSUER:?}"))
+        .set("jwt", &format!("audience = [{AUDIENCE:?}]"));
+    std::fs::write(config.dir().join("jwks.json"), jwks(&[&signer])).unwrap();
+    let proxy = config.start();
+    let with_new_token = |key| Req::pay(key).auth(&signer.token(&claims("alice")));
+
+    proxy
+        .send(&with_new_token("k1"))
+        .expect(201, "", "executed");
+    proxy
+        .send(&cancel(with_new_token("k1")))
+        .expect(201, "", "replayed");
+
+    expect_cancelled(&proxy.send(&cancel(with_new_token("k2"))));
+    expect_cancelled(&proxy.send(&with_new_token("k2")));
+
+    proxy
+        .send(&cancel(Req::pay("k3")))
+        .expect(401, "caller-unknown", "not-executed");
+    assert_eq!(list_all(&proxy, "").len(), 2);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn cancellation_that_cannot_be_honoured_is_refused_and_never_forwarded() {
+    let upstream = Upstream::payments();
+    let mut config = builder(&upstream);
+    for (name, settings) in [
+        ("off", "mode = 'off'"),
+        ("shadow", "mode = 'shadow'"),
+        ("body", "mode = 'shadow'\nkey = { sources = ['json:/id'] }"),
+        ("required", "key = { required = true }"),
+        (
+            "hash",
+            "key = { sources = ['header:Idempotency-Key', 'request-hash'] }",
+        ),
+        ("bypass", "store_down = 'bypass'"),
+        ("webhook", "outcome = 'webhook'"),
+        ("shared", "anonymous = 'share'"),
+        ("everyone", "scope = []"),
+        (
+            "token",
+            "scope = ['header:Authorization']\nreplay = { authorize = 'GET /me' }",
+        ),
+        (
+            "mixed",
+            "scope = ['trusted-header:X-User', 'header:Authorization']",
+        ),
+        ("cookie", "scope = ['trusted-header:X-User', 'cookie:sid']"),
+    ] {
+        config = config.route(&format!("name = '{name}'\npath = '/{name}'\n{settings}"));
+    }
+    let proxy = config.start();
+
+    let without_key = |path| Req::post(path).header("X-User", "alice");
+    let with_key = |path| without_key(path).key("k1");
+    let grpc = with_key("/pay")
+        .without("Content-Type")
+        .header("Content-Type", "application/grpc");
+    let upgrade = Req::get("/pay")
+        .header("Connection", "Upgrade")
+        .header("Upgrade", "websocket");
+
+    for (request, reason) in [
+        (with_key("/off"), "are not protected"),
+        (with_key("/shadow"), "shadow mode"),
+        (with_key("/body"), "shadow mode"),
+        (without_key("/pay"), "no idempotency key"),
+        (without_key("/required"), "no idempotency key"),
+        (without_key("/hash"), "by its content"),
+        (with_key("/bypass"), "store_down"),
+        (with_key("/webhook"), "webhook"),
+        (Req::pay("k1"), "is not identified"),
+        (Req::post("/shared").key("k1"), "is not identified"),
+        (with_key("/everyone"), "is not identified"),
+        (with_key("/token").auth("a"), "is not identified"),
+        (with_key("/mixed"), "change between attempts"),
+        (with_key("/cookie"), "change between attempts"),
+        (Req::new("DELETE", "/pay").key("k1"), "this method"),
+        (upgrade, "this method"),
+        (grpc, "gRPC"),
+    ] {
+        expect_unsupported(&proxy.send(&cancel(request)), reason);
+    }
+
+    for request in [
+        payment("k1").header("Idempotency-Cancel", "false"),
+        payment("k1").header("Idempotency-Cancel", ""),
+        payment("k1").header("Idempotency-Cancel", "true, true"),
+        payment("k1").header("Idempotency_Cancel", "true"),
+        cancel(cancel(payment("k1"))),
+    ] {
+        expect_unsupported(&proxy.send(&request), "must be sent once");
+    }
+
+    assert_eq!(upstream.connections(), 0);
+    assert_eq!(list_all(&proxy, "").len(), 0);
+}
+
+#[test]
+fn untrusted_peer_cannot_cancel() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .set("server", "trusted_proxies = ['192.0.2.0/24']")
+        .defaults("anonymous = 'share'")
+        .start();
+
+    expect_unsupported(&proxy.send(&cancel(payment("k1"))), "is not identified");
+}
+
+#[test]
+fn header_is_honoured_if_connection_lists_it_or_the_key_is_in_the_body() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .route("name = 'body'\npath = '/body'\nkey = { sources = ['json:/id'] }")
+        .start();
+
+    let hop_by_hop = payment("k1").header("Connection", "Idempotency-Cancel");
+    expect_cancelled(&proxy.send(&cancel(hop_by_hop)));
+
+    let in_body = Req::post("/body")
+        .header("X-User", "alice")
+        .body(r#"{"id":7}"#);
+    expect_cancelled(&proxy.send(&cancel(in_body.clone())));
+    expect_cancelled(&proxy.send(&in_body));
+    assert_eq!(upstream.connections(), 0);
+}
+
+#[test]
+fn header_never_reaches_the_api() {
+    let upstream = Upstream::start(by_method(lose_response, |exchange| {
+        exchange.respond(200, &[], br#"{"id":"alice"}"#);
+    }));
+    // These settings would copy any other header to the lookup, the probe and the authorization.
+    let proxy = with_probe(Proxy::builder(&upstream), "0s")
+        .defaults("scope = ['forward-auth']")
+        .defaults("forward_auth = { request = 'GET /me', identity = 'json:/id' }")
+        .defaults("replay = { authorize = 'GET /allowed' }")
+        .defaults("caller_headers = { include = ['Idempotency-Cancel'] }")
+        .defaults("fingerprint = { headers = ['Idempotency-Cancel'] }")
+        .start();
+
+    proxy
+        .send(&Req::pay("k1"))
+        .expect(502, "outcome-unknown", "unknown");
+    proxy
+        .send(&cancel(Req::pay("k1").auth("refreshed")))
+        .expect(200, "", "replayed");
+    assert_eq!(upstream.last_request().target, "/allowed");
+    expect_cancelled(&proxy.send(&cancel(Req::pay("k2"))));
+
+    upstream.set_script(Script::pay());
+    let unprotected = "POST /pay HTTP/1.1\r\nHost: api.test\r\nTransfer-Encoding: chunked\r\n\
+         Trailer: Idempotency-Cancel, X-Sum\r\n\r\n0\r\nIdempotency-Cancel: true\r\n\
+         X-Sum: 17\r\n\r\n";
+    assert_eq!(proxy.send_raw(unprotected).response().status, 201);
+
+    let received = String::from_utf8_lossy(&upstream.bytes()).to_lowercase();
+    assert!(received.contains("x-sum: 17"), "{received}");
+    assert!(!received.contains("cancel: true"), "{received}");
+}
+
+#[test]
+fn replay_authorization_applies_to_a_cancellation() {
+    let upstream = Upstream::start(by_method(pay, |exchange| exchange.respond(403, &[], b"")));
+    let proxy = builder(&upstream)
+        .defaults("replay = { authorize = 'GET /me' }")
+        .start();
+
+    proxy.send(&payment("k1")).expect(201, "", "executed");
+    proxy
+        .send(&cancel(payment("k1")))
+        .expect(403, "", "not-executed");
+}
+
+#[test]
+fn browser_may_send_the_header_and_read_the_answer() {
+    const SHOP: &str = "https://shop.test";
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        exchange.respond(204, &[("Access-Control-Allow-Origin", SHOP)], b"");
+    }));
+    let proxy = builder(&upstream)
+        .set("cors", &format!("allow_origins = [{SHOP:?}]"))
+        .start();
+
+    let preflight = Req::new("OPTIONS", "/pay")
+        .header("Origin", SHOP)
+        .header("Access-Control-Request-Method", "POST")
+        .header("Access-Control-Request-Headers", "idempotency-cancel,x-a");
+    let approval = proxy.send(&preflight);
+    let forwarded = upstream.last_request();
+    assert_eq!(
+        forwarded.header("access-control-request-headers"),
+        Some("x-a")
+    );
+    assert_eq!(
+        approval.header("access-control-allow-headers"),
+        Some("idempotency-cancel")
+    );
+
+    for request in [cancel(payment("k1")), payment("k1")] {
+        let response = proxy.send(&request.header("Origin", SHOP));
+        expect_cancelled(&response);
+        assert_eq!(response.header("access-control-allow-origin"), Some(SHOP));
+    }
+}
+
+#[test]
+fn operators_see_cancellations_and_no_execution() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .defaults("unknown = 'probe'")
+        .defaults("probe = { path = '/payments/{key}', settle = '0s' }")
+        .start();
+
+    expect_cancelled(&proxy.send(&cancel(payment("k1"))));
+    let line = proxy.wait_event("request");
+    assert_eq!(log_field(&line, "outcome"), Some(&json!("cancelled")));
+    assert_eq!(log_field(&line, "cancellation"), Some(&json!(true)));
+
+    expect_cancelled(&proxy.send(&payment("k1")));
+    expect_unsupported(&proxy.send(&cancel(Req::pay("k2"))), "is not identified");
+
+    let scrape = Scrape::fetch(&proxy);
+    scrape.expect("_defaults", &[("cancelled", 2), ("invalid", 1)]);
+    assert_eq!(scrape.sum("oncegate_probe_checks_total"), 0.0);
+    assert_eq!(upstream.connections(), 0);
+
+    let report = get(&proxy, "/report").json();
+    assert_eq!(report["routes"][0]["protection"], "unverified");
+
+    let totals = &get(&proxy, "/overview").json()["routes"]["_defaults"];
+    let expected =
+        json!({ "executed": 0, "prevented": 0, "rejected": 1, "unknown": 0, "cancelled": 2 });
+    assert_eq!(*totals, expected);
+
+    let id = id_of(&single_record(&proxy, ""));
+    let shown = expect_success(keys(&proxy, &["show", &id]));
+    assert!(shown.contains("\ncancelled             true\n"), "{shown}");
+}
+
+#[test]
+fn explain_predicts_the_answer() {
+    let config = with_verified_callers(ProxyBuilder::new("http://127.0.0.1:9"));
+    config.write();
+    let file = config.file();
+    let explain = |method: &str, headers: &[&str]| {
+        let mut args = vec![
+            "explain",
+            "--config",
+            file.to_str().unwrap(),
+            method,
+            "/pay",
+        ];
+        for header in headers {
+            args.extend(["-H", header]);
+        }
+        expect_success(run_cli_in(config.dir(), &args))
+    };
+    let key = "Idempotency-Key: k1";
+    let user = "X-User: alice";
+    let header = "Idempotency-Cancel: true";
+
+    // The cancellation has the fingerprint and record ID of the original request.
+    let original = explain("POST", &[key, user]);
+    let cancellation = explain("POST", &[key, user, header]);
+    let added = cancellation.strip_prefix(&original).unwrap();
+    assert!(
+        original.contains("can send Idempotency-Cancel"),
+        "{original}"
+    );
+    assert!(added.contains("410 cancelled"), "{added}");
+
+    for refused in [
+        explain("POST", &[key, header]),
+        explain("POST", &[user, header]),
+        explain("PUT", &[key, user, header]),
+        explain("POST", &[key, user, "Idempotency-Cancel: 1"]),
+    ] {
+        assert!(refused.contains("400 cancel-unsupported"), "{refused}");
+    }
+}
