@@ -26,7 +26,12 @@ static NO_HEADERS: LazyLock<HeaderMap> = LazyLock::new(HeaderMap::new);
 
 impl Protocol {
     pub(super) fn arrive(&self, world: &mut World, attempt: u8) {
-        *world.machine(attempt) = Acquire::new(&self.policy, Intent::Execute);
+        let intent = if self.mutant == Some(Mutant::CancelsWithoutProof) {
+            Intent::Execute
+        } else {
+            self.clients[usize::from(attempt)].intent
+        };
+        *world.machine(attempt) = Acquire::new(&self.policy, intent);
         self.start(world, attempt);
     }
 
@@ -167,6 +172,13 @@ impl Protocol {
                 };
                 world.set_phase(attempt, RequestPhase::Done);
             }
+            acquire::Step::Reject(Rejection::Cancelled) => {
+                if !self.is_cancellation(token) {
+                    world.event = Event::StoppedByCancellation;
+                }
+                Self::answer_cancelled(world);
+                world.set_phase(attempt, RequestPhase::Done);
+            }
             acquire::Step::Reject(_) => world.set_phase(attempt, RequestPhase::Done),
             acquire::Step::Bypass => panic!("no modelled configuration allows {step:?}"),
         }
@@ -235,6 +247,9 @@ impl Protocol {
                 acquire::Event::Conflict
             }
             StoreOp::MarkLeaseExpired { .. } | StoreOp::Resolve { .. } => acquire::Event::Done,
+            StoreOp::Complete if self.is_cancellation(command.token) => {
+                return self.end_cancellation(world, attempt, &result);
+            }
             StoreOp::Renew { .. } | StoreOp::Complete | StoreOp::MarkUnknown | StoreOp::Release => {
                 return world.set_phase(attempt, RequestPhase::Done);
             }
@@ -388,7 +403,74 @@ impl Protocol {
         }
     }
 
+    /// Sends the write that completes a cancellation's claim.
+    pub(super) fn send_cancellation(&self, world: &mut World, attempt: u8) {
+        world.set_phase(attempt, RequestPhase::Finishing);
+        world.send(Command {
+            token: world.token(attempt),
+            op: StoreOp::Complete,
+            awaited: true,
+        });
+
+        if self.mutant == Some(Mutant::CancelledBeforeStored) {
+            Self::answer_cancelled(world);
+        }
+    }
+
+    /// Handles the store's reply to that write. Unless it was applied, the client gets 503.
+    fn end_cancellation(&self, world: &mut World, attempt: u8, result: &SwapResult) {
+        let is_takeover = world.previous[usize::from(world.token(attempt))].is_some();
+        world.set_phase(attempt, RequestPhase::Done);
+
+        let is_stored = match result {
+            SwapResult::Applied | SwapResult::Recreated => true,
+            SwapResult::Conflict { .. } => self.mutant == Some(Mutant::CancelledAlthoughFenced),
+        };
+        if !is_stored {
+            world.event = Event::CancellationFenced;
+            return;
+        }
+
+        world.event = if is_takeover {
+            Event::CancelledAfterTakeover
+        } else {
+            Event::Cancelled
+        };
+        Self::answer_cancelled(world);
+    }
+
+    fn answer_cancelled(world: &mut World) {
+        world.is_reported_cancelled = true;
+        if world.executions(world.period) > 0 {
+            world.event = Event::Violated(Invariant::CancelledIsTrue);
+        }
+    }
+
+    /// Drops a cancellation's claim guard, whose release then races with the pending write.
+    pub(super) fn disconnect(world: &mut World, attempt: u8) {
+        world.budget.disconnects -= 1;
+        let pending = Command {
+            token: world.token(attempt),
+            op: StoreOp::Complete,
+            awaited: true,
+        };
+
+        world.take(pending);
+        for op in [StoreOp::Complete, StoreOp::Release] {
+            world.send(Command {
+                op,
+                awaited: false,
+                ..pending
+            });
+        }
+        world.set_phase(attempt, RequestPhase::Done);
+    }
+
     pub(super) fn send_request(&self, world: &mut World, attempt: u8) {
+        if world.is_reported_cancelled {
+            world.event = Event::Violated(Invariant::CancelledIsFinal);
+        }
+
         // Only probes depend on the request's age. Using a constant otherwise reduces the state
         // space.
         let age = if matches!(self.unknown, OnUnknown::Probe(_)) {

@@ -3,8 +3,8 @@
 //! The model has several proxy instances, several client attempts and one record. It runs the real
 //! `Acquire` state machine, `RecordSlot::swap`, `finish` and `Claim` writes through every
 //! interleaving of lost and delayed store commands, crashes, lease expiry, late and lost responses,
-//! timeouts, takeovers, operator actions and record expiry. Process pauses need no step of their
-//! own, because any step can be delayed.
+//! timeouts, takeovers, cancellations, operator actions and record expiry. Process pauses need no
+//! step of their own, because any step can be delayed.
 //!
 //! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
 //! and that the upstream executes each request it receives at most once.
@@ -25,8 +25,8 @@ use http::StatusCode;
 use oncegate::internal::{
     config,
     idempotency::{
-        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, OnUnknown, Outcome, Policy, RecordId,
-        RouteName, UnknownReason, WallMillis,
+        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, Intent, OnUnknown, Outcome, Policy,
+        RecordId, RouteName, UnknownReason, WallMillis,
         acquire::{self, Acquire, ProbeOutcome},
     },
 };
@@ -45,6 +45,7 @@ use self::{
 struct Client {
     instance: u8,
     kind: RequestKind,
+    intent: Intent,
 }
 
 /// How a request relates to the others that use the same key.
@@ -157,6 +158,10 @@ enum Step {
     ResendClaim(u8),
     GiveUp(u8),
     Send(u8),
+    /// A cancellation that holds the claim sends the write that completes it.
+    Cancel(u8),
+    /// A cancellation's client disconnects while that write is pending.
+    Disconnect(u8),
     Reclaim(u8),
     Renew(u8),
     Respond(u8),
@@ -210,6 +215,7 @@ impl Model for Protocol {
             period: 0,
             takeovers: [0; 2],
             responses: [None; 2],
+            is_reported_cancelled: false,
             budget: self.budget,
             event: Event::Nothing,
         }]
@@ -251,6 +257,8 @@ impl Model for Protocol {
             Step::ResendClaim(attempt) => self.resend_claim(&mut world, attempt),
             Step::GiveUp(attempt) => self.give_up(&mut world, attempt),
             Step::Send(attempt) => self.send_request(&mut world, attempt),
+            Step::Cancel(attempt) => self.send_cancellation(&mut world, attempt),
+            Step::Disconnect(attempt) => Self::disconnect(&mut world, attempt),
             Step::Reclaim(attempt) => self.reclaim(&mut world, attempt),
             Step::Renew(attempt) => {
                 world.budget.renewals -= 1;
@@ -336,6 +344,7 @@ impl Model for Protocol {
             Step::RetentionEnds => {
                 world.budget.retentions -= 1;
                 world.period += 1;
+                world.is_reported_cancelled = false;
                 (world.operator, world.tombstones) = (None, 0);
                 world.advance_time(RETENTION);
             }
@@ -387,6 +396,15 @@ impl Protocol {
                 if !matches!(world.upstream_state(holder), UpstreamState::Executed { .. }) {
                     steps.push(Step::ProbeNotExecuted(attempt));
                 }
+            }
+            // A cancellation neither checks nor renews its lease.
+            RequestPhase::Claimed { .. } if self.is_cancellation(world.token(attempt)) => {
+                steps.push(Step::Cancel(attempt));
+            }
+            RequestPhase::Finishing
+                if self.is_cancellation(world.token(attempt)) && world.budget.disconnects > 0 =>
+            {
+                steps.push(Step::Disconnect(attempt));
             }
             RequestPhase::Claimed { age } => {
                 steps.push(if self.may_send(age) {

@@ -47,6 +47,12 @@ pub(super) enum Mutant {
     RunsUnsafeClaim,
     /// A renewal recreates a claim that an operator released.
     IgnoresTombstones,
+    /// A cancellation takes over an unknown outcome wherever a retry would.
+    CancelsWithoutProof,
+    /// A cancellation is reported before the store has acknowledged it.
+    CancelledBeforeStored,
+    /// A cancellation is reported although the store refused its write.
+    CancelledAlthoughFenced,
 }
 
 impl Mutant {
@@ -110,7 +116,10 @@ impl Mutant {
             | Self::NoRestore
             | Self::WaitsForever
             | Self::RunsUnsafeClaim
-            | Self::IgnoresTombstones => false,
+            | Self::IgnoresTombstones
+            | Self::CancelsWithoutProof
+            | Self::CancelledBeforeStored
+            | Self::CancelledAlthoughFenced => false,
         };
         if !force {
             return correct;

@@ -3,7 +3,7 @@
 //!
 //! The reachability properties ensure that the others do not hold vacuously.
 
-use oncegate::internal::idempotency::{InFlight, OnUnknown};
+use oncegate::internal::idempotency::{InFlight, Intent, OnUnknown};
 use stateright::Property;
 
 use super::{
@@ -25,6 +25,8 @@ pub(super) const RELEASED_ONLY_UNSENT: &str =
     "a claim is released only if its request was not executed";
 pub(super) const EXECUTION_HAS_RECORD: &str = "an execution has a record until its retention ends";
 pub(super) const MISMATCH: &str = "a different request or credential is rejected in every state";
+pub(super) const CANCELLED_IS_FINAL: &str = "no execution starts after an answer `cancelled`";
+pub(super) const CANCELLED_IS_TRUE: &str = "no operation that executed is answered `cancelled`";
 
 fn violates(world: &World, invariant: Invariant) -> bool {
     world.event == Event::Violated(invariant)
@@ -75,8 +77,48 @@ pub(super) fn for_protocol(protocol: &Protocol) -> Vec<Property<Protocol>> {
                 .all(|(period, takeovers)| world.executions(period) <= 1 + usize::from(takeovers))
         })),
     }
-    all.extend(reachable_with_faults(protocol));
+
+    let mut clients = protocol.clients.iter();
+    if clients.any(|client| client.intent == Intent::Cancel) {
+        all.extend(with_cancellations(protocol));
+    } else {
+        all.extend(reachable_with_faults(protocol));
+    }
     all.extend(reachable_with_clients(protocol));
+    all
+}
+
+/// Returns the properties of a configuration in which a client cancels.
+fn with_cancellations(protocol: &Protocol) -> Vec<Property<Protocol>> {
+    let mut all = vec![
+        Property::always(CANCELLED_IS_FINAL, |_, world: &World| {
+            !violates(world, Invariant::CancelledIsFinal)
+        }),
+        Property::always(CANCELLED_IS_TRUE, |_, world: &World| {
+            !violates(world, Invariant::CancelledIsTrue)
+        }),
+        Property::sometimes("a cancellation succeeds", |_, world: &World| {
+            world.event == Event::Cancelled
+        }),
+        Property::sometimes("a cancellation stops a request", |_, world: &World| {
+            world.event == Event::StoppedByCancellation
+        }),
+    ];
+    if protocol.budget.lease_expiries == 0 {
+        return all;
+    }
+
+    match &protocol.unknown {
+        OnUnknown::Hold => {}
+        OnUnknown::Retry => all.push(Property::sometimes(
+            "a cancellation loses its claim",
+            |_, world: &World| world.event == Event::CancellationFenced,
+        )),
+        OnUnknown::Probe(_) => all.push(Property::sometimes(
+            "a cancellation follows a not-executed probe result",
+            |_, world: &World| world.event == Event::CancelledAfterTakeover,
+        )),
+    }
     all
 }
 
@@ -268,6 +310,7 @@ fn no_deadlock(protocol: &Protocol, world: &World) -> bool {
                         Step::Read(attempt),
                         Step::GiveUp(attempt),
                         Step::Send(attempt),
+                        Step::Cancel(attempt),
                         Step::Reclaim(attempt),
                         Step::LoseResponse(attempt),
                         Step::WaitTimeout(attempt),

@@ -5,8 +5,9 @@ use stateright::{Checker, HasDiscoveries};
 
 use super::{
     properties::{
-        ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CORRECT_REPLAY, EXECUTION_HAS_RECORD, FENCED, MISMATCH,
-        NEVER_REVIVED, NO_DEADLOCK, ONE_RESPONSE, RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
+        ALL_ATTEMPTS_FINISH, AT_MOST_ONCE, CANCELLED_IS_FINAL, CANCELLED_IS_TRUE, CORRECT_REPLAY,
+        EXECUTION_HAS_RECORD, FENCED, MISMATCH, NEVER_REVIVED, NO_DEADLOCK, ONE_RESPONSE,
+        RELEASED_ONLY_UNSENT, TAKEOVERS_ONLY,
     },
     *,
 };
@@ -17,7 +18,20 @@ const WAIT: InFlight = InFlight::Wait {
 };
 
 const fn client(instance: u8, kind: RequestKind) -> Client {
-    Client { instance, kind }
+    Client {
+        instance,
+        kind,
+        intent: Intent::Execute,
+    }
+}
+
+/// The same request with `Idempotency-Cancel`.
+const fn cancellation(instance: u8) -> Client {
+    Client {
+        instance,
+        kind: RequestKind::Retry,
+        intent: Intent::Cancel,
+    }
 }
 
 /// Two attempts through two instances.
@@ -39,6 +53,14 @@ const WITH_OTHER_CREDENTIAL: [Client; 3] = [
     client(0, RequestKind::Retry),
     client(1, RequestKind::Retry),
     client(1, RequestKind::OtherCredential),
+];
+/// An attempt and its cancellation, through two instances.
+const WITH_CANCELLATION: [Client; 2] = [client(0, RequestKind::Retry), cancellation(1)];
+/// Two attempts, and a cancellation through the instance of the first.
+const TWO_WITH_CANCELLATION: [Client; 3] = [
+    client(0, RequestKind::Retry),
+    client(1, RequestKind::Retry),
+    cancellation(0),
 ];
 
 fn probe() -> OnUnknown {
@@ -65,6 +87,7 @@ const NO_FAULTS: Budget = Budget {
     wakes: 0,
     operators: 0,
     suspensions: 0,
+    disconnects: 0,
 };
 
 /// Explores every reachable state and asserts all properties.
@@ -360,6 +383,82 @@ fn duplicates_of_local_execution() {
             ..Protocol::new(unknown, REJECT, &THREE, budget)
         };
         assert_holds(&format!("{name}: local executions, lease expiry"), protocol);
+    }
+}
+
+#[test]
+fn cancellation_races_with_its_operation() {
+    let expiry = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    let faulty = Budget {
+        store_faults: 1,
+        crashes: 1,
+        disconnects: 1,
+        ..expiry
+    };
+    let forgetful = Budget {
+        suspensions: 1,
+        operators: 1,
+        retentions: 1,
+        ..expiry
+    };
+    let settling = Budget {
+        lease_expiries: 2,
+        store_faults: 1,
+        disconnects: 1,
+        ..NO_FAULTS
+    };
+
+    for (name, unknown, budget) in [
+        (
+            "hold: lost reply, crash, disconnect",
+            OnUnknown::Hold,
+            faulty,
+        ),
+        (
+            "retry: lost reply, crash, disconnect",
+            OnUnknown::Retry,
+            faulty,
+        ),
+        (
+            "retry: data loss, operator, record expiry",
+            OnUnknown::Retry,
+            forgetful,
+        ),
+        (
+            "probe: lost reply, disconnect, two lease expiries",
+            probe(),
+            settling,
+        ),
+    ] {
+        let protocol = Protocol::new(unknown, REJECT, &WITH_CANCELLATION, budget);
+        assert_holds(&format!("cancellation, {name}"), protocol);
+    }
+}
+
+#[test]
+fn cancellation_races_with_two_attempts() {
+    let expiry = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+    let waking = Budget {
+        wakes: 1,
+        ..NO_FAULTS
+    };
+
+    for (name, unknown, in_flight, budget) in [
+        ("retry: lease expiry", OnUnknown::Retry, REJECT, expiry),
+        ("probe: lease expiry", probe(), REJECT, expiry),
+        ("hold: waiting", OnUnknown::Hold, WAIT, waking),
+    ] {
+        let protocol = Protocol {
+            tracks_local_executions: true,
+            ..Protocol::new(unknown, in_flight, &TWO_WITH_CANCELLATION, budget)
+        };
+        assert_holds(&format!("cancellation of two attempts, {name}"), protocol);
     }
 }
 
@@ -676,4 +775,36 @@ fn detects_wait_without_timeout() {
         Protocol::new(OnUnknown::Hold, WAIT, &TWO, NO_FAULTS).mutated(Mutant::WaitsForever);
     assert_violates(protocol.clone(), NO_DEADLOCK);
     assert_violates(protocol, ALL_ATTEMPTS_FINISH);
+}
+
+#[test]
+fn detects_false_cancellations() {
+    let budget = Budget {
+        lease_expiries: 1,
+        ..NO_FAULTS
+    };
+
+    for (unknown, mutant, property) in [
+        (
+            OnUnknown::Retry,
+            Mutant::CancelsWithoutProof,
+            CANCELLED_IS_TRUE,
+        ),
+        (
+            OnUnknown::Retry,
+            Mutant::CancelledAlthoughFenced,
+            CANCELLED_IS_TRUE,
+        ),
+        (
+            OnUnknown::Retry,
+            Mutant::CancelledBeforeStored,
+            CANCELLED_IS_FINAL,
+        ),
+        (probe(), Mutant::ProbeWithoutSettle, CANCELLED_IS_TRUE),
+    ] {
+        assert_violates(
+            mutant_on(unknown, &WITH_CANCELLATION, budget, mutant),
+            property,
+        );
+    }
 }

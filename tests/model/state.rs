@@ -63,6 +63,8 @@ pub(super) struct World {
     pub(super) takeovers: [u8; 2],
     /// The token whose response was stored in each period.
     pub(super) responses: [Option<Token>; 2],
+    /// Whether a client has been answered `cancelled` in this period.
+    pub(super) is_reported_cancelled: bool,
     pub(super) budget: Budget,
     /// The effect of the last step, for properties to check.
     pub(super) event: Event,
@@ -87,7 +89,7 @@ pub(super) struct ModelRecord {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum RecordState {
     Claimed,
-    /// Holds the response to this token's request.
+    /// Holds the response to this token's request, or its cancellation.
     Completed(Token),
     Unknown,
 }
@@ -165,7 +167,7 @@ pub(super) enum StoreOp {
     Claim { expect: Precondition },
     /// `Claim::renew`, sent `age` ago.
     Renew { age: Age },
-    /// Stores the upstream's response.
+    /// Stores the upstream's response, or a cancellation.
     Complete,
     /// Stores the claim holder's own outcome as unknown.
     MarkUnknown,
@@ -192,6 +194,8 @@ pub(super) struct Budget {
     pub(super) wakes: u8,
     pub(super) operators: u8,
     pub(super) suspensions: u8,
+    /// Clients that disconnect during a cancellation.
+    pub(super) disconnects: u8,
 }
 
 /// The effect of a step, for properties that concern transitions rather than states.
@@ -217,6 +221,14 @@ pub(super) enum Event {
     OtherCredentialRejected,
     OperatorReleased,
     CrashedInFlight,
+    /// A cancellation completed its own claim, and was answered `cancelled`.
+    Cancelled,
+    /// The same, for a claim that took over an unknown outcome.
+    CancelledAfterTakeover,
+    /// A request that would have executed was answered `cancelled`.
+    StoppedByCancellation,
+    /// A cancellation's write was refused.
+    CancellationFenced,
     Violated(Invariant),
 }
 
@@ -235,6 +247,10 @@ pub(super) enum Invariant {
     NeverRevived,
     /// A different request or credential always gets the corresponding rejection.
     Mismatch,
+    /// No execution starts after an answer `cancelled`.
+    CancelledIsFinal,
+    /// No answer `cancelled` is given for an operation that may have executed.
+    CancelledIsTrue,
 }
 
 impl World {

@@ -6,8 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use oncegate::internal::idempotency::{
-    Claim, Disposition, Expect, Record, RecordSlot, State, StoreTime, StoredBody, StoredRecord,
-    StoredResponse, SwapResult, UnknownReason, Write,
+    Claim, Disposition, Expect, Intent, Record, RecordSlot, State, StoreTime, StoredBody,
+    StoredRecord, StoredResponse, SwapResult, UnknownReason, Write,
 };
 
 use super::{
@@ -32,6 +32,22 @@ impl Protocol {
         self.clients[usize::from(token / MAX_CLAIMS)].kind
     }
 
+    pub(super) fn is_cancellation(&self, token: Token) -> bool {
+        self.clients[usize::from(token / MAX_CLAIMS)].intent == Intent::Cancel
+    }
+
+    /// Returns the response with which `token` completes its claim.
+    fn completion(&self, token: Token) -> StoredResponse {
+        if !self.is_cancellation(token) {
+            return response_for(token);
+        }
+
+        StoredResponse {
+            body: response_for(token).body,
+            ..StoredResponse::cancellation()
+        }
+    }
+
     /// Returns the claim for `token`, including the record that it takes over.
     fn claim_with_previous(&self, world: &World, token: Token) -> Claim {
         let drops_previous = self.mutant == Some(Mutant::NoRestore);
@@ -47,7 +63,7 @@ impl Protocol {
         world.record.map_or_else(RecordSlot::default, |stored| {
             let state = match stored.state {
                 RecordState::Claimed => State::Claimed,
-                RecordState::Completed(response) => State::Completed(response_for(response)),
+                RecordState::Completed(response) => State::Completed(self.completion(response)),
                 RecordState::Unknown => State::Unknown {
                     reason: UnknownReason::ResponseLost,
                     response: None,
@@ -97,7 +113,7 @@ impl Protocol {
             StoreOp::Renew { .. } => (mine, claim.renew()),
             StoreOp::Complete => (
                 mine,
-                claim.finish(Disposition::Complete(response_for(command.token))),
+                claim.finish(Disposition::Complete(self.completion(command.token))),
             ),
             StoreOp::MarkUnknown => (
                 mine,
@@ -204,7 +220,7 @@ impl Protocol {
             let response = response_token(response);
             let executed = world.upstream_state(response).may_have_executed();
             let first = *world.responses[usize::from(world.period)].get_or_insert(response);
-            if first != response || !executed {
+            if first != response || !(executed || self.is_cancellation(response)) {
                 world.event = Event::Violated(Invariant::OneResponse);
             }
         }
