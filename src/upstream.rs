@@ -16,6 +16,7 @@ mod endpoints;
 pub(crate) mod headers;
 mod http1;
 mod http2;
+mod local_ports;
 mod permits;
 mod socket;
 

@@ -11,7 +11,7 @@ use tokio::{
 };
 
 use super::{
-    ConnectError, Endpoint, Settings, Target,
+    ConnectError, Endpoint, Settings, Target, local_ports,
     socket::{Socket, limit_unsent_bytes},
 };
 use crate::tls;
@@ -34,13 +34,14 @@ pub(super) async fn dial(
 ) -> Result<(Box<dyn Socket>, bool), ConnectError> {
     let stream = match (&endpoint.target, endpoint.address) {
         (Target::Unix(path), _) => return Ok((Box::new(connect_unix(path).await?), false)),
-        // A TCP or TLS endpoint always has an address, so the `Option` becomes a slice of one
-        // element.
-        (_, address) => TcpStream::connect(address.as_slice())
+        (Target::Tcp { .. } | Target::Tls { .. }, Some(address)) => local_ports::connect(address)
             .await
             .map_err(ConnectError::Connect)?,
+        // Only the endpoint of a Unix socket is created without an address.
+        (target, None) => return Err(ConnectError::Resolve(format!("{target} has no address"))),
     };
     set_socket_options(&stream);
+
     let Target::Tls { host, .. } = &endpoint.target else {
         return Ok((Box::new(stream), false));
     };
@@ -50,6 +51,7 @@ pub(super) async fn dial(
             "upstream.tls is not configured".to_owned(),
         ));
     };
+
     let stream = client.connect(host, stream, alpn).await.map_err(|error| {
         ConnectError::Tls(
             tls::explain_error(&error, "upstream.tls").unwrap_or_else(|| error.to_string()),

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod http2;
+mod local_ports;
 mod outcomes;
 mod reuse;
 mod tls;

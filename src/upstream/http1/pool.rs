@@ -27,8 +27,9 @@ use crate::{runtime::workers, upstream::Target};
 const MIN_PAUSE: Duration = Duration::from_secs(60);
 const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 
-/// A pause for a remote address ends after this many connections. Linux has about 28,000 local
-/// ports, and reserves that of a closed connection for a minute, except on loopback.
+/// A pause for a remote address ends after this many connections. Without TCP timestamps,
+/// `local_ports` cannot reuse the port of a closed connection for a minute, and Linux has only
+/// about 28,000.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);

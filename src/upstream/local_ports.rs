@@ -1,0 +1,176 @@
+//! Chooses the local ports of TCP connections to remote addresses, so that they do not run out.
+//!
+//! The side that closes a connection first keeps it in `TIME_WAIT` for a minute, and the kernel
+//! does not choose its port for that address meanwhile. Linux has about 28,000 ports, which last
+//! for 470 connections per second.
+//!
+//! A socket can ask for such a port with `bind`. If both sockets have `SO_REUSEADDR`, and the peer
+//! uses TCP timestamps (RFC 7323), Linux replaces the old connection, as it would with the sysctl
+//! `tcp_tw_reuse`. It refuses while that connection is open or has unacknowledged data.
+//!
+//! Both alternatives can lose the body of a request that the upstream answers before reading it: a
+//! reset discards data in transit, and `Connection: close` ends the upload with the response.
+
+use std::{
+    collections::VecDeque,
+    io,
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr},
+    time::{Duration, Instant},
+};
+
+use parking_lot::Mutex;
+use tokio::net::{TcpSocket, TcpStream};
+
+/// How long Linux keeps a connection in `TIME_WAIT`.
+const TIME_WAIT: Duration = Duration::from_secs(60);
+
+/// Once this many ports were used within [`TIME_WAIT`], they are used again in turn. The kernel
+/// chooses none of them for any other connection meanwhile, so most ports must be left to it.
+const MAX_RECENT_PORTS: usize = 4096;
+
+/// All upstreams share the machine's ports, also across a reload.
+static RECENT_PORTS: Mutex<RecentPorts> = Mutex::new(RecentPorts::new());
+
+/// Opens a TCP connection to `address`.
+///
+/// # Errors
+/// Fails if no socket can be created, or the address refuses the connection or is unreachable.
+pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
+    // On loopback, Linux reuses the ports by default.
+    if address.ip().is_loopback() {
+        return TcpStream::connect(address).await;
+    }
+
+    let recent_port = RECENT_PORTS.lock().next(Instant::now());
+    if let Some(port) = recent_port {
+        match connect_from(port, address).await {
+            Err(error) if is_port_in_use(&error) => {}
+            result => return result,
+        }
+    }
+
+    let stream = new_socket(address)?.connect(address).await?;
+    let port = stream.local_addr()?.port();
+    RECENT_PORTS.lock().record(port, Instant::now());
+    Ok(stream)
+}
+
+async fn connect_from(port: u16, address: SocketAddr) -> io::Result<TcpStream> {
+    let local_address = match address {
+        SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, port)),
+        SocketAddr::V6(_) => SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)),
+    };
+
+    let socket = new_socket(address)?;
+    socket.bind(local_address)?;
+    socket.connect(address).await
+}
+
+fn new_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+    let socket = match address {
+        SocketAddr::V4(_) => TcpSocket::new_v4()?,
+        SocketAddr::V6(_) => TcpSocket::new_v6()?,
+    };
+    socket.set_reuseaddr(true)?;
+    Ok(socket)
+}
+
+/// Returns whether the kernel has refused the port. It has then sent nothing.
+fn is_port_in_use(error: &io::Error) -> bool {
+    matches!(
+        error.kind(),
+        io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
+    )
+}
+
+/// The ports of up to [`MAX_RECENT_PORTS`] recent connections, least recently used first.
+struct RecentPorts(VecDeque<RecentPort>);
+
+struct RecentPort {
+    port: u16,
+    used_at: Instant,
+}
+
+impl RecentPorts {
+    const fn new() -> Self {
+        Self(VecDeque::new())
+    }
+
+    /// Returns the port whose turn it is, or `None` if so few are in use that the kernel can
+    /// choose.
+    fn next(&mut self, now: Instant) -> Option<u16> {
+        while let Some(oldest) = self.0.front()
+            && now.saturating_duration_since(oldest.used_at) >= TIME_WAIT
+        {
+            self.0.pop_front();
+        }
+        if self.0.len() < MAX_RECENT_PORTS {
+            return None;
+        }
+
+        // A port that turns out to be in use stays listed. Replacing such ports would take more
+        // and more of them from the kernel.
+        let port = self.0.pop_front()?.port;
+        self.record(port, now);
+        Some(port)
+    }
+
+    fn record(&mut self, port: u16, now: Instant) {
+        if self.0.len() < MAX_RECENT_PORTS {
+            self.0.push_back(RecentPort { port, used_at: now });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    const LAST_PORT: u16 = MAX_RECENT_PORTS as u16;
+
+    /// Returns the ports from 1 to [`LAST_PORT`], all of which were used at `now`.
+    fn full_list(now: Instant) -> RecentPorts {
+        let mut ports = RecentPorts::new();
+        for port in 1..=LAST_PORT {
+            assert_eq!(ports.next(now), None);
+            ports.record(port, now);
+        }
+        ports
+    }
+
+    #[test]
+    fn full_list_is_used_in_turn_and_takes_no_further_port() {
+        let now = Instant::now();
+        let mut ports = full_list(now);
+        ports.record(LAST_PORT + 1, now);
+
+        for port in (1..=LAST_PORT).chain(1..=LAST_PORT) {
+            assert_eq!(ports.next(now), Some(port));
+        }
+    }
+
+    #[test]
+    fn kernel_chooses_again_once_the_rate_falls() {
+        let start = Instant::now();
+        let mut ports = full_list(start);
+
+        let just_before = start + TIME_WAIT - Duration::from_millis(1);
+        assert_eq!(ports.next(just_before), Some(1));
+        assert_eq!(ports.next(start + TIME_WAIT), None);
+        assert_eq!(ports.0.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn port_of_an_open_connection_or_of_a_listener_is_refused() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let open = new_socket(address).unwrap().connect(address).await.unwrap();
+
+        for port in [open.local_addr().unwrap().port(), address.port()] {
+            let error = connect_from(port, address).await.unwrap_err();
+            assert!(is_port_in_use(&error), "{error}");
+        }
+    }
+}
