@@ -14,8 +14,9 @@ mod extract;
 mod readiness;
 mod records;
 mod server;
+pub(crate) mod token_file;
 
-use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+use std::{net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use axum::{
@@ -38,6 +39,7 @@ use self::{
     error::ApiError,
     extract::Json,
     readiness::{NotReady, ReadinessCheck},
+    token_file::TokenFile,
 };
 use crate::{
     jwt::Verifier,
@@ -56,7 +58,7 @@ pub struct Settings {
     #[debug("{:?}", token.as_ref().map(|_| "***"))]
     pub token: Option<String>,
     /// The file that supplies the token if `token` is `None`.
-    pub token_file: Option<PathBuf>,
+    pub token_file: Option<TokenFile>,
 }
 
 impl Settings {
@@ -65,13 +67,14 @@ impl Settings {
     ///
     /// A failure is only logged, because the proxy can serve requests without the admin API.
     pub fn load_token_file(&mut self) {
-        let (Some(_), None, Some(path)) = (&self.listen, &self.token, &self.token_file) else {
+        let (Some(_), None, Some(file)) = (&self.listen, &self.token, &self.token_file) else {
             return;
         };
-        match auth::read_or_create_token(path) {
+
+        match file.read_or_create() {
             Ok(token) => self.token = Some(token),
             Err(error) => tracing::warn!(
-                ?path,
+                path = ?file.path,
                 error = with_sources(&error),
                 "cannot use admin.token_file, so the web console and `oncegate keys` are off; fix \
                  the file, set admin.token_file to a writable path, or set admin.token or \

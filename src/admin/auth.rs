@@ -1,12 +1,6 @@
-//! The admin bearer token: authenticates requests with it, and reads or creates `admin.token_file`.
+//! The admin bearer token: generates it, and authenticates requests with it.
 
-use std::{
-    fs,
-    io::{self, Write},
-    net::SocketAddr,
-    path::Path,
-    sync::Arc,
-};
+use std::{io, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwapOption;
 use aws_lc_rs::constant_time::verify_slices_are_equal;
@@ -16,7 +10,6 @@ use axum::{
 };
 use http::{HeaderMap, StatusCode, header};
 use sha2::{Digest, Sha256};
-use tempfile::NamedTempFile;
 
 use super::{audit::RejectionLog, error::ApiError};
 use crate::idempotency::identity::caller::bearer_token;
@@ -100,36 +93,4 @@ pub(crate) fn generate_token() -> io::Result<String> {
     let mut random = [0; 32];
     getrandom::fill(&mut random).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(hex::encode(random))
-}
-
-/// Returns the token in `path`, without surrounding whitespace.
-///
-/// # Errors
-/// Fails if the file cannot be read or does not contain a token.
-pub(crate) fn read_token(path: &Path) -> io::Result<String> {
-    let text = fs::read_to_string(path)?;
-    let token = text.trim();
-    if token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()) {
-        let message = "expected one line of printable ASCII without spaces; delete the file to get \
-             a new token";
-        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-    }
-    Ok(token.to_owned())
-}
-
-/// Like [`read_token`], but first creates a missing file, readable only by its owner.
-pub(super) fn read_or_create_token(path: &Path) -> io::Result<String> {
-    if !path.try_exists()? {
-        // Rename a complete file into place, so that instances that start together all read the
-        // same token.
-        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        writeln!(file, "{}", generate_token()?)?;
-        file.as_file().sync_all()?;
-        if let Err(failure) = file.persist_noclobber(path)
-            && failure.error.kind() != io::ErrorKind::AlreadyExists
-        {
-            return Err(failure.error);
-        }
-    }
-    read_token(path)
 }

@@ -9,7 +9,7 @@ pub(crate) use crate::store::{
     unresolved::UnknownTotals,
 };
 use crate::{
-    admin::auth,
+    admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
     store::{self, Location, id_settings, open, unresolved},
     telemetry::timestamp,
@@ -121,32 +121,14 @@ fn check_fd_limit(settings: &Settings) -> Finding {
 
 fn check_admin(settings: &Settings) -> Finding {
     let check = "admin";
-    let can_create = |path: &std::path::Path| {
-        rustix::fs::access(path.with_file_name("."), rustix::fs::Access::WRITE_OK).is_ok()
-    };
     match (&settings.admin.listen, &settings.admin.token) {
         (None, _) => {
             let message =
                 "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
             Finding::warning(check, message, "set admin.listen")
         }
-        (Some(address), None) if let Some(path) = &settings.admin.token_file => {
-            match auth::read_token(path) {
-                Ok(_) => Finding::ok(check, format!("{address}, token in {}", path.display())),
-                Err(error) if error.kind() == std::io::ErrorKind::NotFound && can_create(path) => {
-                    Finding::ok(
-                        check,
-                        format!(
-                            "{address}, `oncegate run` will write a token to {}",
-                            path.display()
-                        ),
-                    )
-                }
-                Err(error) => {
-                    let message = format!("cannot read or create {}: {error}", path.display());
-                    Finding::warning(check, message, "fix admin.token_file, or set admin.token")
-                }
-            }
+        (Some(address), None) if let Some(file) = &settings.admin.token_file => {
+            check_token_file(address, file)
         }
         (Some(_), None) => {
             let message = "no token: `oncegate keys` and `oncegate drain` will not work";
@@ -154,6 +136,25 @@ fn check_admin(settings: &Settings) -> Finding {
             Finding::warning(check, message, remedy)
         }
         (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
+    }
+}
+
+fn check_token_file(address: &str, file: &TokenFile) -> Finding {
+    let check = "admin";
+    let path = file.path.display();
+
+    match file.read() {
+        Ok(_) => Finding::ok(check, format!("{address}, token in {path}")),
+        Err(TokenFileError::Io(error))
+            if error.kind() == std::io::ErrorKind::NotFound && file.can_create() =>
+        {
+            let message = format!("{address}, `oncegate run` will write a token to {path}");
+            Finding::ok(check, message)
+        }
+        Err(error) => {
+            let message = format!("cannot use {path}: {error}");
+            Finding::warning(check, message, "fix admin.token_file, or set admin.token")
+        }
     }
 }
 

@@ -15,7 +15,6 @@ use crate::{
     admin::{
         Settings,
         api_types::{ListQuery, MAX_PAGE_SIZE, RecordPage},
-        auth,
     },
     config::{Diagnostics, Flags, Severity},
     http_client::{HttpClient, Limits, RequestError},
@@ -126,12 +125,12 @@ pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
     // The exit code is the same as for a 401 from the admin API.
     match (settings.token, settings.token_file) {
         (Some(token), _) => Ok(token),
-        (None, Some(file)) => auth::read_token(&file).map_err(|error| {
+        (None, Some(file)) => file.read().map_err(|error| {
             CliError::unavailable(format!(
-                "no admin token: cannot read {}: {error}\n  hint: `oncegate run` creates this \
+                "no admin token: cannot use {}: {error}\n  hint: `oncegate run` creates this \
                  file. Run this command in the same directory and as the same user, or set \
                  admin.token, $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE",
-                file.display()
+                file.path.display()
             ))
         }),
         (None, None) => Err(CliError::unavailable(

@@ -64,8 +64,9 @@ const SYSTEM_DIR: &str = "/etc/oncegate";
 /// The defaults for a file in [`SYSTEM_DIR`], and in the image.
 const STATE_DEFAULTS: [(&str, &str); 2] = [
     ("store.url", "file:/var/lib/oncegate/oncegate.db"),
-    ("admin.token_file", "/var/lib/oncegate/oncegate.token"),
+    ("admin.token_file", SYSTEM_TOKEN_FILE),
 ];
+pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
 
 /// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with
 /// `oncegate`.
@@ -617,7 +618,10 @@ mod tests {
             settings.store.location,
             Location::File("oncegate.db".into())
         );
-        assert_eq!(settings.admin.token_file, Some("oncegate.token".into()));
+        assert_eq!(
+            settings.admin.token_file.clone().map(|file| file.path),
+            Some("oncegate.token".into())
+        );
         assert_eq!(
             settings.proxy.listen,
             ListenAddress::Tcp("127.0.0.1:8080".to_owned())
@@ -762,7 +766,7 @@ mod tests {
             Location::File("/var/lib/oncegate/oncegate.db".into())
         );
         assert_eq!(
-            loaded.settings.admin.token_file,
+            loaded.settings.admin.token_file.map(|file| file.path),
             Some("/var/lib/oncegate/oncegate.token".into())
         );
         assert!(!loaded.has_store_url);
@@ -804,7 +808,7 @@ mod tests {
                 Location::File(Path::new(dir).join("oncegate.db"))
             );
             assert_eq!(
-                loaded.settings.admin.token_file,
+                loaded.settings.admin.token_file.map(|file| file.path),
                 Some(Path::new(dir).join("oncegate.token"))
             );
             assert!(!loaded.has_store_url);
@@ -826,7 +830,10 @@ mod tests {
             .settings;
         let dir = std::env::current_dir().unwrap();
         assert_eq!(settings.store.location, Location::File(dir.join("a.db")));
-        assert_eq!(settings.admin.token_file, Some(dir.join("token")));
+        assert_eq!(
+            settings.admin.token_file.map(|file| file.path),
+            Some(dir.join("token"))
+        );
         assert_eq!(
             settings.upstream.targets,
             [Target::Unix("/a".into()), Target::Unix(dir.join("b"))]

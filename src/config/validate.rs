@@ -174,14 +174,21 @@ fn build_settings(
 }
 
 pub(super) fn resolve_admin(admin: &file::Admin, base_dir: &Path) -> admin::Settings {
+    // A file that spells out the default, as the example configuration does, is treated alike.
+    let defaults = ["oncegate.token", super::layers::SYSTEM_TOKEN_FILE].map(Path::new);
+    let token_file = admin
+        .token_file
+        .value
+        .as_deref()
+        .map(|path| admin::token_file::TokenFile {
+            path: base_dir.join(path),
+            is_default: defaults.contains(&path),
+        });
+
     admin::Settings {
         listen: admin.listen.value.0.clone(),
         token: admin.token.value.clone().map(|token| token.0),
-        token_file: admin
-            .token_file
-            .value
-            .as_ref()
-            .map(|path| base_dir.join(path)),
+        token_file,
     }
 }
 

@@ -1,10 +1,14 @@
 //! A first run generates an admin token that the CLI finds.
 
-use std::{fs, os::unix::fs::PermissionsExt};
+use std::{
+    fs,
+    os::unix::fs::{PermissionsExt, chown, symlink},
+    path::Path,
+};
 
 use crate::support::{
     client::Req,
-    proxy::{ADMIN_TOKEN, Proxy, run_cli, run_cli_in},
+    proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli, run_cli_in},
     upstream::Upstream,
 };
 
@@ -139,5 +143,101 @@ fn unusable_token_file_disables_only_the_admin_api() {
             "{file}"
         );
         proxy.send(&Req::pay("k")).expect(201, "", "executed");
+    }
+}
+
+/// A token that another user knows.
+const PLANTED_TOKEN: &str = "planted-by-another-user";
+
+fn set_mode(path: &Path, mode: u32) {
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+}
+
+/// Writes [`PLANTED_TOKEN`] to the file `name`, and returns a configuration without `admin.token`.
+fn with_planted_token(upstream: &Upstream, name: &str, mode: u32) -> ProxyBuilder {
+    let builder = Proxy::builder(upstream).set("admin", "token = ''");
+    let file = builder.dir().join(name);
+    fs::write(&file, PLANTED_TOKEN).unwrap();
+    set_mode(&file, mode);
+    set_mode(builder.dir(), 0o755);
+    builder
+}
+
+/// Asserts that neither the proxy nor the commands use the token file, and that all give `reason`.
+#[track_caller]
+fn assert_untrusted(builder: &ProxyBuilder, reason: &str) {
+    let proxy = builder.start();
+    proxy.wait_log_text(reason);
+    assert_eq!(admin_status(&proxy, PLANTED_TOKEN), 403);
+    proxy.send(&Req::pay("k")).expect(201, "", "executed");
+
+    let doctor = run_cli_in(builder.dir(), &["doctor"]);
+    let words: Vec<_> = doctor.stdout.split_whitespace().collect();
+    assert!(words.join(" ").contains(reason), "{doctor:?}");
+
+    let admin = proxy.admin_address();
+    for command in [&["token"][..], &["keys", "list", "--admin", &admin]] {
+        let output = run_cli_in(builder.dir(), command);
+        assert_eq!((output.code, output.stdout.as_str()), (69, ""));
+        assert!(output.stderr.contains(reason), "{output:?}");
+    }
+}
+
+#[test]
+fn default_file_that_others_can_write_is_not_used() {
+    let upstream = Upstream::payments();
+    for mode in [0o666, 0o620, 0o602] {
+        let builder = with_planted_token(&upstream, "oncegate.token", mode);
+        assert_untrusted(&builder, "other users can write to it");
+    }
+
+    let spelled_out = with_planted_token(&upstream, "oncegate.token", 0o666)
+        .set("admin", "token_file = 'oncegate.token'");
+    assert_untrusted(&spelled_out, "other users can write to it");
+}
+
+#[test]
+fn default_file_that_another_user_can_have_put_there_is_not_used() {
+    let upstream = Upstream::payments();
+    for target in ["known", "missing"] {
+        let builder = with_planted_token(&upstream, "known", 0o600);
+        symlink(target, builder.dir().join("oncegate.token")).unwrap();
+        assert_untrusted(&builder, "it is a symbolic link");
+    }
+
+    let builder = with_planted_token(&upstream, "oncegate.token", 0o644);
+    set_mode(builder.dir(), 0o777);
+    assert_untrusted(&builder, "can write to its directory");
+
+    // Only root can give a file away. A unit test covers the rule for every user.
+    if rustix::process::geteuid().is_root() {
+        let builder = with_planted_token(&upstream, "oncegate.token", 0o600);
+        chown(builder.dir().join("oncegate.token"), Some(4242), None).unwrap();
+        assert_untrusted(&builder, "it belongs to another user (ID 4242)");
+    }
+}
+
+#[test]
+fn token_is_generated_in_a_shared_directory_and_dropped_once_others_can_write_it() {
+    let upstream = Upstream::payments();
+    let builder = Proxy::builder(&upstream).set("admin", "token = ''");
+    set_mode(builder.dir(), 0o1777);
+    let proxy = builder.start();
+    let token = generated_token(&proxy);
+
+    set_mode(&builder.dir().join("oncegate.token"), 0o666);
+    proxy.reload(&builder).unwrap();
+    assert_eq!(admin_status(&proxy, &token), 403);
+}
+
+#[test]
+fn readable_default_file_and_any_file_that_the_operator_names_are_used() {
+    let upstream = Upstream::payments();
+    let readable = with_planted_token(&upstream, "oncegate.token", 0o644);
+    let named = with_planted_token(&upstream, "secret", 0o666).set("admin", "token_file = 'link'");
+    symlink("secret", named.dir().join("link")).unwrap();
+
+    for builder in [readable, named] {
+        assert_eq!(admin_status(&builder.start(), PLANTED_TOKEN), 200);
     }
 }

@@ -194,7 +194,7 @@ fn unit_has_a_state_directory_for_the_default_store() {
         Path::new("/var/lib").join(&unit_values("StateDirectory")[0])
     );
     assert_eq!(
-        loaded.settings.admin.token_file,
+        loaded.settings.admin.token_file.map(|file| file.path),
         Some(store.with_file_name("oncegate.token"))
     );
 }
