@@ -21,6 +21,7 @@ use crate::support::{
         CANCEL, ENHANCE_YOUR_CALM, FrameUpstream, FrameWriter, H2Request, H2Upstream,
         HTTP_1_1_REQUIRED, INTERNAL_ERROR, NO_ERROR, REFUSED_STREAM, Reply,
     },
+    metrics::Scrape,
     proxy::{Proxy, ProxyBuilder},
     sync::Latch,
     tls::{TestCa, TlsClient},
@@ -100,6 +101,34 @@ fn stream_refused_after_a_504_is_retried_and_its_response_is_stored() {
         .send_until_not(&Req::pay("k1"), "in-progress")
         .expect(201, "", "replayed");
     assert_eq!((upstream.requests(), upstream.executions()), (2, 1));
+}
+
+#[test]
+fn only_a_request_that_fails_after_a_goaway_is_a_warning() {
+    const WARNING: &str = "upstream request failed";
+
+    // Each connection serves one request, and refuses the next.
+    let upstream = FrameUpstream::start(|peer, stream| match stream {
+        1 => peer.pay(stream),
+        _ => peer.go_away(1, NO_ERROR),
+    });
+    let builder = proxy_builder(&upstream).set("upstream", "idle_reuse = '60s'");
+    let proxy = builder.start();
+    for number in 0..10 {
+        let request = Req::pay(&format!("k{number}"));
+        proxy.send(&request).expect(201, "", "executed");
+    }
+    assert_eq!((upstream.requests(), upstream.executions()), (19, 10));
+
+    upstream.set(|peer, stream| peer.reset(stream, REFUSED_STREAM));
+    let refused = proxy.send(&Req::pay("refused"));
+    refused.expect(502, "upstream-unreachable", "not-executed");
+
+    // The access log line of the last request follows all warnings.
+    proxy.wait_log_text("upstream-unreachable");
+    assert_eq!(proxy.log_count(WARNING), 1);
+    let failures = Scrape::fetch(&proxy).sum("oncegate_upstream_failures_total");
+    assert_eq!(failures, 1.0);
 }
 
 #[test]

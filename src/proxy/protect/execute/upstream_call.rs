@@ -201,20 +201,27 @@ impl UpstreamCall<'_> {
             },
             () = self.proxy.shutdown.reached(Phase::GraceExpired) => return UpstreamResult::NotSent(NotSent::Draining),
         };
+
         let mut on_response_timeout = Some(on_response_timeout);
         let mut sent = self
             .send(&permit, Freshness::Recent, &mut on_response_timeout)
             .await;
-        if let SendResult::Retryable = sent {
+        if let SendResult::Retryable(error) = sent {
             // The upstream did not process the request, so one retry on a new connection is safe.
+            // This is routine if an HTTP/2 server limits the number of requests per connection.
+            tracing::debug!(%error, "sending the request again on a new connection");
             sent = self
                 .send(&permit, Freshness::New, &mut on_response_timeout)
                 .await;
         }
         self.permit = Some(permit);
+
         match sent {
             SendResult::Response(response) => self.read_body(*response).await,
-            SendResult::Retryable => UpstreamResult::NotSent(NotSent::Unreachable),
+            SendResult::Retryable(error) => {
+                self.record_failure(&error);
+                UpstreamResult::NotSent(NotSent::Unreachable)
+            }
             SendResult::NotSent(reason) => UpstreamResult::NotSent(reason),
             SendResult::Lost(reason) => UpstreamResult::Lost(reason),
         }
@@ -247,6 +254,7 @@ impl UpstreamCall<'_> {
                 return SendResult::NotSent(NotSent::Unreachable);
             }
         };
+
         // The biased `select!` above skips the shutdown check if a pooled connection was ready.
         if self.proxy.shutdown.phase() >= Phase::GraceExpired {
             return SendResult::NotSent(NotSent::Draining);
@@ -255,33 +263,26 @@ impl UpstreamCall<'_> {
         let Some(request) = self.take_request() else {
             return SendResult::NotSent(NotSent::Unreachable);
         };
+
         // Checks the lease. If it is fresh, dropping the guard now stores an unknown outcome
         // instead of releasing.
         if !self.guard.dispatch() {
             return SendResult::NotSent(NotSent::StaleLease);
         }
         failpoint::hit(Point::Dispatch);
+
         match self
             .send_and_wait(connection, request, on_response_timeout)
             .await
         {
             WaitResult::Response(Ok(response)) => SendResult::Response(response),
-            WaitResult::Response(Err(error)) => {
-                self.proxy
-                    .metrics
-                    .upstream_failures
-                    .inc(failure_phase(error.state));
-                tracing::warn!(
-                    %error, send_state = error.state.description(),
-                    "upstream request failed without a response"
-                );
-                match error.state {
-                    SendState::NeverWritten | SendState::Refused => SendResult::Retryable,
-                    SendState::HeadIncomplete | SendState::ResponseLost => {
-                        SendResult::Lost(UnknownReason::ResponseLost)
-                    }
+            WaitResult::Response(Err(error)) => match error.state {
+                SendState::NeverWritten | SendState::Refused => SendResult::Retryable(error),
+                SendState::HeadIncomplete | SendState::ResponseLost => {
+                    self.record_failure(&error);
+                    SendResult::Lost(UnknownReason::ResponseLost)
                 }
-            }
+            },
             WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
             WaitResult::Aborted(reason) => {
                 self.proxy
@@ -291,6 +292,17 @@ impl UpstreamCall<'_> {
                 SendResult::Lost(reason)
             }
         }
+    }
+
+    /// Counts and logs the error of the last attempt.
+    fn record_failure(&self, error: &SendError) {
+        let phase = failure_phase(error.state);
+        self.proxy.metrics.upstream_failures.inc(phase);
+
+        tracing::warn!(
+            %error, send_state = error.state.description(),
+            "upstream request failed without a response"
+        );
     }
 
     /// Returns the request for the next attempt, with the record ID and trace headers added.
@@ -461,7 +473,7 @@ async fn wait_for_response(
 enum SendResult {
     Response(Box<Response<UpstreamBody>>),
     /// No byte was written, or the upstream refused the HTTP/2 stream without processing it.
-    Retryable,
+    Retryable(Box<SendError>),
     /// The request was not sent and will not be retried.
     NotSent(NotSent),
     Lost(UnknownReason),
