@@ -355,41 +355,75 @@ pub(crate) fn explain_error(
     config_table: &str,
 ) -> Option<String> {
     let error = find_tls_error(error)?;
-    let advice = if let Error::InvalidCertificate(reason) = error {
-        if matches!(
-            reason,
-            CertificateError::UnknownIssuer | CertificateError::BadSignature
-        ) {
-            format!(
-                "the server's certificate is not trusted; set {config_table}.ca to the CA \
-                 certificate that signed it"
-            )
-        } else if matches!(
-            reason,
-            CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-        ) {
-            format!(
-                "the server's certificate does not match the host name; set \
-                 {config_table}.server_name to a name in the certificate"
-            )
-        } else {
-            "the server's certificate is invalid; check its validity period and key usage, and \
-             that it is an X.509 v3 server certificate rather than a CA certificate"
-                .to_owned()
-        }
-    } else if let Error::AlertReceived(alert) = error
+    let advice = advice(error, config_table);
+    Some(format!("{advice} ({error})"))
+}
+
+fn advice(error: &Error, config_table: &str) -> String {
+    const OLD_SERVER: &str = "the server may have only old cipher suites or TLS versions; enable \
+         TLS 1.3 on it, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20";
+
+    if let Error::InvalidCertificate(reason) = error {
+        return certificate_advice(reason, config_table);
+    }
+
+    // A server sends this alert if it shares no cipher suite with the client. In TLS 1.2, it also
+    // stands for a missing client certificate (RFC 5246 §7.4.1.3, §7.4.6).
+    if *error == Error::AlertReceived(AlertDescription::HandshakeFailure) {
+        return format!("{OLD_SERVER}. If it has those, it may require {config_table}.cert");
+    }
+    if is_incompatible(error) {
+        return OLD_SERVER.to_owned();
+    }
+
+    if let Error::AlertReceived(alert) = error
         && is_client_cert_alert(*alert)
     {
-        format!(
+        return format!(
             "the server requires a client certificate that it trusts; check {config_table}.cert \
              and {config_table}.key"
+        );
+    }
+
+    if matches!(error, Error::InvalidMessage(_)) {
+        return "the server did not respond with TLS; check that this is its TLS port".to_owned();
+    }
+    "the TLS handshake failed".to_owned()
+}
+
+fn certificate_advice(reason: &CertificateError, config_table: &str) -> String {
+    if matches!(
+        reason,
+        CertificateError::UnknownIssuer | CertificateError::BadSignature
+    ) {
+        format!(
+            "the server's certificate is not trusted; set {config_table}.ca to the CA certificate \
+             that signed it"
         )
-    } else if matches!(error, Error::InvalidMessage(_)) {
-        "the server did not respond with TLS; check that this is its TLS port".to_owned()
+    } else if matches!(
+        reason,
+        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
+    ) {
+        format!(
+            "the server's certificate does not match the host name; set \
+             {config_table}.server_name to a name in the certificate"
+        )
     } else {
-        "the TLS handshake failed".to_owned()
-    };
-    Some(format!("{advice} ({error})"))
+        "the server's certificate is invalid; check its validity period and key usage, and that it \
+         is an X.509 v3 server certificate rather than a CA certificate"
+            .to_owned()
+    }
+}
+
+/// Returns whether the two sides have no TLS version or algorithm in common.
+fn is_incompatible(error: &Error) -> bool {
+    matches!(
+        error,
+        Error::PeerIncompatible(_)
+            | Error::AlertReceived(
+                AlertDescription::ProtocolVersion | AlertDescription::InsufficientSecurity
+            )
+    )
 }
 
 fn is_client_cert_alert(alert: AlertDescription) -> bool {
@@ -404,7 +438,6 @@ fn is_client_cert_alert(alert: AlertDescription) -> bool {
             | AlertDescription::UnknownCA
             | AlertDescription::DecryptError
             | AlertDescription::AccessDenied
-            | AlertDescription::HandshakeFailure
     )
 }
 
@@ -526,6 +559,24 @@ mod tests {
         };
         let client = Client::new(settings).unwrap();
         assert!(!format!("{client:?}").contains("PRIVATE"), "{client:?}");
+    }
+
+    #[test]
+    fn advice_tells_old_servers_from_missing_client_certificates() {
+        for (alert, names_suites, names_certificate) in [
+            (AlertDescription::HandshakeFailure, true, true),
+            (AlertDescription::ProtocolVersion, true, false),
+            (AlertDescription::InsufficientSecurity, true, false),
+            (AlertDescription::CertificateRequired, false, true),
+        ] {
+            let advice = advice(&Error::AlertReceived(alert), "store.tls");
+            assert_eq!(advice.contains("cipher suites"), names_suites, "{advice}");
+            assert_eq!(
+                advice.contains("store.tls.cert"),
+                names_certificate,
+                "{advice}"
+            );
+        }
     }
 
     #[test]

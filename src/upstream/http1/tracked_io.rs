@@ -267,8 +267,17 @@ impl AsyncRead for Http1Io {
         // Never fill a 64 KiB buffer: hyper would double it, and a slow client keeps several such
         // buffers allocated.
         const MAX_READ_BYTES: u64 = (64 << 10) - 1;
-        self.0
-            .with_socket(|stream| Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf))
+        let result = ready!(self.0.with_socket(|stream| {
+            Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf)
+        }));
+
+        // TLS reports a close without `close_notify` as this error. Many servers end a body that
+        // way (RFC 9112 §9.8), so it counts as an ordinary close. hyper still fails a message that
+        // ends before its head, its length or its last chunk.
+        match result {
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            result => Poll::Ready(result),
+        }
     }
 }
 

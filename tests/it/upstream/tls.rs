@@ -1,5 +1,7 @@
 //! TLS to the upstream: certificate verification, client certificates and handshake failures.
 
+use std::sync::Arc;
+
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
 
 use crate::support::{
@@ -182,37 +184,78 @@ fn non_tls_upstream_receives_no_request() {
     assert_unreachable(&proxy, &silent, "timed out connecting to the upstream");
 }
 
+/// Executes each request, sends `response` and closes the connection without `close_notify`.
+fn close_after(response: &'static str) -> Script {
+    Script::on_request(move |exchange| {
+        exchange.execute();
+        exchange.send(response.as_bytes());
+        exchange.close();
+    })
+}
+
 #[test]
-fn close_delimited_response_requires_close_notify() {
+fn body_without_a_length_ends_with_or_without_close_notify() {
+    const RESPONSE: &str = "HTTP/1.0 201 Created\r\n\r\nall of it";
     let (authority, upstream) = tls_upstream(false);
     let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
-    let close_delimited = |close_notify: bool| {
-        Script::on_request(move |exchange| {
-            exchange.execute();
-            exchange.send(b"HTTP/1.1 200 OK\r\n\r\nall of it");
-            if close_notify {
-                exchange.close_with_notify()
-            } else {
-                exchange.close()
-            }
-        })
-    };
-    upstream.set_script(close_delimited(true));
-    assert_eq!(
-        proxy
-            .send(&Req::pay("whole"))
-            .expect(200, "", "executed")
-            .text(),
-        "all of it"
-    );
-    proxy.send(&Req::pay("whole")).expect(200, "", "replayed");
-    upstream.set_script(close_delimited(false));
-    proxy
-        .send(&Req::pay("cut"))
-        .expect(502, "response-not-stored", "executed");
-    proxy
-        .send(&Req::pay("cut"))
-        .expect(409, "response-not-stored", "executed");
+    let with_notify = Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(RESPONSE.as_bytes());
+        exchange.close_with_notify();
+    });
+
+    for (key, script) in [("with", with_notify), ("without", close_after(RESPONSE))] {
+        upstream.set_script(script);
+        for status in ["executed", "replayed"] {
+            let response = proxy.send(&Req::pay(key));
+            assert_eq!(response.expect(201, "", status).text(), "all of it");
+        }
+        assert_eq!(upstream.executions(key), 1);
+
+        let unprotected = proxy.send(&Req::get("/"));
+        assert!(unprotected.complete);
+        assert_eq!(unprotected.text(), "all of it");
+    }
+}
+
+#[test]
+fn body_that_ends_early_or_with_a_reset_is_truncated() {
+    let (authority, upstream) = tls_upstream(false);
+    let builder = proxy_builder(&upstream, &ca_setting(&authority));
+    let proxy = builder.buffer_responses().start();
+    let length = close_after("HTTP/1.1 201 Created\r\nContent-Length: 9\r\n\r\nall");
+    let chunks =
+        close_after("HTTP/1.1 201 Created\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nall\r\n");
+    let reset = Script::on_request(|exchange| {
+        exchange.execute();
+        exchange.send(b"HTTP/1.0 201 Created\r\n\r\nall");
+        exchange.reset();
+    });
+
+    for (key, script) in [("length", length), ("chunks", chunks), ("reset", reset)] {
+        upstream.set_script(script);
+        for status in [502, 409] {
+            let response = proxy.send(&Req::pay(key));
+            response.expect(status, "response-not-stored", "executed");
+        }
+        assert_eq!(upstream.executions(key), 1);
+    }
+}
+
+#[test]
+fn close_without_a_response_is_unknown_unless_the_connection_was_idle() {
+    let (authority, upstream) = tls_upstream(false);
+    let proxy = proxy_builder(&upstream, &ca_setting(&authority)).start();
+
+    for (key, response) in [("nothing", ""), ("head", "HTTP/1.0 201 Created\r\n")] {
+        upstream.set_script(close_after(response));
+        for status in [502, 409] {
+            let response = proxy.send(&Req::pay(key));
+            response.expect(status, "outcome-unknown", "unknown");
+        }
+        assert_eq!(upstream.executions(key), 1);
+    }
+
     // Without a response, the outcome is unknown however the connection closes.
     for (key, close_notify) in [("end", true), ("reset", false)] {
         upstream.set_script(Script::on_request(move |exchange| {
@@ -231,6 +274,7 @@ fn close_delimited_response_requires_close_notify() {
             .expect(409, "outcome-unknown", "unknown");
         assert_eq!(upstream.executions(key), 1);
     }
+
     // A pooled connection that closed while idle is replaced.
     upstream.set_script(Script::pay());
     proxy.wait_for_reuse();
@@ -278,4 +322,29 @@ fn reload_rereads_upstream_ca() {
     proxy.wait_event("reloaded");
     proxy.send(&Req::pay("k1")).expect(201, "", "executed");
     assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
+fn upstream_without_a_common_cipher_suite_gets_a_hint_about_cipher_suites() {
+    let authority = TestCa::new();
+    authority.issue("server", "127.0.0.1");
+
+    // rustls has no old suites. A server whose only suite does not fit its ECDSA key refuses the
+    // handshake with the same alert.
+    let provider = rustls::crypto::CryptoProvider {
+        cipher_suites: vec![
+            rustls::crypto::aws_lc_rs::cipher_suite::TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256,
+        ],
+        ..rustls::crypto::aws_lc_rs::default_provider()
+    };
+    let certificate = Arc::clone(&authority.server_config("server", &[], false).cert_resolver);
+    let config = rustls::ServerConfig::builder_with_provider(Arc::new(provider))
+        .with_protocol_versions(&[&rustls::version::TLS12])
+        .unwrap()
+        .with_no_client_auth()
+        .with_cert_resolver(certificate);
+    let upstream = Upstream::start_tls(Arc::new(config), Script::pay());
+
+    let builder = proxy_builder(&upstream, &ca_setting(&authority));
+    assert_unreachable(&builder, &upstream, "may have only old cipher suites");
 }
