@@ -5,10 +5,12 @@
 //!
 //! Each module imports only those before it: [`message`] reads HTTP messages, [`policy`] holds a
 //! route's settings, [`identity`] identifies an operation, [`record`] is what is stored about it,
-//! and [`protocol`] changes that record. [`probe`] and [`shadow`] build on them.
+//! and [`protocol`] changes that record. [`probe`], [`shadow`] and [`new_key_retries`] build on
+//! them.
 
 pub(crate) mod identity;
 pub(crate) mod message;
+pub(crate) mod new_key_retries;
 pub(crate) mod policy;
 pub(crate) mod probe;
 pub(crate) mod protocol;

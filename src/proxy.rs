@@ -17,6 +17,7 @@ pub(crate) mod access_log;
 pub(crate) mod body;
 mod error;
 mod limits;
+mod new_key_retries;
 mod passthrough;
 pub(crate) mod protect;
 pub(crate) mod reply;

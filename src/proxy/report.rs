@@ -17,6 +17,7 @@ use super::{ConfigSnapshot, Proxy, protect::probe::check::History};
 use crate::{
     idempotency::{
         ProbePlan,
+        new_key_retries::Cases,
         policy::{Mode, OnUnknown},
     },
     routes::{
@@ -57,8 +58,8 @@ impl Proxy {
                 "the log has the causes and clients (docs/reference/http.md#unparsable-requests)";
             notes.push(Finding::new("unparsable-requests", message).remedy(remedy));
         }
-        let limits = "an instance cannot see a duplicate that has no key, or has another key or \
-             body; it sees one under another credential only if it handled both attempts";
+        let limits = "an instance cannot see every duplicate that has no key, or has another key \
+             or body; it sees one under another credential only if it handled both attempts";
         notes.push(Finding::new("coverage", limits));
         let unmatched = self.shadow.report.unmatched().busiest();
         Report {
@@ -83,6 +84,9 @@ impl Proxy {
             ..RouteReport::default()
         };
         report.add_suspected_duplicates(metrics.count(RouteEvent::SuspectedDuplicate));
+        let cases = metrics.tally.recent_keys.lock().cases();
+        add_new_key_retries(&mut report, cases);
+
         if let count @ 1.. = metrics.count(RouteEvent::Undecided) {
             let message = format!(
                 "{} without a key had a `when` field that could not be read",
@@ -143,6 +147,30 @@ impl Proxy {
             }
         }
         report
+    }
+}
+
+/// Adds the executions that seem to have been retried with a new key, if there are any.
+fn add_new_key_retries(report: &mut RouteReport, cases: Cases) {
+    if cases.total == 0 {
+        return;
+    }
+
+    let mut message = format!(
+        "{} whose result did not reach the client seemed to execute again with a new key",
+        requests(cases.total)
+    );
+    if cases.has_repeated_key {
+        message += "; keys do get repeated, so the real retry may have reached another instance";
+    }
+    let remedy = "make the client create one key for each operation, and send it with every retry \
+         (docs/guides/write-a-client.md)";
+
+    let finding = Finding::new("new-key-retries", message).remedy(remedy);
+    if cases.is_problem() {
+        report.problems.push(finding);
+    } else {
+        report.notes.push(finding);
     }
 }
 

@@ -13,7 +13,7 @@ use super::{
     reply::cors,
     request::{
         RequestContext,
-        client::{ClientConnection, HalfCloseGrace},
+        client::{ClientConnection, ClientState, HalfCloseGrace},
         validate::validate_head,
     },
 };
@@ -149,6 +149,10 @@ impl ClientConnection for ConnectedClient {
 
     fn certificate(&self) -> Option<&CertificateName> {
         None
+    }
+
+    fn state(&self) -> ClientState {
+        ClientState::Open
     }
 
     fn disconnected(&self) -> BoxFuture<'_, ()> {

@@ -6,7 +6,7 @@
 //! Requests that cannot be observed are counted separately.
 
 use std::{
-    pin::Pin,
+    pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll, ready},
 };
@@ -23,6 +23,7 @@ use super::{
     access_log::AccessLog,
     body::{Body, MemoryBudget, Reservation, Upload},
     limits,
+    new_key_retries::FollowedRequest,
     passthrough::{self, ForwardOutcome},
     protect::{
         claim,
@@ -30,7 +31,7 @@ use super::{
     },
     reply::IdempotencyStatus,
     report::find_key_header,
-    request::{self, InboundHead, RequestContext, key_forwarding},
+    request::{self, InboundHead, RequestContext, client, key_forwarding},
     suspected_duplicates::RequestHash,
 };
 use crate::{
@@ -93,7 +94,13 @@ pub(super) async fn forward(
     let (sender, forwarded) = oneshot::channel();
     let upload = start_observer(context, Arc::clone(&route), key, upload, forwarded);
     let inbound = Arc::clone(&context.inbound);
-    let (response, outcome) = passthrough::forward(context, upload, upgrade, access).await;
+    let connection = Arc::clone(&context.client);
+
+    let forwarding = pin!(passthrough::forward(context, upload, upgrade, access));
+    let awaited = client::await_response(&*connection, forwarding).await;
+    let (response, outcome) = awaited.response;
+    let is_delivered = outcome == ForwardOutcome::Responded && !awaited.has_client_left;
+
     let (status, headers) = (response.status(), response.headers());
     let (status, outcome) = match outcome {
         // The body is not observed, so no condition on it in `outcome` matches.
@@ -110,10 +117,12 @@ pub(super) async fn forward(
         ForwardOutcome::Lost => (None, Outcome::Lost(UnknownReason::ResponseLost)),
     };
     let disposition = decide::on_outcome(&route.policy, &request::request_head(&inbound), outcome);
+
     // The receiver is gone if the observation was skipped.
     let _ = sender.send(Forwarded {
         status,
         disposition,
+        is_delivered,
     });
     key_forwarding::warn_about_resending_proxy(&route, response.headers());
     response
@@ -123,6 +132,8 @@ pub(super) async fn forward(
 struct Forwarded {
     status: Option<StatusCode>,
     disposition: Disposition,
+    /// Whether the upstream's response goes to a client that is still connected.
+    is_delivered: bool,
 }
 
 impl Forwarded {
@@ -133,6 +144,7 @@ impl Forwarded {
             reason: UnknownReason::ResponseLost,
             response: None,
         },
+        is_delivered: false,
     };
 }
 
@@ -246,7 +258,11 @@ impl Observer {
             }
             Err(rejection) => Err(NoClaim::Rejected(rejection)),
         };
-        let (claim, request_hash) = match claim {
+        let BuiltClaim {
+            claim,
+            request_hash,
+            followed,
+        } = match claim {
             Ok(built) => built,
             Err(NoClaim::Rejected(rejection)) => {
                 return self.report_rejected(&rejection, forwarded).await;
@@ -266,7 +282,20 @@ impl Observer {
         let Forwarded {
             status,
             disposition,
+            is_delivered,
         } = forwarded.await.unwrap_or(Forwarded::CANCELLED);
+
+        if let Some(followed) = followed {
+            if owns_claim {
+                followed.record_execution(&disposition);
+            } else {
+                followed.record_repeated_key();
+            }
+            if is_delivered {
+                followed.record_delivery();
+            }
+        }
+
         // Any other prediction is already reported as a duplicate or a rejection.
         if let (Some(request), ShadowDecision::Execute) = (request_hash, &prediction) {
             self.proxy.recent_executions.record(
@@ -400,7 +429,7 @@ impl Observer {
         &self,
         pending: PendingRequest,
         observed_body: Option<ObservedBody>,
-    ) -> Result<(Claim, Option<RequestHash>), NoClaim> {
+    ) -> Result<BuiltClaim, NoClaim> {
         // If the upload failed or the upstream stopped reading it, there is no fingerprint.
         let observed_body =
             observed_body.ok_or(NoClaim::Skipped("the request body was not read to its end"))?;
@@ -459,6 +488,9 @@ impl Observer {
             retention: policy.retention,
             window: key.window(&policy.key),
         };
+        let followed =
+            FollowedRequest::begin(&self.config, &self.route, &caller, &key, &claim_request);
+
         let request = shadow::claim_request(
             claim_request,
             policy,
@@ -468,12 +500,16 @@ impl Observer {
         let claim = request
             .keyed(&self.proxy.hash_key)
             .to_claim(claim::random_token(), taken_over_record);
-        Ok((
-            claim,
+        let request_hash =
             self.proxy
                 .recent_executions
-                .hash(&self.route, &caller, &key, fingerprint),
-        ))
+                .hash(&self.route, &caller, &key, fingerprint);
+
+        Ok(BuiltClaim {
+            claim,
+            request_hash,
+            followed,
+        })
     }
 
     /// Claims the shadow record. Returns the prediction and whether the claim succeeded, or `None`
@@ -531,6 +567,13 @@ impl Observer {
         }
         false
     }
+}
+
+/// A shadow claim, and what the report needs to compare its request with others.
+struct BuiltClaim {
+    claim: Claim,
+    request_hash: Option<RequestHash>,
+    followed: Option<FollowedRequest>,
 }
 
 /// Why no shadow claim is attempted.

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt, future::BoxFuture};
 use rustix::net::{RecvFlags, sockopt::set_socket_linger};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready},
@@ -25,7 +25,7 @@ use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
     idempotency::identity::caller::CertificateName,
-    proxy::request::client::{ClientConnection, HalfCloseGrace},
+    proxy::request::client::{ClientConnection, ClientState, HalfCloseGrace},
     tls::Identity,
 };
 
@@ -115,6 +115,14 @@ impl ClientConnection for Client {
 
     fn certificate(&self) -> Option<&CertificateName> {
         self.certificate.as_ref()
+    }
+
+    fn state(&self) -> ClientState {
+        match self.peek_len().now_or_never() {
+            None | Some(Ok(1..)) => ClientState::Open,
+            Some(Ok(0)) => ClientState::Closed,
+            Some(Err(_)) => ClientState::Reset,
+        }
     }
 
     fn disconnected(&self) -> BoxFuture<'_, ()> {

@@ -106,6 +106,10 @@ impl<'a> Acquirer<'a> {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 access.age = current.as_ref().map(|current| current.idle);
             }
+            if let (Event::Found(Some(_)), Some(followed)) = (&event, &operation.followed) {
+                followed.record_repeated_key();
+            }
+
             event = match self.next(event) {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
@@ -521,6 +525,7 @@ mod tests {
             body_hash: None,
             insertion: None,
             request_hash: None,
+            followed: None,
         };
         let winner = claim::tests::written(&fixture).await;
         let mut io = RecordIo {

@@ -43,9 +43,14 @@ use crate::{
         access_log::{AccessLog, Timings},
         error::ProxyError,
         limits,
+        new_key_retries::FollowedRequest,
         reply::{self, IdempotencyStatus, Reply, content_coding},
         report,
-        request::{InboundHead, client::HalfCloseGrace, key_forwarding, request_head},
+        request::{
+            InboundHead,
+            client::{self, HalfCloseGrace},
+            key_forwarding, request_head,
+        },
         suspected_duplicates::RequestHash,
     },
     routes::Route,
@@ -107,6 +112,7 @@ pub(super) async fn execute(
         inbound: Arc::clone(&context.inbound),
         body_hash: operation.body_hash.clone(),
         request_hash: operation.request_hash,
+        followed: operation.followed.clone(),
         probe_check: probe::check::prepare(operation, guard.claim()),
     };
     let (sender, receiver) = oneshot::channel();
@@ -117,11 +123,18 @@ pub(super) async fn execute(
         .spawn(Box::pin(execution.run(guard, request, sender)));
 
     // The channel closes if the task panics. The guard then cleans up the record.
-    let (mut result, timings) = receiver
-        .await
+    let awaited = client::await_response(&*context.client, receiver).await;
+    let (mut result, timings) = awaited
+        .response
         .map_err(|_| ProxyError::NoResponse(UnknownReason::InternalError))?;
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
+
+    let is_delivered = matches!(result, Ok(Executed::Reply(_))) && !awaited.has_client_left;
+    if is_delivered && let Some(followed) = &operation.followed {
+        followed.record_delivery();
+    }
+
     if let Ok(Executed::Reply(reply)) = &mut result {
         if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
             operation.count_fields();
@@ -149,6 +162,7 @@ struct Execution {
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
     request_hash: Option<RequestHash>,
+    followed: Option<Arc<FollowedRequest>>,
     /// Starts a check of the route's probe, if one is due.
     probe_check: Option<oneshot::Sender<Sample>>,
 }
@@ -175,6 +189,10 @@ impl Execution {
         failpoint::hit(Point::ResponseRead);
 
         let mut disposition = self.disposition(&result);
+        if let Some(followed) = self.followed.take() {
+            followed.record_execution(&disposition);
+        }
+
         // After a 202, the operation may not have happened yet.
         if let (
             Some(check),
@@ -529,6 +547,7 @@ mod tests {
             inbound: Arc::clone(&context.inbound),
             body_hash: None,
             request_hash: None,
+            followed: None,
             probe_check: None,
         };
         let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);

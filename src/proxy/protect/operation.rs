@@ -18,6 +18,7 @@ use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, Upload},
+        new_key_retries::FollowedRequest,
         reply,
         request::{RequestContext, request_head},
         suspected_duplicates::RequestHash,
@@ -42,6 +43,8 @@ pub(super) struct Operation<'a> {
     pub(super) insertion: Option<Insertion>,
     /// Set if the execution is compared with those of other callers.
     pub(super) request_hash: Option<RequestHash>,
+    /// Set if the request is compared with later ones that have another key.
+    pub(super) followed: Option<Arc<FollowedRequest>>,
 }
 
 impl<'a> Operation<'a> {
@@ -103,6 +106,8 @@ impl<'a> Operation<'a> {
             proxy
                 .recent_executions
                 .hash(route, caller, key, claim_request.fingerprint);
+        let followed = FollowedRequest::begin(&context.config, route, caller, key, &claim_request);
+
         Ok(Self {
             context,
             route,
@@ -113,6 +118,7 @@ impl<'a> Operation<'a> {
             body_hash,
             insertion,
             request_hash,
+            followed: followed.map(Arc::new),
         })
     }
 

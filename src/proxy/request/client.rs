@@ -27,6 +27,16 @@ pub(crate) enum HalfCloseGrace {
     ResponseTimeout,
 }
 
+/// Whether a client has closed its connection, as far as is known without waiting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ClientState {
+    Open,
+    /// The client has closed the connection, or only its own side (RFC 9112 §9.6). The socket does
+    /// not show which.
+    Closed,
+    Reset,
+}
+
 /// The connection that a request arrived on.
 pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the peer's address, or `None` on a Unix socket.
@@ -38,6 +48,9 @@ pub(crate) trait ClientConnection: Send + Sync {
     /// Returns the identity in the verified client certificate.
     fn certificate(&self) -> Option<&CertificateName>;
 
+    /// Returns the current state of the connection.
+    fn state(&self) -> ClientState;
+
     /// Waits until the connection is reset, or has been half-closed for a short grace period.
     fn disconnected(&self) -> BoxFuture<'_, ()>;
 
@@ -47,6 +60,40 @@ pub(crate) trait ClientConnection: Send + Sync {
         grace: HalfCloseGrace,
         response_timeout: Duration,
     ) -> BoxFuture<'static, ()>;
+}
+
+/// A client that closes only its own side does so right after its request. A timeout is longer.
+const HALF_CLOSE_WINDOW: Duration = Duration::from_millis(25);
+
+/// A response, and whether its client has stopped waiting for it.
+pub(in crate::proxy) struct Awaited<T> {
+    pub(in crate::proxy) response: T,
+    pub(in crate::proxy) has_client_left: bool,
+}
+
+/// Waits for `response`, and finds out whether `client` has disconnected meanwhile.
+pub(in crate::proxy) async fn await_response<T>(
+    client: &dyn ClientConnection,
+    mut response: impl Future<Output = T> + Unpin,
+) -> Awaited<T> {
+    if let Ok(response) = tokio::time::timeout(HALF_CLOSE_WINDOW, &mut response).await {
+        return Awaited {
+            response,
+            has_client_left: client.state() == ClientState::Reset,
+        };
+    }
+
+    let early_state = client.state();
+    let response = response.await;
+    let has_client_left = match (early_state, client.state()) {
+        (ClientState::Reset, _) | (_, ClientState::Reset) => true,
+        (ClientState::Open, ClientState::Closed) => true,
+        (ClientState::Closed, ClientState::Closed) | (_, ClientState::Open) => false,
+    };
+    Awaited {
+        response,
+        has_client_left,
+    }
 }
 
 /// A streaming response body that fails if the client disconnects while there is no data to send.

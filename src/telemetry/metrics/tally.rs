@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 
+use crate::idempotency::new_key_retries::RecentKeys;
+
 /// What the requests of one enforcing route have carried.
 #[derive(Debug, Default)]
 pub(crate) struct RouteTally {
@@ -12,6 +14,8 @@ pub(crate) struct RouteTally {
     pub(crate) without_key: Counter,
     pub(crate) references: MissingFields,
     pub(crate) stamps: MissingFields,
+    /// Shadow mode uses this member too.
+    pub(crate) recent_keys: Mutex<RecentKeys>,
 }
 
 /// How many requests have lacked each field, such as `json:/order_id`, or `None` once a request has

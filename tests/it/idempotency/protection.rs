@@ -1,12 +1,15 @@
 //! A route is healthy only once traffic has shown that it protects something, and `oncegate report`
 //! names the cause if it has not.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 
 use crate::support::{
     client::Req,
     metrics::Scrape,
     proxy::{ADMIN_TOKEN, Proxy, ProxyBuilder, run_cli},
+    sync::Latch,
     upstream::{Script, Upstream},
 };
 
@@ -115,7 +118,39 @@ fn setups() -> Vec<Setup> {
             protection: "unverified",
             says: "40 requests would have got the error `caller-unknown`",
         },
+        Setup {
+            name: "client that times out and retries with a new key",
+            route: Some("path = '/pay'"),
+            client: time_out_and_retry_with_new_key,
+            executions: 40,
+            protection: "problem",
+            says: "whose result did not reach the client seemed to execute again with a new key",
+        },
     ]
+}
+
+fn time_out_and_retry_with_new_key(proxy: &Proxy, id: &str) {
+    let mut first = Req::pay(&format!("slow-{id}")).begin(proxy.address());
+    assert!(first.is_silent_for(Duration::from_millis(100)));
+    drop(first);
+
+    proxy.send(&Req::pay(&format!("retry-{id}")));
+}
+
+/// Starts an API that executes every request. It answers a `slow` key only after a `retry` key.
+fn api_with_slow_keys() -> Upstream {
+    let latch = Latch::new();
+    Upstream::start(Script::on_request(move |exchange| {
+        exchange.execute();
+
+        let key = exchange.request.operation();
+        if key.starts_with("slow") {
+            latch.wait();
+        } else if key.starts_with("retry") {
+            latch.release_one();
+        }
+        exchange.respond(201, &[], b"");
+    }))
 }
 
 fn send_twice(proxy: &Proxy, request: &Req) {
@@ -140,7 +175,7 @@ fn put(id: &str) -> Req {
 fn check_fails_and_names_the_cause_of_each_wrong_setup() {
     for setup in setups() {
         let name = setup.name;
-        let upstream = Upstream::payments();
+        let upstream = api_with_slow_keys();
         let mut builder = Proxy::builder(&upstream);
         if let Some(lines) = setup.route {
             builder = builder.route(&format!("name = 'pay'\n{lines}"));

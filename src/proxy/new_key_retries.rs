@@ -1,0 +1,89 @@
+//! Follows requests with a key, so that the report can name clients that retry with a new one.
+//! [`crate::idempotency::new_key_retries`] has the rules. No response depends on this.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::ConfigSnapshot;
+use crate::{
+    idempotency::{
+        Caller, ClaimRequest, Disposition, IdempotencyKey,
+        new_key_retries::{Conclusion, Ending, KeyedRequest},
+        policy::{BodyFormat, Mode},
+    },
+    routes::Route,
+    telemetry::{metrics::RouteMetrics, timestamp},
+};
+
+/// A request that is being followed.
+///
+/// The client's request and its execution can end in either order, so they share this value. It
+/// records what they have found when the last of them drops it.
+pub(super) struct FollowedRequest {
+    metrics: Arc<RouteMetrics>,
+    request: KeyedRequest,
+    has_unread_conditions: bool,
+    conclusion: Mutex<Conclusion>,
+}
+
+impl FollowedRequest {
+    /// Records the arrival of a request. Returns `None` if it cannot show a retry with a new key.
+    pub(super) fn begin(
+        config: &ConfigSnapshot,
+        route: &Route,
+        caller: &Caller,
+        key: &IdempotencyKey,
+        claim: &ClaimRequest,
+    ) -> Option<Self> {
+        // Identical requests have the same `request-hash`. Without the body, as on a webhook route,
+        // equal fingerprints do not mean identical requests.
+        let policy = &route.policy;
+        if key.is_request_hash() || policy.fingerprint.body == BodyFormat::None {
+            return None;
+        }
+
+        let metrics = config.route_metrics(route);
+        let request = KeyedRequest::new(claim.id, claim.fingerprint, caller.id(), claim.caller);
+        let is_followed = metrics
+            .tally
+            .recent_keys
+            .lock()
+            .begin(request, claim.started_at);
+        if !is_followed {
+            return None;
+        }
+
+        Some(Self {
+            metrics: Arc::clone(metrics),
+            request,
+            has_unread_conditions: policy.mode == Mode::Shadow && policy.outcome_reads_body(),
+            conclusion: Mutex::default(),
+        })
+    }
+
+    /// Records that the store already has a record of the key.
+    pub(super) fn record_repeated_key(&self) {
+        self.metrics.tally.recent_keys.lock().record_repeated_key();
+    }
+
+    /// Records how the request's execution has ended.
+    pub(super) fn record_execution(&self, disposition: &Disposition) {
+        self.conclusion.lock().ending = Ending::of(disposition, self.has_unread_conditions);
+    }
+
+    /// Records that the API's response goes to a client that is still connected.
+    pub(super) fn record_delivery(&self) {
+        self.conclusion.lock().is_delivered = true;
+    }
+}
+
+impl Drop for FollowedRequest {
+    fn drop(&mut self) {
+        let conclusion = *self.conclusion.get_mut();
+        let now = timestamp::now();
+
+        let mut recent_keys = self.metrics.tally.recent_keys.lock();
+        recent_keys.end(&self.request, conclusion, now);
+    }
+}
