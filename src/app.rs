@@ -778,7 +778,6 @@ fn log_diagnostics(diagnostics: &[Diagnostic]) {
         let (file, line, column) = (&diagnostic.file, diagnostic.line, diagnostic.column);
         let hint = diagnostic.hint.as_deref();
         match diagnostic.severity {
-            Severity::Note => tracing::info!(file, line, column, hint, "{}", diagnostic.message),
             Severity::Warning => tracing::warn!(file, line, column, hint, "{}", diagnostic.message),
             Severity::Error => tracing::error!(file, line, column, hint, "{}", diagnostic.message),
         }

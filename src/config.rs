@@ -46,7 +46,7 @@ use self::{
     rotation::CredentialTemplates,
 };
 pub(crate) use self::{
-    diagnostic::{Diagnostic, Diagnostics},
+    diagnostic::{Diagnostic, Diagnostics, Severity},
     interpolate::Env,
     layers::{FILE_VARIABLE, Flags},
     revision::{Key, Revision},
@@ -54,7 +54,7 @@ pub(crate) use self::{
     validate::{reference::is_credential_name, route_rules::min_lease},
 };
 pub use self::{
-    diagnostic::{Severity, render, to_json},
+    diagnostic::{render, to_json},
     layers::ConfigSource,
     schema::schema,
 };

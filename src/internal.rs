@@ -7,7 +7,7 @@ pub mod app {
 }
 
 pub mod config {
-    pub use crate::config::{ConfigSource, Settings, Severity, parse, render, schema, to_json};
+    pub use crate::config::{ConfigSource, Settings, parse, render, schema, to_json};
 }
 
 pub mod failpoint {

@@ -231,6 +231,11 @@ impl RouteTable {
         self.all().filter(|route| route.is_enforcing())
     }
 
+    /// Returns whether no route enforces or shadows.
+    pub fn is_all_off(&self) -> bool {
+        self.all().all(|route| route.policy.mode == Mode::Off)
+    }
+
     /// Returns the routes that a request may get, in the order in which they are tried. All but the
     /// last have `when`. The last is the defaults (for any method) if no other route matches.
     ///

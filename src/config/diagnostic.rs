@@ -15,11 +15,9 @@ pub enum Severity {
     Error,
     /// The configuration is valid, but a setting is risky or has no effect.
     Warning,
-    /// Information that may need no action.
-    Note,
 }
 
-/// An error, warning or note about a configuration. Never contains the value of a secret.
+/// An error or warning about a configuration. Never contains the value of a secret.
 #[derive(Clone, Debug, Serialize)]
 pub struct Diagnostic {
     /// The file path as given by the user, `command line` or `environment`.
@@ -28,7 +26,7 @@ pub struct Diagnostic {
     pub line: usize,
     /// The 1-based column in characters, or 1 if `span` is `None`.
     pub column: usize,
-    /// Whether this is an error, a warning or a note.
+    /// Whether this is an error or a warning.
     pub severity: Severity,
     /// A one-line description.
     pub message: String,
@@ -80,7 +78,6 @@ impl Diagnostic {
         let level = match self.severity {
             Severity::Error => Level::ERROR,
             Severity::Warning => Level::WARNING,
-            Severity::Note => Level::NOTE,
         };
         let title = level.primary_title(self.message.as_str());
         let hint = self.hint.as_deref().map(|hint| Level::HELP.message(hint));

@@ -34,7 +34,7 @@ impl Report {
     }
 
     /// Adds a diagnostic and returns it, so that the caller can add a hint.
-    pub(super) fn add(
+    fn add(
         &mut self,
         severity: Severity,
         span: Option<Span>,
@@ -123,13 +123,8 @@ impl Report {
             .any(|diagnostic| diagnostic.severity == Severity::Error)
     }
 
-    /// Returns the diagnostics in file order, without duplicates. Notes are omitted until all
-    /// errors are fixed.
+    /// Returns the diagnostics in file order, without duplicates.
     pub(super) fn finish(mut self) -> Vec<Diagnostic> {
-        if self.has_errors() {
-            self.diagnostics
-                .retain(|diagnostic| diagnostic.severity != Severity::Note);
-        }
         let start = |diagnostic: &Diagnostic| diagnostic.span.as_ref().map(|span| span.start);
         self.diagnostics
             .sort_by_cached_key(|one| (start(one), one.severity, one.message.clone()));

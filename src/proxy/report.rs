@@ -18,11 +18,11 @@ use crate::{
     idempotency::{
         ProbePlan,
         new_key_retries::Cases,
-        policy::{Mode, OnUnknown},
+        policy::{Mode, OnUnknown, risk::Risk},
     },
     routes::{
         Route,
-        report::{Finding, Report, Requests, RouteReport, requests},
+        report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
     },
     runtime::boot_time::BootTime,
     telemetry::{metrics::RouteEvent, timestamp},
@@ -49,6 +49,9 @@ impl Proxy {
         }
 
         let mut notes = Vec::new();
+        if config.routes.is_all_off() {
+            notes.push(Finding::new("all-off", ALL_OFF).remedy(ALL_OFF_REMEDY));
+        }
         if let count @ 1.. = self.metrics.unparsable_requests.get() {
             let message = format!(
                 "{} could not be parsed, and did not reach the API",
@@ -83,6 +86,12 @@ impl Proxy {
             )),
             ..RouteReport::default()
         };
+
+        for risk in Risk::of(policy) {
+            let note = Finding::new(risk.kind(), risk.to_string()).remedy(risk.remedy());
+            report.notes.push(note);
+        }
+
         report.add_suspected_duplicates(metrics.count(RouteEvent::SuspectedDuplicate));
         let cases = metrics.tally.recent_keys.lock().cases();
         add_new_key_retries(&mut report, cases);

@@ -38,6 +38,11 @@ pub(crate) const KEY_IGNORED_REMEDY: &str =
 /// This many successful requests whose key header is not read are a problem.
 pub(crate) const IGNORED_KEYS_FOR_PROBLEM: u64 = 3;
 
+/// The warning and the note about a configuration in which every route is off.
+pub(crate) const ALL_OFF: &str = "no route enforces or shadows, so nothing is protected";
+pub(crate) const ALL_OFF_REMEDY: &str =
+    "set `mode` to `enforce` or `shadow` in `[defaults]` or a `[[route]]`";
+
 /// The report on all routes. `docs/reference/report.md` describes each member. Timestamps are
 /// RFC 3339 in UTC.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -146,6 +146,14 @@ impl OutcomeSetting {
         lists.map(|list| list.map(|list| list.value.as_slice()).unwrap_or_default())
     }
 
+    /// Returns where the list `release` is set.
+    pub(in crate::config) fn release_span(&self) -> Option<Span> {
+        match self {
+            Self::Preset(_) | Self::PresetWithConditions(..) => None,
+            Self::Lists(lists) => lists.release.span.clone(),
+        }
+    }
+
     /// Builds the status classification, reporting every status that appears in two lists.
     pub(in crate::config) fn classes(&self, report: &mut Report) -> StatusClasses {
         match self {

@@ -1,6 +1,5 @@
-//! Warnings and notes about settings that are valid but risky or ineffective.
+//! Warnings about settings that are valid but risky or ineffective.
 
-use http::Method;
 use ipnet::IpNet;
 
 use super::key_sources;
@@ -8,7 +7,6 @@ use crate::{
     config::{
         Settings,
         de::default_file,
-        diagnostic::Severity,
         file::ConfigFile,
         interpolate::Env,
         report::Report,
@@ -20,15 +18,16 @@ use crate::{
         },
         value::{Located, Span},
     },
-    idempotency::policy::{Mode, ScopeSource, Uniqueness},
+    idempotency::policy::{Mode, ScopeSource, risk::Risk},
     jwt,
     proxy::body::LARGE_REQUEST_BYTES,
+    routes::report::{ALL_OFF, ALL_OFF_REMEDY},
     store::{Location, RedisEndpoint},
     telemetry::timestamp::{self, format_unix},
     tls::{Client, ExpiryStatus, Validity, server::Server},
 };
 
-/// Reports all warnings and notes for `file`, from which `settings` was built.
+/// Reports all warnings for `file`, from which `settings` was built.
 pub(super) fn report_warnings(
     file: &ConfigFile,
     settings: &Settings,
@@ -50,7 +49,40 @@ pub(super) fn report_warnings(
     check_name_syntax(file, report);
     check_unreachable_routes(file, settings, report);
     check_when(file, settings, report);
-    note_opaque_credentials(file, settings, report);
+    check_guarantee(file, settings, report);
+}
+
+/// Warns about each setting that gives up a part of the guarantee. An inherited setting has the
+/// span of the original, so it is reported once.
+fn check_guarantee(file: &ConfigFile, settings: &Settings, report: &mut Report) {
+    // An invalid value has been replaced by its default, which could cause a false warning.
+    if report.has_errors() {
+        return;
+    }
+
+    for route in settings.routes.all() {
+        let rules = match file.routes.get(route.index) {
+            Some(section) => &section.rules,
+            None => &file.defaults,
+        };
+
+        for risk in Risk::of(&route.policy) {
+            let span = match risk {
+                Risk::SharedScope => rules.scope.span.clone(),
+                Risk::ReleasedStatus(_) => rules.outcome.release_span(),
+                Risk::IgnoredBody => rules.fingerprint.body.span.clone(),
+                Risk::RetriedUnknown(_) => rules.unknown.span.clone(),
+                Risk::UnverifiedProbe => rules.probe.verify.span.clone(),
+                Risk::StoreBypass => rules.store_down.span.clone(),
+            };
+            report.warning(span, risk.to_string()).hint(risk.remedy());
+        }
+    }
+
+    if settings.routes.is_all_off() {
+        let span = file.defaults.mode.span.clone();
+        report.warning(span, ALL_OFF).hint(ALL_OFF_REMEDY);
+    }
 }
 
 /// Warns about a combination of keys, at the first one that a section overrides. There is no
@@ -89,26 +121,6 @@ fn check_rules(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Re
         warn_unless_inherited(
             report,
             [rules.anonymous.span_if_overridden(&base.anonymous)],
-            message,
-            hint,
-        );
-    }
-    if rules.unknown.value == WhenUnknown::Retry
-        && let Some(post) = rules
-            .methods
-            .value
-            .iter()
-            .find(|method| method.value == Method::POST)
-    {
-        let message = "`unknown = \"retry\"` can execute a POST twice when its outcome is unknown";
-        let hint = "use `hold` or `probe` unless the upstream tolerates duplicate requests";
-        let post = rules
-            .methods
-            .span_if_overridden(&base.methods)
-            .and(post.span.clone());
-        warn_unless_inherited(
-            report,
-            [rules.unknown.span_if_overridden(&base.unknown), post],
             message,
             hint,
         );
@@ -627,55 +639,23 @@ fn check_trusted_proxies(file: &ConfigFile, settings: &Settings, report: &mut Re
     }
 }
 
-/// If any `scope` lists the `Authorization` header, adds a note that a refreshed token counts as a
-/// new caller. It is not a warning, because this is the default and suits most APIs.
-fn note_opaque_credentials(file: &ConfigFile, settings: &Settings, report: &mut Report) {
-    let routes = settings.routes.all();
-    let uses_authorization = routes
-        .filter(|route| {
-            route.policy.mode != Mode::Off && route.policy.scope.uniqueness == Uniqueness::Caller
-        })
-        .any(|route| {
-            route
-                .policy
-                .scope
-                .sources
-                .iter()
-                .any(ScopeSource::is_authorization)
-        });
-    if uses_authorization {
-        let sources = file.scope_sources();
-        let span = sources
-            .filter(|source| source.value.is_authorization())
-            .find_map(|source| source.span.clone());
-        let hint = "if your tokens are JWTs, set `scope = [\"jwt:sub\"]` and configure `[jwt]`; \
-             otherwise use `scope = [\"forward-auth\"]`, or `key.uniqueness = \"global\"` if keys \
-             are random";
-        let message = "callers are identified by the `Authorization` header: a retry with a \
-             refreshed opaque token counts as a new caller and is executed again";
-        report.add(Severity::Note, span, message).hint(hint);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
-    use crate::config::{Severity, parse};
+    use crate::config::parse;
 
     const UPSTREAM: &str = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n\
          response_timeout = \"1s\"\nmax_execution = \"1s\"\n";
 
-    /// Returns the warnings (not the notes) for a valid configuration as `line:column: message`.
+    /// Returns the warnings for a valid configuration as `line:column: message`.
     fn warnings_with_env(rest: &str, env: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
         let text = format!("{UPSTREAM}{rest}");
         let loaded = parse(&text, "a", Path::new(""), env)
             .unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
-        let warnings = loaded
+        loaded
             .warnings
             .iter()
-            .filter(|diagnostic| diagnostic.severity == Severity::Warning);
-        warnings
             .map(|diagnostic| {
                 format!(
                     "{}:{}: {}",
@@ -694,7 +674,10 @@ mod tests {
     #[test]
     fn ordinary_configs_have_no_warnings() {
         assert_eq!(warnings_for(""), NO_WARNINGS);
-        assert_eq!(warnings_for("[defaults]\nscope = []"), NO_WARNINGS);
+        assert_eq!(
+            warnings_for("[defaults]\nscope = []\nkey.pattern = '[0-9a-f-]+'"),
+            NO_WARNINGS
+        );
         assert_eq!(
             warnings_for("[defaults]\nanonymous = \"share\""),
             NO_WARNINGS
@@ -772,17 +755,21 @@ mod tests {
     fn warns_about_anonymous_with_empty_scope() {
         let expected = "`anonymous` has no effect with `scope = []`: all callers share one scope";
         assert_eq!(
-            warnings_for("[defaults]\nscope = []\nanonymous = \"share\""),
+            warnings_for(
+                "[defaults]\nscope = []\nanonymous = \"share\"\nkey.pattern = '[0-9a-f-]+'"
+            ),
             [format!("7:13: {expected}")]
         );
         let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
         assert_eq!(
-            warnings_for(&format!("{route}scope = []\nanonymous = \"reject\"")),
+            warnings_for(&format!(
+                "{route}scope = []\nanonymous = \"reject\"\nkey.pattern = '[0-9a-f-]+'"
+            )),
             [format!("9:13: {expected}")]
         );
         assert_eq!(
             warnings_for(&format!(
-                "[defaults]\nanonymous = \"share\"\n{route}scope = []"
+                "[defaults]\nanonymous = \"share\"\n{route}scope = []\nkey.pattern = '[0-9a-f-]+'"
             )),
             NO_WARNINGS
         );
@@ -801,7 +788,7 @@ mod tests {
                 "[defaults]\nmethods = [\"PUT\"]\nunknown = \"retry\"\n\
                  {route}methods = [\"PUT\", \"POST\"]"
             )),
-            [format!("11:19: {expected}")]
+            [format!("7:11: {expected}")]
         );
         assert_eq!(
             warnings_for(&format!("{route}methods = [\"PUT\"]\nunknown = \"retry\"")),
@@ -855,50 +842,40 @@ mod tests {
     }
 
     #[test]
-    fn authorization_scope_gets_one_note() {
-        let notes = |rest: &str| {
-            let text = format!("{UPSTREAM}{rest}");
-            let loaded = parse(&text, "a", Path::new(""), &|_| None).unwrap();
-            let notes = loaded
-                .warnings
-                .into_iter()
-                .filter(|diagnostic| diagnostic.severity == Severity::Note);
-            notes
-                .map(|note| (note.line, note.column))
-                .collect::<Vec<_>>()
-        };
-        let route = |name: &str, rest: &str| {
-            format!("[[route]]\nname = \"{name}\"\npath = \"/{name}\"\n{rest}\n")
-        };
-        assert_eq!(notes(""), [(1, 1)]);
-        assert_eq!(notes(&(route("a", "") + &route("b", ""))), [(1, 1)]);
-        let keys = "[defaults]\nscope = [\"header:X-API-Key\"]\n";
-        assert_eq!(notes(keys), []);
-        assert_eq!(
-            notes(&format!(
-                "{keys}{}",
-                route("a", "scope = [\"header:authorization\"]")
-            )),
-            [(10, 10)]
-        );
-        assert_eq!(notes("[defaults]\nmode = \"off\""), []);
+    fn warns_once_at_each_setting_that_gives_up_a_part_of_the_guarantee() {
+        let route = "[[route]]\nname = 'a'\npath = '/a'\n";
+        for (setting, message) in [
+            ("scope = []", "with `scope = []`"),
+            ("outcome.release = ['5xx']", "`outcome.release` covers 500"),
+            ("fingerprint.body = 'none'", "with `fingerprint.body"),
+            ("store_down = 'bypass'", "with `store_down"),
+            (
+                "probe.verify = false\nprobe.path = '/p/{key}'\nunknown = 'probe'",
+                "with `probe.verify",
+            ),
+        ] {
+            let inherited = format!("[defaults]\n{setting}\n{route}");
+            let own = format!("{route}{setting}");
+
+            for (file, line) in [(inherited, "6:"), (own, "8:")] {
+                let warnings = warnings_for(&file);
+                assert_eq!(warnings.len(), 1, "{file}: {warnings:?}");
+                assert!(warnings[0].starts_with(line), "{file}: {warnings:?}");
+                assert!(warnings[0].contains(message), "{file}: {warnings:?}");
+            }
+        }
     }
 
     #[test]
-    fn default_scope_note_suggests_jwt_sub() {
-        let load = |text: &str| parse(text, "a", Path::new(""), &|_| None).unwrap().warnings;
-        let remedy = "scope = [\"jwt:sub\"]";
-        let diagnostics = load(UPSTREAM);
-        let [note] = diagnostics.as_slice() else {
-            panic!("expected one note: {diagnostics:?}")
-        };
-        assert_eq!(note.severity, Severity::Note);
-        assert!(note.render(false).contains(remedy), "{note}");
+    fn warns_if_every_route_is_off() {
+        let all_off = "[defaults]\nmode = 'off'\n[[route]]\nname = 'a'\npath = '/a'\n";
+        assert_eq!(
+            warnings_for(all_off),
+            ["6:8: no route enforces or shadows, so nothing is protected"]
+        );
 
-        // Following the suggestion removes the note.
-        let jwt = "[jwt]\njwks = \"http://127.0.0.1:9001/jwks.json\"\naudience = [\"api\"]";
-        let diagnostics = load(&format!("{UPSTREAM}[defaults]\n{remedy}\n{jwt}"));
-        assert!(diagnostics.is_empty(), "{diagnostics:?}");
+        let one_shadows = format!("{all_off}mode = 'shadow'");
+        assert_eq!(warnings_for(&one_shadows), NO_WARNINGS);
     }
 
     #[test]
@@ -1022,9 +999,7 @@ mod tests {
             let all = loaded
                 .map_or_else(|errors| errors.0, |loaded| loaded.warnings)
                 .into_iter();
-            all.filter(|one| one.severity != Severity::Note)
-                .map(|one| one.message)
-                .collect::<Vec<_>>()
+            all.map(|one| one.message).collect::<Vec<_>>()
         };
         let grace = "`response_timeout` (2m) is longer than `server.shutdown_grace` (1m)";
         assert_eq!(diagnostics("response_timeout = '1m'"), [""; 0]);

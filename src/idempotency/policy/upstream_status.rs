@@ -147,6 +147,11 @@ impl StatusClasses {
             .unwrap_or_else(|| default_class(status, headers))
     }
 
+    /// Returns whether `status` releases the key, whatever the headers of the response.
+    pub fn always_releases(&self, status: StatusCode) -> bool {
+        self.class(status, &HeaderMap::new()) == StatusClass::Release
+    }
+
     /// Returns whether `status` is a 301 that releases the key if it only corrects a trailing
     /// slash.
     pub fn is_default_redirect(&self, status: StatusCode) -> bool {

@@ -31,7 +31,7 @@ fn starter_config_is_valid_and_never_overwrites_a_file() {
     assert_eq!(std::fs::read_to_string(&file).unwrap(), printed.stdout);
     let check = run_cli_in(dir.path(), &["check", "oncegate.toml"]);
     assert_eq!(check.code, 0, "{check:?}");
-    assert!(!check.stderr.contains("warning"), "{check:?}");
+    assert_eq!(check.stderr, "");
 
     std::fs::write(&file, "mine").unwrap();
     let second_run = run_cli_in(dir.path(), &["init", "--out", "oncegate.toml"]);

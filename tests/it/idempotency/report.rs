@@ -8,7 +8,7 @@ use crate::{
     support::{
         client::Req,
         metrics::Scrape,
-        proxy::{Proxy, log_field},
+        proxy::{Proxy, log_field, run_cli},
         upstream::{Script, Upstream},
     },
 };
@@ -341,4 +341,49 @@ fn third_inconclusive_check_in_a_row_is_a_problem() {
         });
         assert_eq!(kinds(&route(&proxy, "_defaults")["problems"]), expected);
     }
+}
+
+#[test]
+fn risky_setting_is_a_warning_and_a_note_of_its_route() {
+    let upstream = Upstream::payments();
+    for (setting, kind) in [
+        ("scope = []", "shared-scope"),
+        ("outcome.release = ['5xx']", "released-status"),
+        ("outcome.release = [500]", "released-status"),
+        ("fingerprint.body = 'none'", "ignored-body"),
+        ("unknown = 'retry'", "retried-unknown"),
+        ("store_down = 'bypass'", "store-bypass"),
+    ] {
+        let proxy = Proxy::builder(&upstream)
+            .route(&format!("name = 'pay'\npath = '/pay'\n{setting}"))
+            .route("name = 'safe'\npath = '/safe'")
+            .start();
+
+        let notes = route(&proxy, "pay")["notes"].take();
+        assert_eq!(kinds(&notes), [kind], "{setting}");
+        assert_eq!(route(&proxy, "safe")["notes"], json!([]), "{setting}");
+
+        let message = notes[0]["message"].as_str().unwrap();
+        assert_eq!(proxy.wait_event(message)["level"], "WARN");
+        let check = run_cli(&["check", proxy.config.file().to_str().unwrap()]);
+        assert_eq!(check.code, 0, "{check:?}");
+        assert!(
+            check.stderr.contains(&format!("warning: {message}")),
+            "{check:?}"
+        );
+    }
+}
+
+#[test]
+fn configuration_in_which_every_route_is_off_is_a_warning_and_a_note() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).defaults("mode = 'off'").start();
+
+    let warning = proxy.wait_event("no route enforces or shadows, so nothing is protected");
+    assert_eq!(warning["level"], "WARN");
+
+    let output = proxy.report(&["--check", "--format", "json"]);
+    let report: Value = serde_json::from_str(&output.stdout).unwrap();
+    assert_eq!(output.code, 1, "{output:?}");
+    assert_eq!(kinds(&report["notes"]), ["all-off", "coverage"]);
 }

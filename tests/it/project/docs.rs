@@ -7,7 +7,7 @@ use std::{
     path::Path,
 };
 
-use oncegate::internal::config::{self, Severity};
+use oncegate::internal::config;
 use serde_json::Value;
 
 use crate::support::{
@@ -65,10 +65,9 @@ fn configurations_are_valid() {
     let mut checked = 0;
     for page in pages() {
         for block in code_blocks(&page, "toml") {
-            let mut warnings = config::parse(&block, &page, Path::new(""), &env)
+            let warnings = config::parse(&block, &page, Path::new(""), &env)
                 .unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)))
                 .warnings;
-            warnings.retain(|diagnostic| diagnostic.severity != Severity::Note);
             let expected = block.matches("# check warns").count();
             assert_eq!(
                 warnings.len(),

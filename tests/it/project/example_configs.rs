@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use oncegate::internal::config::{self, ConfigSource, Severity};
+use oncegate::internal::config::{self, ConfigSource};
 
 fn example_files() -> Vec<PathBuf> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("config");
@@ -42,13 +42,8 @@ fn example_configs_load_without_warnings() {
         let loaded = source
             .load()
             .unwrap_or_else(|diagnostics| panic!("{}", diagnostics.render(false)));
-        let warnings: Vec<_> = loaded
-            .warnings
-            .iter()
-            .filter(|diagnostic| diagnostic.severity != Severity::Note)
-            .collect();
         assert!(
-            warnings.is_empty(),
+            loaded.warnings.is_empty(),
             "{}",
             config::render(&loaded.warnings, false)
         );
