@@ -1,4 +1,4 @@
-//! Caddy, HAProxy and nginx between oncegate and the application.
+//! Caddy, HAProxy and nginx between oncegate and the application, and nginx in front of oncegate.
 
 use std::{fs, net::SocketAddr, path::Path, process::Command};
 
@@ -8,9 +8,10 @@ use crate::{
     server::Server,
     support::{
         client::Req,
+        http1::Address,
         port::ReservedPort,
         proxy::ProxyBuilder,
-        repo::read_repo_file,
+        repo::{code_blocks, read_repo_file},
         upstream::{BlackHole, Script, Upstream},
     },
     tools,
@@ -301,4 +302,29 @@ fn fastcgi_recipe_releases_the_key_only_while_php_is_stopped() {
         fs::read_to_string(root.path().join("executions")).unwrap(),
         "xx"
     );
+}
+
+#[test]
+fn nginx_in_front_of_the_socket_keeps_the_host_that_a_route_matches() {
+    let application = application();
+    let sockets = tempfile::tempdir().unwrap();
+    let socket = format!("unix:{}/oncegate.sock", sockets.path().display());
+    let _proxy = ProxyBuilder::new(&application.url())
+        .set("server", &format!("listen = '{socket}'"))
+        .defaults("mode = 'off'")
+        .route("name = 'pay'\npath = '/pay'\nhost = 'shop.test'\nmode = 'enforce'")
+        .start();
+
+    let location = code_blocks("docs/guides/systemd.md", "nginx")
+        .concat()
+        .replace("unix:/run/oncegate/oncegate.sock", &socket);
+    let nginx = ReverseProxy::start(|dir, address| {
+        tools::nginx(dir, &format!("server {{ listen {address}; {location} }}"))
+    });
+
+    let front = Address::Tcp(nginx.port.address);
+    let payment = Req::pay("k").host("shop.test");
+    payment.send(&front).expect(201, "", "executed");
+    payment.send(&front).expect(201, "", "replayed");
+    assert_eq!(application.executions("k"), 1);
 }
