@@ -42,6 +42,7 @@ jobs:
       - uses: actions/checkout@v4
       - run: rustup update stable
       - uses: Swatinem/rust-cache@v2
+      - uses: azure/setup-helm@v4
       - uses: helm/kind-action@v1
         with:
           cluster_name: oncegate

@@ -126,6 +126,7 @@ class Driver(Handler):
 
 if __name__ == "__main__":
     if sys.argv[1] == "api":
-        ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Api).serve_forever()
+        address = (os.environ.get("HOST", "127.0.0.1"), int(os.environ.get("PORT", "9000")))
+        ThreadingHTTPServer(address, Api).serve_forever()
     else:
         ThreadingHTTPServer(("0.0.0.0", 8000), Driver).serve_forever()

@@ -2,7 +2,7 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: legacy-api
-  labels: { app: legacy-api, oncegate: enabled }
+  labels: { app: legacy-api }
 spec:
   replicas: 2
   # A stalled rollout then keeps every old pod.
@@ -40,7 +40,6 @@ apiVersion: v1
 kind: Service
 metadata:
   name: legacy-api
-  labels: { oncegate: enabled }
 spec:
   selector: { app: legacy-api }
   ports:

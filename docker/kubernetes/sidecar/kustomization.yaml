@@ -1,5 +1,5 @@
-# Adds oncegate to each Deployment that has the label `oncegate: enabled`, and sends the traffic of each Service with
-# that label through it. Requires Kubernetes 1.33 or later (native sidecars). See docs/guides/kubernetes.md.
+# Adds oncegate to the Deployment in targets.yaml, and sends the traffic of its Service through it. Requires
+# Kubernetes 1.33 or later (native sidecars). See docs/guides/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
@@ -8,6 +8,9 @@ configMapGenerator:
     files: [oncegate.toml]
 
 patches:
+  # A patch with a `target` is skipped in silence if nothing matches. This one has none, so it must match, and it adds
+  # the label that the others select.
+  - path: targets.yaml
   - target: { group: apps, kind: Deployment, labelSelector: oncegate=enabled }
     path: deployment.yaml
   # That patch puts oncegate first. Start it after the other init containers, one of which may be the store's proxy.
@@ -23,7 +26,4 @@ patches:
         path: /spec/template/spec/containers/0/lifecycle
         value: { preStop: { sleep: { seconds: 37 } } }
   - target: { kind: Service, labelSelector: oncegate=enabled }
-    patch: |
-      - op: add
-        path: /spec/ports/0/targetPort
-        value: oncegate
+    path: service-port.yaml

@@ -1,13 +1,13 @@
 //! Static checks of the deployment files. `tests/docker`, `tests/packages` and `tests/kubernetes`
 //! run them.
 
-use std::{fs, path::Path};
+use std::path::Path;
 
 use oncegate::internal::{config, store::Location};
 use serde_json::Value;
 
 use crate::support::{
-    proxy::{run_cli, run_cli_with_env},
+    proxy::run_cli,
     repo::{read_repo_file, subcommands},
 };
 
@@ -36,7 +36,7 @@ fn manifest(file: &str) -> Value {
     serde_saphyr::from_str(&read_repo_file(&format!("docker/kubernetes/{file}"))).unwrap()
 }
 
-/// Finds oncegate's container at any depth of a manifest, a patch or a chart's values.
+/// Finds oncegate's container at any depth of a manifest or a patch.
 fn sidecar(value: &Value) -> Option<&Value> {
     match value {
         Value::Object(members) if members.contains_key("image") => Some(value),
@@ -44,53 +44,6 @@ fn sidecar(value: &Value) -> Option<&Value> {
         Value::Array(items) => items.iter().find_map(sidecar),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => None,
     }
-}
-
-#[test]
-fn helm_values_add_the_same_sidecar_as_the_component() {
-    let values = manifest("helm-values.yaml");
-    let mut expected = sidecar(&manifest("sidecar/deployment.yaml"))
-        .unwrap()
-        .clone();
-    // The values list the variables that the component takes from a ConfigMap.
-    expected.as_object_mut().unwrap().remove("envFrom");
-    let mut actual = sidecar(&values).unwrap().clone();
-    let from_config_map = [
-        "ONCEGATE_STORE",
-        "ONCEGATE_UPSTREAM",
-        "ONCEGATE_TRUSTED_PROXIES",
-    ];
-    let variables: Vec<_> = actual["env"]
-        .as_array_mut()
-        .unwrap()
-        .drain(..from_config_map.len())
-        .collect();
-    assert_eq!(
-        variables
-            .iter()
-            .map(|variable| &variable["name"])
-            .collect::<Vec<_>>(),
-        from_config_map
-    );
-    assert_eq!(actual, expected);
-
-    let dir = tempfile::tempdir().unwrap();
-    fs::write(
-        dir.path().join("oncegate.toml"),
-        values["podAnnotations"]["oncegate.toml"].as_str().unwrap(),
-    )
-    .unwrap();
-    let variables: Vec<_> = variables
-        .iter()
-        .map(|one| {
-            (
-                one["name"].as_str().unwrap(),
-                one["value"].as_str().unwrap(),
-            )
-        })
-        .collect();
-    let check = run_cli_with_env(dir.path(), &["check"], &variables);
-    assert_eq!(check.code, 0, "{check:?}");
 }
 
 #[test]
