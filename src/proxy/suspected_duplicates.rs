@@ -11,11 +11,15 @@ use std::{
     time::Duration,
 };
 
+use http::HeaderMap;
 use parking_lot::Mutex;
 
 use super::ConfigSnapshot;
 use crate::{
-    idempotency::{Caller, Claim, Disposition, Fingerprint, IdempotencyKey, WallMillis},
+    idempotency::{
+        Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
+        policy::{Mode, StatusClass},
+    },
     routes::{
         Route,
         report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
@@ -39,7 +43,53 @@ struct Execution {
     /// The start of the record ID.
     record: [u8; 4],
     ended_at: WallMillis,
-    has_succeeded: bool,
+    ending: Ending,
+}
+
+/// How an execution that may have had an effect has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Ending {
+    /// The response was a stored 2xx or 3xx.
+    Succeeded,
+    /// The status was that of a success, but the route recognizes errors by the body, which shadow
+    /// mode does not read.
+    Unconfirmed,
+    /// There was no response, or its status is in `outcome.unknown`.
+    Unknown,
+}
+
+impl Ending {
+    /// Returns `None` if the API reported an error. That is often an expired credential, after
+    /// which a retry with a new one is no sign of a duplicate.
+    fn of(policy: &Policy, disposition: &Disposition) -> Option<Self> {
+        match disposition {
+            Disposition::Release => None,
+            Disposition::Complete(response) => {
+                let status = response.status?;
+                if !status.is_success() && !status.is_redirection() {
+                    return None;
+                }
+
+                if policy.mode == Mode::Shadow && policy.outcome_reads_body() {
+                    Some(Self::Unconfirmed)
+                } else {
+                    Some(Self::Succeeded)
+                }
+            }
+            Disposition::Unknown { response, .. } => {
+                let Some(status) = response.as_ref().and_then(|response| response.status) else {
+                    return Some(Self::Unknown);
+                };
+
+                // Headers never decide whether a status is stored.
+                match policy.outcome.class(status, &HeaderMap::new()) {
+                    // Only `outcome.unknown_if` leaves the outcome of such a status unknown.
+                    StatusClass::Store => None,
+                    StatusClass::Release | StatusClass::Unknown => Some(Self::Unknown),
+                }
+            }
+        }
+    }
 }
 
 /// This instance's recent executions.
@@ -90,27 +140,22 @@ impl RecentExecutions {
         claim: &Claim,
         disposition: &Disposition,
     ) {
-        let has_succeeded = match disposition {
-            Disposition::Complete(stored)
-                if stored
-                    .status
-                    .is_some_and(|code| matches!(code.as_u16(), 200..400)) =>
-            {
-                true
-            }
-            Disposition::Unknown { .. } => false,
-            Disposition::Complete(_) | Disposition::Release => return,
+        let Some(ending) = Ending::of(&route.policy, disposition) else {
+            return;
         };
+
         let [a, b, c, d, ..] = claim.id.0;
         let execution = Execution {
             request,
             record: [a, b, c, d],
             ended_at: timestamp::now(),
-            has_succeeded,
+            ending,
         };
-        if !self.insert(execution, claim.started_at, claim.retention) {
+        let is_suspected = self.insert(execution, claim.started_at, claim.retention);
+        if !is_suspected {
             return;
         }
+
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
         // A route's first one is always logged, so that `oncegate report --log` finds every
@@ -128,13 +173,22 @@ impl RecentExecutions {
     /// Adds `new`. Returns whether it and an earlier execution under another record ID are a
     /// suspected duplicate.
     fn insert(&self, new: Execution, started_at: WallMillis, retention: Duration) -> bool {
+        use Ending::{Succeeded, Unconfirmed, Unknown};
+
         let is_duplicate = |old: &Execution| {
-            old.request == new.request
-                && old.record != new.record
-                && Duration::from_millis(started_at.0.saturating_sub(old.ended_at.0)) < retention
+            let age = Duration::from_millis(started_at.0.saturating_sub(old.ended_at.0));
+            if old.request != new.request || old.record == new.record || age >= retention {
+                return false;
+            }
+
+            match (old.ending, new.ending) {
+                (Succeeded | Unknown, Succeeded | Unconfirmed) => true,
                 // An attempt that hangs often ends after its retry has succeeded.
-                && (new.has_succeeded || (old.has_succeeded && old.ended_at.0 > started_at.0))
+                (Succeeded | Unconfirmed, Unknown) => old.ended_at.0 > started_at.0,
+                (Unconfirmed, Succeeded | Unconfirmed) | (Unknown, Unknown) => false,
+            }
         };
+
         let mut bucket = self.buckets[new.request.0 as usize % BUCKETS].lock();
         let is_suspected = bucket.iter().any(is_duplicate);
         if bucket.len() == BUCKET_SIZE {
@@ -147,7 +201,7 @@ impl RecentExecutions {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{Ending::*, *};
 
     const RETENTION: Duration = Duration::from_millis(1000);
 
@@ -157,7 +211,7 @@ mod tests {
         request: u64,
         record: u8,
         time: [u64; 2],
-        has_succeeded: bool,
+        ending: Ending,
     ) -> bool {
         let (request, ended_at) = (
             RequestHash(table.hasher.hash_one(request)),
@@ -167,7 +221,7 @@ mod tests {
             request,
             record: [record; 4],
             ended_at,
-            has_succeeded,
+            ending,
         };
         table.insert(execution, WallMillis(time[0]), RETENTION)
     }
@@ -175,23 +229,26 @@ mod tests {
     #[test]
     fn second_execution_is_suspected_by_record_time_and_outcome() {
         // The first execution has record 1, and ends at 20.
-        for (first_succeeded, record, time, second_succeeded, expected) in [
-            (true, 2, [30, 40], true, true),
-            (false, 2, [30, 40], true, true),
-            (true, 1, [30, 40], true, false),
-            (true, 2, [1019, 1030], true, true),
-            (true, 2, [1020, 1030], true, false),
-            (true, 2, [20, 40], false, false),
-            (true, 2, [5, 40], false, true),
-            (false, 2, [5, 40], false, false),
+        for (first, record, time, second, expected) in [
+            (Succeeded, 2, [30, 40], Succeeded, true),
+            (Unknown, 2, [30, 40], Succeeded, true),
+            (Succeeded, 1, [30, 40], Succeeded, false),
+            (Succeeded, 2, [1019, 1030], Succeeded, true),
+            (Succeeded, 2, [1020, 1030], Succeeded, false),
+            (Succeeded, 2, [20, 40], Unknown, false),
+            (Succeeded, 2, [5, 40], Unknown, true),
+            (Unknown, 2, [5, 40], Unknown, false),
+            (Unknown, 2, [30, 40], Unconfirmed, true),
+            (Unconfirmed, 2, [30, 40], Unconfirmed, false),
+            (Unconfirmed, 2, [5, 40], Unknown, true),
         ] {
             let table = RecentExecutions::new();
-            assert!(!add(&table, 7, 1, [10, 20], first_succeeded));
-            assert!(!add(&table, 8, record, time, second_succeeded));
+            assert!(!add(&table, 7, 1, [10, 20], first));
+            assert!(!add(&table, 8, record, time, second));
             assert_eq!(
-                add(&table, 7, record, time, second_succeeded),
+                add(&table, 7, record, time, second),
                 expected,
-                "{first_succeeded} {record} {time:?}"
+                "{first:?} {record} {time:?}"
             );
         }
     }
@@ -199,7 +256,7 @@ mod tests {
     #[test]
     fn table_has_a_fixed_size_and_keeps_the_latest_executions() {
         let table = RecentExecutions::new();
-        (0..200_000).for_each(|request| assert!(!add(&table, request, 1, [0, 0], true)));
+        (0..200_000).for_each(|request| assert!(!add(&table, request, 1, [0, 0], Succeeded)));
         let slots: usize = table
             .buckets
             .iter()
@@ -208,7 +265,7 @@ mod tests {
         assert_eq!(slots * size_of::<Execution>(), 1536 << 10);
         let found = |requests: std::ops::Range<u64>| {
             requests
-                .filter(|&n| add(&table, n, 2, [0, 0], true))
+                .filter(|&n| add(&table, n, 2, [0, 0], Succeeded))
                 .count()
         };
         assert!(found(150_000..151_000) > 900);

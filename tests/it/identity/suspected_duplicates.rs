@@ -2,13 +2,16 @@
 //! request is.
 
 use super::{forward_auth, jwt};
-use crate::support::{
-    client::{Req, parallel},
-    jwt::{Signer, claims, jwks},
-    metrics::Scrape,
-    proxy::{Proxy, run_cli},
-    sync::Latch,
-    upstream::{Script, Upstream},
+use crate::{
+    all_stores::shadow::send_and_count,
+    support::{
+        client::{Req, parallel},
+        jwt::{Signer, claims, jwks},
+        metrics::Scrape,
+        proxy::{Proxy, run_cli},
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
 };
 
 const WARNING: &str = "suspected duplicate:";
@@ -145,6 +148,58 @@ fn overlapping_executions_count_once_when_both_have_ended() {
         latch.open();
         assert_eq!(first.response().status, status);
         assert_eq!((suspected(&proxy), upstream.executions("k")), (1.0, 2));
+    }
+}
+
+/// Reports the token `expired` inside a 200, loses the response for `lost`, and otherwise pays.
+fn api_with_errors_in_a_200() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        match exchange.request.header("authorization") {
+            Some("Bearer expired") => {
+                let headers = [("X-Error", "expired")];
+                exchange.respond(200, &headers, br#"{"errors": ["expired"]}"#);
+            }
+            Some("Bearer lost") => {
+                exchange.execute();
+                exchange.close();
+            }
+            _ => exchange.pay(),
+        }
+    }))
+}
+
+#[test]
+fn error_that_matches_unknown_if_never_counts() {
+    for mode in ["enforce", "shadow"] {
+        for condition in ["json:/errors", "header:X-Error"] {
+            let upstream = api_with_errors_in_a_200();
+            let proxy = Proxy::builder(&upstream)
+                .route(&format!(
+                    "name = 'pay'\npath = '/pay'\nmode = '{mode}'\n\
+                     outcome.unknown_if = ['{condition}']"
+                ))
+                .start();
+
+            // Returns the number of suspected duplicates after a retry with a new token.
+            let retry_after = |first_token: &str| {
+                for token in [first_token, "new"] {
+                    let request = pay(token, first_token);
+                    if mode == "shadow" {
+                        send_and_count(&proxy, &request);
+                    } else {
+                        proxy.send(&request);
+                    }
+                }
+                Scrape::fetch(&proxy).sum("oncegate_suspected_duplicates_total")
+            };
+
+            assert_eq!(retry_after("expired"), 0.0, "{mode}, {condition}");
+            assert_eq!(upstream.executions("expired"), 1);
+            proxy.expect_no_problem();
+
+            assert_eq!(retry_after("lost"), 1.0, "{mode}, {condition}");
+            assert_eq!(upstream.executions("lost"), 2);
+        }
     }
 }
 
