@@ -67,7 +67,7 @@ groups:
           description: "No request with a key has got a stored or replayed 2xx or 3xx, so retries may be executing again. Run `oncegate report`, which says what arrived instead."
           runbook: docs/troubleshooting.md#a-route-protects-nothing
 
-      # These three also cover events before the instance's first scrape.
+      # These four also cover events before the instance's first scrape.
       - alert: OncegateSuspectedDuplicates
         expr: >-
           increase(oncegate_suspected_duplicates_total[1h]) > 0
@@ -78,6 +78,17 @@ groups:
           summary: "Retries on route {{ $labels.route }} may be executing again under another credential"
           description: "The same key and request executed for two callers. If credentials change between attempts, set `scope` to `forward-auth` or `jwt:sub`, or `key.uniqueness` to `global` for random keys (docs/guides/caller-scope.md). Two callers can also really send the same request."
           runbook: docs/troubleshooting.md#the-retry-looked-like-another-operation
+
+      - alert: OncegateReleasedButExecuted
+        expr: >-
+          increase(oncegate_released_but_executed_total[1h]) > 0
+          or (oncegate_released_but_executed_total > 0 and on (job, instance) time() - process_start_time_seconds < 3600)
+        labels:
+          severity: ticket
+        annotations:
+          summary: "Route {{ $labels.route }} releases the keys of operations that have executed"
+          description: "Their retries execute again. The report on this instance names the status or condition that must not release a key (docs/reference/report.md)."
+          runbook: docs/troubleshooting.md#the-key-was-released
 
       - alert: OncegateProbeControlFailed
         expr: >-

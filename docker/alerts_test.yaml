@@ -267,6 +267,42 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'oncegate_released_but_executed_total{job="oncegate",instance="proxy-1",route="pay"}'
+        values: '0 0 1+0x70'
+      - series: 'oncegate_released_but_executed_total{job="oncegate",instance="proxy-2",route="pay"}'
+        values: '1+0x72'
+      - series: 'oncegate_released_but_executed_total{job="oncegate",instance="proxy-3",route="pay"}'
+        values: '0+0x72'
+      - series: 'process_start_time_seconds{job="oncegate",instance="proxy-2"}'
+        values: '0+0x72'
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: OncegateReleasedButExecuted
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              instance: proxy-1
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Route pay releases the keys of operations that have executed"
+              description: "Their retries execute again. The report on this instance names the status or condition that must not release a key (docs/reference/report.md)."
+              runbook: docs/troubleshooting.md#the-key-was-released
+          - exp_labels:
+              job: oncegate
+              instance: proxy-2
+              route: pay
+              severity: ticket
+            exp_annotations:
+              summary: "Route pay releases the keys of operations that have executed"
+              description: "Their retries execute again. The report on this instance names the status or condition that must not release a key (docs/reference/report.md)."
+              runbook: docs/troubleshooting.md#the-key-was-released
+      - eval_time: 70m
+        alertname: OncegateReleasedButExecuted
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="inconclusive"}'
         values: '0 1 2 3+0x70'
       - series: 'oncegate_probe_checks_total{job="oncegate",instance="proxy-1",route="pay",verdict="executed"}'

@@ -224,6 +224,7 @@ pub struct Proxy {
     in_flight: Arc<protect::inflight::InFlightTable>,
     probes: protect::probe::ProbeTable,
     probe_checks: protect::probe::check::ProbeChecks,
+    release_checks: protect::probe::release_check::ReleaseChecks,
     recent_executions: suspected_duplicates::RecentExecutions,
     executions: Arc<limits::ExecutionLimiter>,
     /// Counts each route's waiting duplicates, in the same way as `executions` counts its running
@@ -265,6 +266,7 @@ impl Proxy {
             in_flight: Arc::default(),
             probes: protect::probe::ProbeTable::default(),
             probe_checks: protect::probe::check::ProbeChecks::default(),
+            release_checks: protect::probe::release_check::ReleaseChecks::default(),
             recent_executions: suspected_duplicates::RecentExecutions::new(),
             executions: Arc::default(),
             waiting: Arc::default(),

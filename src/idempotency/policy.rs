@@ -3,6 +3,7 @@
 pub(crate) mod condition;
 mod key_rules;
 pub(crate) mod probe_plan;
+pub(crate) mod response_conditions;
 pub(crate) mod risk;
 pub(super) mod slash_redirect;
 mod upstream_status;

@@ -18,7 +18,7 @@ use crate::{
     idempotency::{
         ProbePlan,
         new_key_retries::Cases,
-        policy::{Mode, OnUnknown, risk::Risk},
+        policy::{Mode, OnUnknown, response_conditions::ReleaseCause, risk::Risk},
     },
     routes::{
         Route,
@@ -130,6 +130,8 @@ impl Proxy {
             OnUnknown::Probe(plan) => {
                 let (history, now) = (self.probe_checks.history(route), BootTime::now());
                 add_checks(&mut report, &history, now);
+                add_replay_difference(&mut report, plan, &history);
+                add_wrong_releases(&mut report, &self.release_checks.wrong_causes(route));
                 recovery_by_probe(plan, &history, now)
             }
         });
@@ -188,8 +190,9 @@ fn add_checks(report: &mut RouteReport, history: &History, now: BootTime) {
     if history.has_missed(now) {
         let message =
             "in the last hour, a check of the probe missed an operation that had just executed";
-        let remedy =
-            "correct probe.path and probe.match, and use a lookup that reads committed rows";
+        let remedy = "if the API reports failures inside a 2xx, also in `result` or `data`, list \
+             them in outcome.unknown_if; otherwise correct probe.path and probe.match, and use a \
+             lookup that reads committed rows";
         report
             .problems
             .push(Finding::new("probe-missed", message).remedy(remedy));
@@ -211,13 +214,42 @@ fn add_checks(report: &mut RouteReport, history: &History, now: BootTime) {
             .problems
             .push(Finding::new("probe-inconclusive", message).remedy(remedy));
     }
-    if let Some(difference) = &history.replay_difference {
-        let message =
-            format!("compared with the API's response, a recovered response {difference}");
+}
+
+/// Adds how a recovered response would differ from the real one. A lookup service is written to
+/// imitate the API, so it is a problem if its response lacks something.
+fn add_replay_difference(report: &mut RouteReport, plan: &ProbePlan, history: &History) {
+    let Some(difference) = &history.replay_difference else {
+        return;
+    };
+
+    let description = &difference.description;
+    let message = format!("compared with the API's response, a recovered response {description}");
+    let finding = Finding::new("replay-differs", message);
+
+    if plan.upstream.is_some() && difference.is_lacking {
+        let remedy = "make the lookup service return what the API does, with its Content-Type \
+             (docs/guides/lookup-service.md)";
+        report.problems.push(finding.remedy(remedy));
+    } else {
         let remedy = "if clients depend on that, set probe.status or probe.fetch";
-        report
-            .notes
-            .push(Finding::new("replay-differs", message).remedy(remedy));
+        report.notes.push(finding.remedy(remedy));
+    }
+}
+
+/// Adds a problem for each cause that has released the key of an executed operation.
+fn add_wrong_releases(report: &mut RouteReport, causes: &[ReleaseCause]) {
+    for cause in causes {
+        let message = format!(
+            "{cause} released the key of an operation that had executed, so a retry executes again"
+        );
+        let remedy = match cause {
+            ReleaseCause::Status(_) => "list that status in outcome.unknown or outcome.store",
+            ReleaseCause::Condition(_) => "move that condition to outcome.unknown_if",
+        };
+
+        let finding = Finding::new("released-but-executed", message).remedy(remedy);
+        report.problems.push(finding);
     }
 }
 

@@ -103,13 +103,13 @@ pub(super) async fn forward(
 
     let (status, headers) = (response.status(), response.headers());
     let (status, outcome) = match outcome {
-        // The body is not observed, so no condition on it in `outcome` matches.
+        // The body is not observed. It counts as empty, so that `outcome` ignores conditions on it.
         ForwardOutcome::Responded => (
             Some(status),
             Outcome::Responded {
                 status,
                 headers,
-                content: None,
+                content: Some(&[]),
                 response: shadow::status_only(status),
             },
         ),

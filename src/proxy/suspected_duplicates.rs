@@ -19,6 +19,7 @@ use crate::{
     idempotency::{
         Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
         policy::{Mode, StatusClass},
+        record::response::is_success,
     },
     routes::{
         Route,
@@ -65,8 +66,7 @@ impl Ending {
         match disposition {
             Disposition::Release => None,
             Disposition::Complete(response) => {
-                let status = response.status?;
-                if !status.is_success() && !status.is_redirection() {
+                if !response.status.is_some_and(is_success) {
                     return None;
                 }
 

@@ -34,8 +34,8 @@ pub(in crate::config) struct StatusLists {
     #[schemars(extend("default" = []))]
     unknown: List<StatusPattern>,
     /// Conditions that mean the request was not executed although its status is stored:
-    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. Any match
-    /// releases the key.
+    /// `json:/POINTER=VALUE`, `xml:/PATH=VALUE`, `header:NAME=VALUE` or `body=TEXT`. A match
+    /// releases the key if every condition with a value in `unknown_if` is certainly false.
     #[schemars(extend("default" = []))]
     release_if: List<Condition>,
     /// Conditions that leave the outcome unknown although the status is stored, such as

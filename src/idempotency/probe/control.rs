@@ -29,6 +29,17 @@ pub(crate) enum Control {
     Executed,
 }
 
+impl Control {
+    /// Returns what the control still shows if its body may report a failure. Returns `None` if
+    /// only that failure can have kept the probe from finding an operation that does not exist.
+    pub(crate) fn despite_failure(self) -> Option<Self> {
+        match self {
+            Self::Executed => None,
+            Self::NotExecuted | Self::Inconclusive => Some(Self::Inconclusive),
+        }
+    }
+}
+
 impl Placeholder {
     /// Returns whether the value identifies an operation under these `key` rules, so that a control
     /// replaces it.
@@ -211,6 +222,17 @@ mod tests {
             field("header:x-shop"),
         ] {
             assert!(!placeholder.identifies_operation(&key), "{placeholder:?}");
+        }
+    }
+
+    #[test]
+    fn control_that_reports_a_failure_gives_no_verdict() {
+        for (control, expected) in [
+            (Control::Executed, None),
+            (Control::NotExecuted, Some(Control::Inconclusive)),
+            (Control::Inconclusive, Some(Control::Inconclusive)),
+        ] {
+            assert_eq!(control.despite_failure(), expected, "{control:?}");
         }
     }
 

@@ -23,10 +23,10 @@ use crate::idempotency::{
         key::{IdempotencyKey, KeyError},
         key_lookup::{KeyLookup, find_key},
     },
-    message::{ExtractError, Message},
+    message::ExtractError,
     policy::{
-        InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass, condition::Condition,
-        slash_redirect::is_slash_redirect,
+        InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass,
+        response_conditions::ResponseFields, slash_redirect::is_slash_redirect,
     },
     record::{
         State, StoredRecord, UnknownReason, WallMillis,
@@ -403,7 +403,8 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
         } => (status, headers, content, response),
     };
     let class = match policy.outcome.class(status, headers) {
-        StatusClass::Store => class_by_conditions(policy, headers, content)
+        StatusClass::Store => policy
+            .class_by_conditions(ResponseFields { headers, content })
             .or_else(|| may_hide_webhook_failure(policy, content).then_some(StatusClass::Unknown))
             .or_else(|| {
                 is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
@@ -429,49 +430,6 @@ fn may_hide_webhook_failure(policy: &Policy, content: Option<&[u8]>) -> bool {
     // Shadow mode never reads the body, and ignores the conditions on it.
     let reads_body = policy.mode == Mode::Enforce && policy.outcome_reads_body();
     policy.outcome.is_webhook() && reads_body && content.is_none()
-}
-
-/// Returns the class of a response that matches `outcome.release_if` or `outcome.unknown_if`. A
-/// condition with a value is more specific than one without. Among equals, the class that cannot
-/// cause a duplicate wins.
-fn class_by_conditions(
-    policy: &Policy,
-    headers: &HeaderMap,
-    content: Option<&[u8]>,
-) -> Option<StatusClass> {
-    let matches = |condition: &&Condition| {
-        // `content` is already decoded, so it is read without `Content-Encoding`.
-        let content_type = || {
-            headers
-                .get(header::CONTENT_TYPE)
-                .map(|value| (header::CONTENT_TYPE, value.clone()))
-        };
-        let headers = if condition.field.reads_body() {
-            &HeaderMap::from_iter(content_type())
-        } else {
-            headers
-        };
-        condition.holds(&Message {
-            headers,
-            query: "",
-            body: content.unwrap_or_default(),
-        }) == Ok(true)
-    };
-    let unknown = policy
-        .unknown_if
-        .iter()
-        .filter(matches)
-        .map(|condition| condition.value.is_some())
-        .max();
-    if unknown != Some(true)
-        && policy
-            .release_if
-            .iter()
-            .any(|condition| matches(&condition))
-    {
-        return Some(StatusClass::Release);
-    }
-    unknown.map(|_| StatusClass::Unknown)
 }
 
 /// A store failure, classified by its effect on a claim attempt.

@@ -17,6 +17,7 @@ mod upstream_call;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use http::{HeaderValue, Method, Response, StatusCode, header};
 use http_body::Body as _;
 use tokio::{sync::oneshot, time::Instant};
@@ -26,12 +27,17 @@ use self::{
     streaming::{RunningGuard, StreamingBody},
     upstream_call::{BufferedRequest, NotSent, UpstreamCall, UpstreamResult},
 };
-use super::{claim::ClaimGuard, operation::Operation, probe};
+use super::{
+    claim::ClaimGuard,
+    operation::Operation,
+    probe::{self, release_check::ReleaseCheck},
+};
 use crate::{
     failpoint::{self, Point},
     idempotency::{
         Disposition, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody, StoredResponse,
         UnknownReason,
+        policy::response_conditions::ResponseFields,
         probe::shape::Sample,
         protocol::decide,
         record::response::{
@@ -115,12 +121,16 @@ pub(super) async fn execute(
         followed: operation.followed.clone(),
         probe_check: probe::check::prepare(operation, guard.claim()),
     };
+    let release_check = ReleaseCheck::prepare(operation, guard.claim());
+
     let (sender, receiver) = oneshot::channel();
     // Boxed because spawning moves the future several times.
-    context
-        .proxy
-        .outcome_tasks
-        .spawn(Box::pin(execution.run(guard, request, sender)));
+    context.proxy.outcome_tasks.spawn(Box::pin(execution.run(
+        guard,
+        request,
+        release_check,
+        sender,
+    )));
 
     // The channel closes if the task panics. The guard then cleans up the record.
     let awaited = client::await_response(&*context.client, receiver).await;
@@ -172,6 +182,7 @@ impl Execution {
         mut self,
         mut guard: Box<ClaimGuard>,
         request: BufferedRequest,
+        mut release_check: Option<ReleaseCheck>,
         sender: ReplySender,
     ) {
         // Counts towards `max_executions` and the gauge of running executions until dropped.
@@ -184,7 +195,12 @@ impl Execution {
             sent: 0,
         };
         let (result, upstream_time, upstream_permit) = guard
-            .renew_during(pin!(self.call_upstream(&guard, request, &mut recipient)))
+            .renew_during(pin!(self.call_upstream(
+                &guard,
+                request,
+                &mut recipient,
+                &mut release_check
+            )))
             .await;
         failpoint::hit(Point::ResponseRead);
 
@@ -193,24 +209,8 @@ impl Execution {
             followed.record_execution(&disposition);
         }
 
-        // After a 202, the operation may not have happened yet.
-        if let (
-            Some(check),
-            Disposition::Complete(StoredResponse {
-                status: Some(status),
-                ..
-            }),
-        ) = (self.probe_check.take(), &disposition)
-            && status.is_success()
-            && *status != StatusCode::ACCEPTED
-        {
-            let content = if let UpstreamResult::Complete { head, bytes, .. } = &result {
-                content_coding::decode_small(&head.headers, bytes)
-            } else {
-                None
-            };
-            let _ = check.send((*status, content));
-        }
+        self.start_checks(&result, &disposition, release_check);
+
         // If the store is short of space, a large response may be stored as only its status.
         let is_omitted = limits::omit_response(
             &self.proxy.store,
@@ -283,6 +283,7 @@ impl Execution {
         guard: &ClaimGuard,
         outgoing: BufferedRequest,
         recipient: &mut Recipient,
+        release_check: &mut Option<ReleaseCheck>,
     ) -> (UpstreamResult, Duration, Option<UpstreamPermit>) {
         let (started, method) = (Instant::now(), &self.inbound.parts.method);
         let mut call = UpstreamCall {
@@ -325,6 +326,8 @@ impl Execution {
             let deadline = call.execution_deadline.unwrap_or(started);
             // A long stream must not hold the request's body or a connection permit.
             drop(call);
+            *release_check = None;
+
             let timings = Timings {
                 upstream: elapsed,
                 ..Timings::default()
@@ -343,19 +346,54 @@ impl Execution {
 
     /// Decides how the claim ends: completed, released or unknown.
     fn disposition(&self, result: &UpstreamResult) -> Disposition {
-        let policy = &self.route.policy;
-        let content = if let UpstreamResult::Complete { head, bytes, .. } = result
-            && policy.outcome_reads_body()
-        {
-            content_coding::decode_small(&head.headers, bytes)
+        let content = self.content_for_conditions(result);
+        let outcome = self.outcome(result, content.as_deref());
+
+        decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome)
+    }
+
+    /// Returns the decoded body, if it is available and a condition in `outcome` reads it.
+    fn content_for_conditions(&self, result: &UpstreamResult) -> Option<Bytes> {
+        if self.route.policy.outcome_reads_body() {
+            result.content()
         } else {
             None
+        }
+    }
+
+    /// Starts the check that fits the response: that the probe finds a success, or that it does not
+    /// find a released attempt.
+    fn start_checks(
+        &mut self,
+        result: &UpstreamResult,
+        disposition: &Disposition,
+        release_check: Option<ReleaseCheck>,
+    ) {
+        let probe_check = self.probe_check.take();
+        let Some(head) = result.head() else {
+            return;
         };
-        decide::on_outcome(
-            policy,
-            &request_head(&self.inbound),
-            self.outcome(result, content.as_deref()),
-        )
+
+        match disposition {
+            Disposition::Complete(_) => {
+                // After a 202, the operation may not have happened yet.
+                let has_happened = head.status.is_success() && head.status != StatusCode::ACCEPTED;
+                if has_happened && let Some(check) = probe_check {
+                    let _ = check.send(Sample::new(head.status, &head.headers, result.content()));
+                }
+            }
+            Disposition::Release => {
+                if let Some(check) = release_check {
+                    let content = self.content_for_conditions(result);
+                    let response = ResponseFields {
+                        headers: &head.headers,
+                        content: content.as_deref(),
+                    };
+                    check.start(self.route.policy.release_cause(head.status, response));
+                }
+            }
+            Disposition::Unknown { .. } => {}
+        }
     }
 
     fn record_upstream_metrics(&self, result: &UpstreamResult, elapsed: Duration) {
@@ -523,8 +561,6 @@ impl Execution {
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
-
     use super::*;
     use crate::proxy::{
         protect::claim::tests::registered,
@@ -556,8 +592,9 @@ mod tests {
             tail: None,
             sent: 0,
         };
+        let mut release_check = None;
         let ((result, elapsed, _), _peer) = tokio::join!(
-            execution.call_upstream(&guard, request, &mut recipient),
+            execution.call_upstream(&guard, request, &mut recipient, &mut release_check),
             async {
                 let (peer, _) = fixture.upstream.accept().await.unwrap();
                 peer.readable().await.unwrap();

@@ -7,6 +7,7 @@
 //! record unchanged.
 
 pub(crate) mod check;
+pub(crate) mod release_check;
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -29,6 +30,7 @@ use crate::{
         policy::{
             AuthorizeRequest, Policy,
             probe_plan::{Placeholder, ProbePath, Values},
+            response_conditions::{PossibleFailure, ResponseFields},
         },
         probe::{
             control::{self, Control},
@@ -43,12 +45,13 @@ use crate::{
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, ResponseBuffer},
-        passthrough, reply,
+        passthrough,
+        reply::{self, content_coding},
         request::InboundHead,
     },
     routes::Route,
     runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
-    telemetry::{metrics::RouteEvent, timestamp},
+    telemetry::timestamp,
     upstream::{
         self, Upstream, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
@@ -194,15 +197,11 @@ async fn send_probe(
             .acquire_permit(config.permit_share(&route.name))
             .await;
         let permit = permit.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
-        run_for_client(
-            proxy,
-            config,
-            &context.inbound,
-            route,
-            subject,
-            Some(&permit),
-        )
-        .await
+
+        let inbound = &context.inbound;
+        let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
+        check::record_control(proxy, config, route, probed.control);
+        probed.outcome
     };
     let result = tokio::select! {
         result = run => result,
@@ -346,6 +345,13 @@ struct Lookup<'a> {
 pub(crate) enum Failure {
     #[error("{0}")]
     Inconclusive(String),
+    /// The route's `outcome` conditions cannot be tested on the response that would be replayed.
+    /// A check still compares that response with the real one, which shows what is wrong with it.
+    #[error("{reason}")]
+    UnreadableReplay {
+        reason: String,
+        replay: Box<StoredResponse>,
+    },
     #[error("a resource limit was reached")]
     Overloaded(Overload),
 }
@@ -356,8 +362,15 @@ impl From<String> for Failure {
     }
 }
 
-/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check, and records
-/// its control.
+/// The result of a probe for a client's request.
+struct Probed {
+    /// [`ProbeOutcome::Executed`], [`ProbeOutcome::NotExecuted`] or a failure.
+    outcome: Result<ProbeOutcome, Failure>,
+    /// The verdict of the control, if there was one.
+    control: Option<Control>,
+}
+
+/// Runs the probe of `route` with the credentials of `inbound`, for a retry or a check.
 async fn run_for_client(
     proxy: &Proxy,
     config: &ConfigSnapshot,
@@ -365,33 +378,28 @@ async fn run_for_client(
     route: &Arc<Route>,
     subject: Subject,
     permit: Option<&UpstreamPermit>,
-) -> Result<ProbeOutcome, Failure> {
-    let (upstream, memory, head) = (config.probe_upstream(route), &proxy.memory, &inbound.parts);
+) -> Probed {
     let rewrite = &|head| {
         inbound
             .rewrite_for_upstream(proxy, config, head, RequestKind::Protected)
             .ok()
     };
     let mut lookup = Lookup {
-        upstream,
+        upstream: config.probe_upstream(route),
         permit,
-        memory,
+        memory: &proxy.memory,
         route,
-        head,
+        head: &inbound.parts,
         rewrite,
         trace: None,
         control: None,
     };
-    let result = lookup.run(subject).await;
-    if let Some(control) = lookup.control {
-        proxy.probe_checks.record_control(route, control);
+
+    let outcome = lookup.run(subject).await;
+    Probed {
+        outcome,
+        control: lookup.control,
     }
-    if lookup.control == Some(Control::Executed) {
-        config
-            .route_metrics(route)
-            .record(RouteEvent::FailedControl);
-    }
-    result
 }
 
 /// Runs the probe of `route` as if a local client had sent `head` to `authority`, and describes its
@@ -440,6 +448,43 @@ struct Fetched {
 }
 
 impl Fetched {
+    /// Returns a response whose body is one `element` of these search results.
+    fn with_element(&self, element: &RawValue) -> Self {
+        let mut headers = HeaderMap::new();
+        headers.insert(
+            header::CONTENT_TYPE,
+            HeaderValue::from_static("application/json"),
+        );
+
+        Self {
+            status: StatusCode::OK,
+            headers,
+            body: StoredBody::Full {
+                bytes: element.get().to_owned().into(),
+                trailers: Vec::new(),
+            },
+            received_at: self.received_at,
+        }
+    }
+
+    /// Applies the route's `outcome` conditions to the body, if the status is in `probe.executed`.
+    fn rule_out_failure(&self, policy: &Policy) -> Result<(), PossibleFailure> {
+        if !policy.outcome_reads_body() {
+            return Ok(());
+        }
+
+        let content = match &self.body {
+            StoredBody::Full { bytes, .. } => content_coding::decode_small(&self.headers, bytes),
+            StoredBody::NotStored(_) => None,
+            // The status alone decides, so a 404 with an error in its body still shows absence.
+            StoredBody::NotLoaded => return Ok(()),
+        };
+        policy.rule_out_failure(ResponseFields {
+            headers: &self.headers,
+            content: content.as_deref(),
+        })
+    }
+
     fn response(&self) -> ProbeResponse<'_> {
         let body = if let StoredBody::Full { bytes, .. } = &self.body {
             Some(&bytes[..])
@@ -497,56 +542,86 @@ impl Lookup<'_> {
         subject: &Subject,
     ) -> Result<ProbeOutcome, Failure> {
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
-        let fetched = self
-            .get(plan, "probe.path", &plan.path.target(values)?)
-            .await?;
+        let target = plan.path.target(values)?;
+        let fetched = self.get(plan, "probe.path", &target).await?;
+
+        let is_replayed = plan.search.is_none();
+        let fetched = if is_replayed {
+            self.accept_for_replay(plan, "probe.path", fetched)?
+        } else {
+            fetched
+                .rule_out_failure(&self.route.policy)
+                .map_err(|failure| format!("probe.path: {failure}"))?;
+            fetched
+        };
+
         let response = fetched.response();
         if let (Some(trace), Some(search), Some(body)) =
             (&mut self.trace, &plan.search, response.body)
         {
             trace.extend(search.describe_closest(body, values));
         }
-        let Verdict::Executed(element) = plan.verdict(subject.started_at, values, &response)?
-        else {
+
+        let verdict = plan.verdict(subject.started_at, values, &response)?;
+        let Verdict::Executed(element) = verdict else {
             return Ok(ProbeOutcome::NotExecuted);
         };
         self.run_control(plan, subject).await?;
+
         // A control misses this if a router answers 404 to its longer value, and the lookup never
         // sees it.
-        if plan.search.is_none()
-            && matches!(response.body.map(<[u8]>::trim_ascii), Some(b"null" | b"[]"))
-        {
-            return Err("probe.path: the body is an empty result; set probe.match"
-                .to_owned()
-                .into());
+        let trimmed_body = response.body.map(<[u8]>::trim_ascii);
+        if plan.search.is_none() && matches!(trimmed_body, Some(b"null" | b"[]")) {
+            let reason = "probe.path: the body is an empty result; set probe.match";
+            return Err(reason.to_owned().into());
         }
+
         let has_results = plan
             .search
             .as_ref()
             .is_some_and(|search| search.results.is_some());
         let found = match (element, plan.fetch()) {
-            (Some(element), Some(fetch)) => self.fetch(plan, fetch, element, values).await?,
-            (Some(element), None) if has_results => {
-                let headers = vec![(
-                    header::CONTENT_TYPE,
-                    HeaderValue::from_static("application/json"),
-                )];
-                let body = StoredBody::Full {
-                    bytes: element.get().to_owned().into(),
-                    trailers: Vec::new(),
-                };
-                StoredResponse {
-                    status: Some(StatusCode::OK),
-                    headers,
-                    body,
-                }
+            (Some(element), Some(fetch)) => {
+                let found = self.fetch(plan, fetch, element, values).await?;
+                self.accept_for_replay(plan, "probe.fetch", found)?
             }
-            _ => self.replayable(fetched),
+            (Some(element), None) if has_results => {
+                self.accept_for_replay(plan, "probe.results", fetched.with_element(element))?
+            }
+            (Some(_), None) | (None, _) => fetched,
         };
-        Ok(ProbeOutcome::Executed(StoredResponse {
-            status: plan.status.or(found.status),
-            ..found
-        }))
+        Ok(ProbeOutcome::Executed(self.replay(plan, found)))
+    }
+
+    /// Returns `fetched` unless its body may report a failure. Messages refer to it as `setting`.
+    fn accept_for_replay(
+        &self,
+        plan: &ProbePlan,
+        setting: &str,
+        fetched: Fetched,
+    ) -> Result<Fetched, Failure> {
+        let Err(failure) = fetched.rule_out_failure(&self.route.policy) else {
+            return Ok(fetched);
+        };
+
+        let reason = format!("{setting}: {failure}");
+        Err(match failure {
+            PossibleFailure::Matches(_) => Failure::Inconclusive(reason),
+            PossibleFailure::Unreadable(_) => Failure::UnreadableReplay {
+                reason,
+                replay: Box::new(self.replay(plan, fetched)),
+            },
+        })
+    }
+
+    /// Returns the response to store and replay for `found`.
+    fn replay(&self, plan: &ProbePlan, found: Fetched) -> StoredResponse {
+        let stored = self.replayable(found);
+
+        StoredResponse {
+            status: plan.status.or(stored.status),
+            ..stored
+        }
     }
 
     /// Repeats the probe with random values in place of those that identify `subject`, and fails if
@@ -574,15 +649,23 @@ impl Lookup<'_> {
         let fetched = self
             .get(plan, "control", &plan.path.target(values)?)
             .await?;
-        self.control = Some(plan.control(subject.started_at, values, &fetched.response())?);
-        if self.control == Some(Control::Executed) {
-            return Err(
-                "the control also says \"executed\"; correct probe.path, or set probe.match"
-                    .to_owned()
-                    .into(),
-            );
+
+        let mut control = plan.control(subject.started_at, values, &fetched.response())?;
+        if let Err(failure) = fetched.rule_out_failure(&self.route.policy) {
+            control = control
+                .despite_failure()
+                .ok_or_else(|| format!("control: {failure}"))?;
         }
-        Ok(())
+        self.control = Some(control);
+
+        match control {
+            Control::NotExecuted | Control::Inconclusive => Ok(()),
+            Control::Executed => {
+                let reason =
+                    "the control also says \"executed\"; correct probe.path, or set probe.match";
+                Err(reason.to_owned().into())
+            }
+        }
     }
 
     /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
@@ -592,7 +675,7 @@ impl Lookup<'_> {
         path: &ProbePath,
         element: &RawValue,
         values: Values<'_>,
-    ) -> Result<StoredResponse, Failure> {
+    ) -> Result<Fetched, Failure> {
         let target = path.target(&|placeholder| {
             let Placeholder::Result(pointer) = placeholder else {
                 return values(placeholder);
@@ -622,7 +705,7 @@ impl Lookup<'_> {
         {
             let _ = fetched.headers.try_insert(header::LOCATION, location);
         }
-        Ok(self.replayable(fetched))
+        Ok(fetched)
     }
 
     fn replayable(

@@ -48,6 +48,9 @@ pub enum RouteEvent {
     /// Probes whose control reported that an operation which does not exist was executed
     #[strum(serialize = "oncegate_probe_control_failures")]
     FailedControl,
+    /// Sampled requests that the probe found although their response had released the key
+    #[strum(serialize = "oncegate_released_but_executed")]
+    ReleasedButExecuted,
     /// Leases that expired or were taken over while the request was still executing
     #[strum(serialize = "oncegate_leases_lost")]
     LeaseLost,

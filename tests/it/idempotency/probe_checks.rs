@@ -114,8 +114,9 @@ fn missed_check_is_reported_and_outlasts_reloads() {
 fn only_a_first_success_is_checked() {
     let api = Transfers::start();
     let proxy = builder(&api, "outcome.release_if = ['json:/amount=0']").start();
+    // A request that brings its own reference gets no stamp, and so no check of its release.
     proxy
-        .send(&transfer("released").body(r#"{"amount": 0}"#))
+        .send(&transfer("released").body(r#"{"amount": 0, "reference": "own"}"#))
         .expect(201, "", "released");
     for status in [202, 303, 400, 500, 200] {
         api.state.lock().unwrap().status = Some(status);

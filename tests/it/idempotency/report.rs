@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Returns the report on one route, after checking that `--check` agrees with it.
-fn route(proxy: &Proxy, name: &str) -> Value {
+pub(super) fn route(proxy: &Proxy, name: &str) -> Value {
     let output = proxy.report(&["--check", "--route", name, "--format", "json"]);
     let route = serde_json::from_str::<Value>(&output.stdout).unwrap()["routes"][0].take();
 
@@ -23,7 +23,7 @@ fn route(proxy: &Proxy, name: &str) -> Value {
     route
 }
 
-fn kinds(findings: &Value) -> Vec<&str> {
+pub(super) fn kinds(findings: &Value) -> Vec<&str> {
     findings
         .as_array()
         .unwrap()
@@ -292,6 +292,9 @@ fn missed_check_is_a_problem() {
         (kinds(&route["problems"]), &route["lost_response"]["kind"]),
         (vec!["probe-missed"], &json!("confirms-only"))
     );
+
+    let remedy = route["problems"][0]["remedy"].as_str().unwrap();
+    assert!(remedy.contains("unknown_if"), "{remedy}");
 }
 
 /// Starts a proxy whose probe gets `status` and `body`, whatever it asks for.

@@ -21,7 +21,7 @@ use crate::{
         body::{self, Reservation, ResponseBuffer},
         passthrough::failure_phase,
         protect::claim::ClaimGuard,
-        reply,
+        reply::{self, content_coding},
         request::InboundHead,
     },
     runtime::shutdown::{Phase, Shutdown},
@@ -130,6 +130,28 @@ impl UpstreamResult {
                     trailers,
                     reservation: Arc::new(buffer.reservation),
                 }
+            }
+        }
+    }
+
+    /// Returns the head of the response, if one arrived.
+    pub(super) fn head(&self) -> Option<&Parts> {
+        match self {
+            Self::Complete { head, .. }
+            | Self::Streaming { head, .. }
+            | Self::Truncated { head } => Some(head),
+            Self::NotSent(_) | Self::Lost(_) => None,
+        }
+    }
+
+    /// Returns the body without its content coding, if it is complete and can be decoded.
+    pub(super) fn content(&self) -> Option<Bytes> {
+        match self {
+            Self::Complete { head, bytes, .. } => {
+                content_coding::decode_small(&head.headers, bytes)
+            }
+            Self::NotSent(_) | Self::Lost(_) | Self::Streaming { .. } | Self::Truncated { .. } => {
+                None
             }
         }
     }

@@ -6,25 +6,31 @@
 
 use std::{sync::Arc, time::Duration};
 
-use http::header::CONTENT_ENCODING;
+use http::HeaderMap;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{read_subject, run_for_client};
+use super::{Failure, Probed, Subject, read_subject, run_for_client};
 use crate::{
     idempotency::{
-        Claim, ProbePlan, State, StoredBody, StoredResponse,
-        probe::{control::Control, shape},
+        Claim, ProbePlan, RecordId, State, StoredBody, StoredResponse,
+        probe::{
+            control::Control,
+            shape::{self, Difference, Sample},
+        },
         protocol::acquire::ProbeOutcome,
     },
-    proxy::protect::operation::Operation,
+    proxy::{
+        ConfigSnapshot, Proxy, protect::operation::Operation, reply::content_coding,
+        request::InboundHead,
+    },
     routes::Route,
-    runtime::boot_time::BootTime,
-    telemetry::metrics::ProbeVerdict,
+    runtime::{blocking, boot_time::BootTime},
+    telemetry::metrics::{ProbeVerdict, RouteEvent},
 };
 
 /// The shortest time between two checks of a route.
-const INTERVAL: Duration = Duration::from_secs(10);
+pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 
 /// How long a miss keeps a route from executing again, and how long a failed control is remembered.
 const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
@@ -46,10 +52,8 @@ pub(crate) struct History {
     /// Whether the latest control that passed said "not executed". `None` if none has passed, or
     /// the probe has none.
     pub(crate) shows_absence: Option<bool>,
-    /// How the replay differed from the real response in the latest successful check, such as "has
-    /// status 200, not 201; lacks `data`". It quotes names from the bodies, so it must not be
-    /// logged.
-    pub(crate) replay_difference: Option<String>,
+    /// How the replay differed from the real response, in the latest check that had one.
+    pub(crate) replay_difference: Option<Difference>,
 }
 
 impl History {
@@ -100,16 +104,6 @@ impl ProbeChecks {
         self.with_history(route, |history| history.clone())
     }
 
-    /// Records the control of a check or a recovery.
-    pub(super) fn record_control(&self, route: &Arc<Route>, control: Control) {
-        self.with_history(route, |history| match control {
-            Control::Executed => history.last_failed_control = Some(BootTime::now()),
-            Control::NotExecuted | Control::Inconclusive => {
-                history.shows_absence = Some(control == Control::NotExecuted);
-            }
-        });
-    }
-
     fn with_history<T>(&self, route: &Arc<Route>, access: impl FnOnce(&mut History) -> T) -> T {
         let mut entries = self.0.lock();
         let index = entries
@@ -125,7 +119,7 @@ impl ProbeChecks {
 
 /// Returns whether a check of one route also holds for the other. Setting `settle` keeps the
 /// results, so that an operator can watch them first.
-fn has_same_probe(one: &Route, other: &Route) -> bool {
+pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
     let without_settle = |plan: &ProbePlan| ProbePlan {
         settle: None,
         ..plan.clone()
@@ -136,98 +130,194 @@ fn has_same_probe(one: &Route, other: &Route) -> bool {
             && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle))
 }
 
+/// Records the control of a check or a recovery, if it had one.
+pub(super) fn record_control(
+    proxy: &Proxy,
+    config: &ConfigSnapshot,
+    route: &Arc<Route>,
+    control: Option<Control>,
+) {
+    let Some(control) = control else {
+        return;
+    };
+
+    proxy
+        .probe_checks
+        .with_history(route, |history| match control {
+            Control::Executed => history.last_failed_control = Some(BootTime::now()),
+            Control::NotExecuted => history.shows_absence = Some(true),
+            Control::Inconclusive => history.shows_absence = Some(false),
+        });
+
+    if control == Control::Executed {
+        config
+            .route_metrics(route)
+            .record(RouteEvent::FailedControl);
+    }
+}
+
 /// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a
 /// successful response.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
-) -> Option<oneshot::Sender<shape::Sample>> {
-    let Operation { context, route, .. } = *operation;
-    route
-        .policy
-        .probe()
-        .filter(|plan| plan.verify && claim.previous.is_none())?;
-    context
-        .proxy
-        .probe_checks
-        .with_history(route, |history| history.is_due(BootTime::now()))
-        .then_some(())?;
-    let (proxy, config, inbound) = (
-        Arc::clone(&context.proxy),
-        Arc::clone(&context.config),
-        Arc::clone(&context.inbound),
-    );
-    let (route, record_id) = (Arc::clone(route), claim.id);
-    // The values are read during the execution, so that the body is not held for as long as a
-    // response streams.
+) -> Option<oneshot::Sender<Sample>> {
+    let plan = operation.route.policy.probe()?;
+    if !plan.verify || claim.previous.is_some() {
+        return None;
+    }
+
+    let checks = &operation.context.proxy.probe_checks;
+    let is_due = checks.with_history(operation.route, |history| history.is_due(BootTime::now()));
+    if !is_due {
+        return None;
+    }
+
+    let context = CheckContext::new(operation, claim);
     let subject = read_subject(operation, claim.record(State::Claimed).first_attempt());
     let (sender, succeeded) = oneshot::channel();
     tokio::spawn(async move {
-        let subject = subject.await?;
-        let real = succeeded.await.ok()?;
-        proxy
-            .probe_checks
-            .with_history(&route, |history| history.try_start(BootTime::now()))
-            .then_some(())?;
-        // A check holds no permit, because another request could be refused or delayed for it.
-        let (name, verdict) = (
-            &route.name,
-            run_for_client(&proxy, &config, &inbound, &route, subject, None).await,
-        );
-        let in_a_row = proxy.probe_checks.with_history(&route, |history| {
-            history.inconclusive_in_a_row = if verdict.is_ok() {
-                0
-            } else {
-                history.inconclusive_in_a_row.saturating_add(1)
-            };
-            history.inconclusive_in_a_row
-        });
-        config.route_metrics(&route).probe_checks.inc(match verdict {
-            Ok(ProbeOutcome::Executed(replay)) => {
-                let difference = sample(replay).and_then(|replay| shape::difference(replay, real));
-                proxy.probe_checks.with_history(&route, |history| {
-                    (history.has_found, history.replay_difference) = (true, difference);
-                });
-                ProbeVerdict::Executed
-            }
-            Ok(_) => {
-                proxy.probe_checks.with_history(&route, |history| history.last_missed = Some(BootTime::now()));
-                tracing::warn!(
-                    %record_id, route = %name,
-                    "probe missed an operation that was just executed, so it could cause \
-                     duplicates; this instance executes no unknown outcome of the route again for \
-                     an hour; see docs/guides/probes.md"
-                );
-                ProbeVerdict::NotExecuted
-            }
-            Err(error) => {
-                tracing::warn!(%record_id, route = %name, %error, in_a_row, "check of the probe was inconclusive");
-                ProbeVerdict::Inconclusive
-            }
-        });
-        Some(())
+        // The values are read during the execution, so that the body is not held for as long as a
+        // response streams.
+        if let Some(subject) = subject.await
+            && let Ok(real) = succeeded.await
+        {
+            context.check_success(subject, real).await;
+        }
     });
     Some(sender)
 }
 
+/// What a check needs after its request has ended.
+pub(super) struct CheckContext {
+    pub(super) proxy: Arc<Proxy>,
+    pub(super) config: Arc<ConfigSnapshot>,
+    pub(super) route: Arc<Route>,
+    pub(super) record_id: RecordId,
+    inbound: Arc<InboundHead>,
+}
+
+impl CheckContext {
+    pub(super) fn new(operation: &Operation<'_>, claim: &Claim) -> Self {
+        let context = operation.context;
+
+        Self {
+            proxy: Arc::clone(&context.proxy),
+            config: Arc::clone(&context.config),
+            route: Arc::clone(operation.route),
+            record_id: claim.id,
+            inbound: Arc::clone(&context.inbound),
+        }
+    }
+
+    /// Runs the route's probe without a permit, because another request could be refused or delayed
+    /// for one.
+    pub(super) async fn probe(&self, subject: Subject) -> Probed {
+        run_for_client(
+            &self.proxy,
+            &self.config,
+            &self.inbound,
+            &self.route,
+            subject,
+            None,
+        )
+        .await
+    }
+
+    /// Probes for an operation that has succeeded with the response `real`, unless another check
+    /// has started in the meantime.
+    async fn check_success(&self, subject: Subject, real: Sample) {
+        let is_due = self.with_history(|history| history.try_start(BootTime::now()));
+        if !is_due {
+            return;
+        }
+
+        let Probed { outcome, control } = self.probe(subject).await;
+        record_control(&self.proxy, &self.config, &self.route, control);
+
+        let verdict = match outcome {
+            Ok(ProbeOutcome::Executed(replay)) => {
+                self.compare(replay, real).await;
+                self.record_find()
+            }
+            Ok(_) => self.record_miss(),
+            Err(failure) => {
+                let verdict = self.record_inconclusive(&failure);
+                if let Failure::UnreadableReplay { replay, .. } = failure {
+                    self.compare(*replay, real).await;
+                }
+                verdict
+            }
+        };
+        self.config
+            .route_metrics(&self.route)
+            .probe_checks
+            .inc(verdict);
+    }
+
+    /// Records how `replay` differs from the `real` response.
+    async fn compare(&self, replay: StoredResponse, real: Sample) {
+        let Some(replay) = sample(replay) else {
+            return;
+        };
+
+        let length = replay.content_length() + real.content_length();
+        let comparison = blocking::run_for_body(length, move || shape::difference(&replay, &real));
+        if let Ok(difference) = comparison.await {
+            self.with_history(|history| history.replay_difference = difference);
+        }
+    }
+
+    fn record_find(&self) -> ProbeVerdict {
+        self.with_history(|history| {
+            history.inconclusive_in_a_row = 0;
+            history.has_found = true;
+        });
+        ProbeVerdict::Executed
+    }
+
+    fn record_miss(&self) -> ProbeVerdict {
+        self.with_history(|history| {
+            history.inconclusive_in_a_row = 0;
+            history.last_missed = Some(BootTime::now());
+        });
+
+        tracing::warn!(
+            record_id = %self.record_id, route = %self.route.name,
+            "probe missed an operation that was just executed, so it could cause duplicates; this \
+             instance executes no unknown outcome of the route again for an hour; see \
+             docs/guides/probes.md"
+        );
+        ProbeVerdict::NotExecuted
+    }
+
+    fn record_inconclusive(&self, error: &Failure) -> ProbeVerdict {
+        let in_a_row = self.with_history(|history| {
+            history.inconclusive_in_a_row = history.inconclusive_in_a_row.saturating_add(1);
+            history.inconclusive_in_a_row
+        });
+
+        tracing::warn!(
+            record_id = %self.record_id, route = %self.route.name, %error, in_a_row,
+            "check of the probe was inconclusive"
+        );
+        ProbeVerdict::Inconclusive
+    }
+
+    fn with_history<T>(&self, access: impl FnOnce(&mut History) -> T) -> T {
+        self.proxy.probe_checks.with_history(&self.route, access)
+    }
+}
+
 /// Returns `None` if the response is too large to be replayed.
-fn sample(
-    StoredResponse {
-        status,
-        headers,
-        body,
-    }: StoredResponse,
-) -> Option<shape::Sample> {
-    let StoredBody::Full { bytes, .. } = body else {
+fn sample(replay: StoredResponse) -> Option<Sample> {
+    let StoredBody::Full { bytes, .. } = replay.body else {
         return None;
     };
-    Some((
-        status?,
-        headers
-            .iter()
-            .all(|(name, _)| name != CONTENT_ENCODING)
-            .then_some(bytes),
-    ))
+
+    let headers = HeaderMap::from_iter(replay.headers);
+    let content = content_coding::decode_small(&headers, &bytes);
+    Some(Sample::new(replay.status?, &headers, content))
 }
 
 #[cfg(test)]

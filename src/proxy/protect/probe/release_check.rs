@@ -1,0 +1,201 @@
+//! Checks that a response which released its key really had no effect.
+//!
+//! Each first attempt has its own stamp. If the probe finds the stamp of a released attempt, the
+//! API made a change before it refused the request, and every retry repeats that change.
+//!
+//! A stranger can cause releases, and the probe then carries the stranger's credentials. These
+//! checks therefore share no rate limit and no result with those in [`check`](super::check).
+
+use std::sync::Arc;
+
+use futures_util::{FutureExt, future::BoxFuture};
+use parking_lot::Mutex;
+
+use super::{
+    Subject,
+    check::{CheckContext, INTERVAL, has_same_probe},
+    read_subject,
+};
+use crate::{
+    idempotency::{
+        Claim, State,
+        policy::{probe_plan::Placeholder, response_conditions::ReleaseCause},
+        protocol::acquire::ProbeOutcome,
+    },
+    proxy::protect::operation::Operation,
+    routes::Route,
+    runtime::boot_time::BootTime,
+    telemetry::metrics::RouteEvent,
+};
+
+/// This instance's checks of released attempts.
+///
+/// Each cause has its own rate limit, so that frequent 401s cannot hide a rare cause. A cause is a
+/// status or a configured condition, which bounds the number of entries.
+#[derive(Debug, Default)]
+pub(crate) struct ReleaseChecks(Mutex<Vec<Entry>>);
+
+/// The checks for one cause, on one version of a route's settings.
+#[derive(Debug)]
+struct Entry {
+    route: Arc<Route>,
+    cause: ReleaseCause,
+    last_started: BootTime,
+    has_found: bool,
+}
+
+impl Entry {
+    /// Returns whether the entry was made under the `probe` and `outcome` settings of `route`.
+    fn applies_to(&self, route: &Route) -> bool {
+        let checked = &self.route.policy;
+        let current = &route.policy;
+
+        has_same_probe(&self.route, route)
+            && checked.outcome == current.outcome
+            && checked.release_if == current.release_if
+            && checked.unknown_if == current.unknown_if
+    }
+
+    fn is_for(&self, route: &Route, cause: &ReleaseCause) -> bool {
+        self.cause == *cause && self.applies_to(route)
+    }
+}
+
+impl ReleaseChecks {
+    /// Returns each cause that has released an executed operation of `route`.
+    pub(crate) fn wrong_causes(&self, route: &Route) -> Vec<ReleaseCause> {
+        let entries = self.0.lock();
+
+        entries
+            .iter()
+            .filter(|entry| entry.has_found && entry.applies_to(route))
+            .map(|entry| entry.cause.clone())
+            .collect()
+    }
+
+    /// Returns whether a check for `cause` is due. If so, the next one is due an interval from
+    /// `now`.
+    fn try_start(&self, route: &Arc<Route>, cause: &ReleaseCause, now: BootTime) -> bool {
+        let mut entries = self.0.lock();
+
+        let Some(entry) = entries.iter_mut().find(|entry| entry.is_for(route, cause)) else {
+            entries.push(Entry {
+                route: Arc::clone(route),
+                cause: cause.clone(),
+                last_started: now,
+                has_found: false,
+            });
+            return true;
+        };
+
+        let is_due = now.since(entry.last_started) >= INTERVAL;
+        if is_due {
+            entry.last_started = now;
+        }
+        is_due
+    }
+
+    fn record_found(&self, route: &Route, cause: &ReleaseCause) {
+        let mut entries = self.0.lock();
+
+        if let Some(entry) = entries.iter_mut().find(|entry| entry.is_for(route, cause)) {
+            entry.has_found = true;
+        }
+    }
+}
+
+/// The check to run if an execution's response releases its key.
+pub(in crate::proxy::protect) struct ReleaseCheck {
+    context: CheckContext,
+    /// Holds the request's body, and reads it only if the check runs.
+    subject: BoxFuture<'static, Option<Subject>>,
+}
+
+impl ReleaseCheck {
+    /// Returns `None` unless `claim` is a stamped first attempt, and the probe looks for its stamp.
+    /// Any other probe could find another attempt instead.
+    pub(in crate::proxy::protect) fn prepare(
+        operation: &Operation<'_>,
+        claim: &Claim,
+    ) -> Option<Self> {
+        let plan = operation.route.policy.probe()?;
+        let uses_stamp = plan
+            .placeholders()
+            .any(|placeholder| *placeholder == Placeholder::Stamp);
+        let is_stamped_first_attempt = operation.insertion.is_some() && claim.previous.is_none();
+        if !(plan.verify && uses_stamp && is_stamped_first_attempt) {
+            return None;
+        }
+
+        let attempt = claim.record(State::Claimed).first_attempt();
+        Some(Self {
+            context: CheckContext::new(operation, claim),
+            subject: read_subject(operation, attempt).boxed(),
+        })
+    }
+
+    /// Runs the check in the background, if one is due for `cause`.
+    pub(in crate::proxy::protect) fn start(self, cause: ReleaseCause) {
+        let CheckContext { proxy, route, .. } = &self.context;
+
+        let is_due = proxy
+            .release_checks
+            .try_start(route, &cause, BootTime::now());
+        if is_due {
+            tokio::spawn(self.run(cause));
+        }
+    }
+
+    async fn run(self, cause: ReleaseCause) {
+        let Self { context, subject } = self;
+        let Some(subject) = subject.await else {
+            return;
+        };
+
+        // Absence is the expected result, and refused credentials make the probe inconclusive.
+        let Ok(ProbeOutcome::Executed(_)) = context.probe(subject).await.outcome else {
+            return;
+        };
+
+        let route = &context.route;
+        context.proxy.release_checks.record_found(route, &cause);
+
+        let metrics = context.config.route_metrics(route);
+        metrics.record(RouteEvent::ReleasedButExecuted);
+        tracing::warn!(
+            record_id = %context.record_id, route = %route.name, %cause,
+            "probe found an operation whose response released its key, so a retry executes it \
+             again; correct the route's outcome settings"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+
+    use super::*;
+    use crate::proxy::samples::{Fixture, head};
+
+    #[tokio::test]
+    async fn each_cause_is_checked_once_in_ten_seconds() {
+        let fixture = Fixture::new(head()).await;
+        let route = Arc::new(Route::clone(fixture.route()));
+        let checks = ReleaseChecks::default();
+
+        for (second, status, expected) in [
+            (1, 401, true),
+            (2, 409, true),
+            (10, 401, false),
+            (11, 401, true),
+            (11, 409, false),
+            (20, 401, false),
+        ] {
+            let cause = ReleaseCause::Status(StatusCode::from_u16(status).unwrap());
+            let now = BootTime::from_millis(second * 1000);
+
+            let is_due = checks.try_start(&route, &cause, now);
+            assert_eq!(is_due, expected, "{status} at {second} s");
+        }
+    }
+}

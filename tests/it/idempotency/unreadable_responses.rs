@@ -1,0 +1,168 @@
+//! A match in `outcome.release_if` releases nothing while a field in `outcome.unknown_if` cannot be
+//! read.
+
+use std::io::Write;
+
+use flate2::{Compression, write::GzEncoder};
+
+use crate::{
+    all_stores::shadow::{PAY, send_and_count},
+    support::{
+        client::Req,
+        proxy::Proxy,
+        upstream::{Exchange, Script, Upstream},
+    },
+};
+
+/// The limit that [`UNREADABLE`] assumes.
+pub(super) const BODY_LIMIT: &str = "max_response_body = '1KiB'";
+
+/// Sends a 200 with the header `X-Busy: 1`.
+type Respond = fn(&mut Exchange);
+
+/// Each way in which `json:/code` can be unreadable.
+pub(super) const UNREADABLE: [(&str, Respond); 9] = [
+    ("ambiguous", |exchange| {
+        respond(exchange, None, br#"{"code": "a", "code": "b"}"#);
+    }),
+    ("malformed", |exchange| {
+        respond(exchange, None, br#"{"code": "a""#);
+    }),
+    ("truncated", |exchange| {
+        exchange.chunked(200, &[BUSY]);
+        exchange.chunk(b"{}");
+        exchange.close();
+    }),
+    ("too-large", |exchange| {
+        respond(exchange, None, &padded(2000));
+    }),
+    ("too-large-in-chunks", |exchange| {
+        exchange.chunked(200, &[BUSY]);
+        exchange.chunk(&padded(2000));
+        exchange.last_chunk(&[]);
+    }),
+    ("too-large-to-decode", |exchange| {
+        respond(exchange, Some(GZIP), &gzip(&padded(70_000)));
+    }),
+    ("corrupt", |exchange| respond(exchange, Some(GZIP), b"{}")),
+    ("event-stream", |exchange| {
+        let content_type = ("Content-Type", "text/event-stream");
+        respond(exchange, Some(content_type), b"data: {\"code\": 1}\n\n");
+    }),
+    ("html", |exchange| {
+        respond(exchange, None, b"<p>Back soon<br></p>");
+    }),
+];
+
+const BUSY: (&str, &str) = ("X-Busy", "1");
+pub(super) const GZIP: (&str, &str) = ("Content-Encoding", "gzip");
+
+const RELEASE_BY_HEADER: &str = "outcome.release_if = ['header:X-Busy=1']
+outcome.unknown_if = ['json:/code=Internal']";
+
+pub(super) fn respond(exchange: &mut Exchange, header: Option<(&str, &str)>, body: &[u8]) {
+    let mut headers = vec![BUSY];
+    headers.extend(header);
+    exchange.respond(200, &headers, body);
+}
+
+/// Returns an empty object of `length` bytes.
+fn padded(length: usize) -> Vec<u8> {
+    let mut object = b"{}".to_vec();
+    object.resize(length, b' ');
+    object
+}
+
+pub(super) fn gzip(content: &[u8]) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
+    encoder.write_all(content).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn execute_and(respond: impl Fn(&mut Exchange) + Send + Sync + 'static) -> Script {
+    Script::on_request(move |exchange| {
+        exchange.execute();
+        respond(exchange);
+    })
+}
+
+#[test]
+fn repeated_element_leaves_the_outcome_unknown() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome.release_if = ['xml:/R/Ack=Failure']")
+        .defaults("outcome.unknown_if = ['xml:/R/Error/Code=Internal']")
+        .start();
+
+    for (codes, status, executions) in [
+        (&["Invalid"][..], "released", 2),
+        (&["Internal"], "unknown", 1),
+        (&["Invalid", "Internal"], "unknown", 1),
+    ] {
+        let error = |code| format!("<Error><Code>{code}</Code></Error>");
+        let errors: String = codes.iter().map(error).collect();
+        let body = format!("<R><Ack>Failure</Ack>{errors}</R>");
+        upstream.set_script(execute_and(move |exchange| {
+            exchange.respond(200, &[], body.as_bytes());
+        }));
+
+        let key = codes.join("-");
+        proxy.send(&Req::pay(&key)).expect(200, "", status);
+        proxy.send(&Req::pay(&key));
+        assert_eq!(upstream.executions(&key), executions, "{key}");
+    }
+}
+
+#[test]
+fn header_releases_only_with_a_readable_body() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults(RELEASE_BY_HEADER)
+        .defaults(BODY_LIMIT)
+        .start();
+
+    for (key, respond) in UNREADABLE {
+        upstream.set_script(execute_and(respond));
+
+        let first = proxy.send(&Req::pay(key));
+        assert_eq!(first.idempotency_status(), "unknown", "{key}");
+
+        let retry = proxy.send(&Req::pay(key));
+        retry.expect(409, "outcome-unknown", "unknown");
+        assert_eq!(upstream.executions(key), 1, "{key}");
+    }
+
+    for (key, header, body) in [
+        ("empty", None, Vec::new()),
+        ("json", None, br#"{"code": "Busy"}"#.to_vec()),
+        ("compressed", Some(GZIP), gzip(br#"{"code": "Busy"}"#)),
+        ("xml", None, b"<code>Busy</code>".to_vec()),
+    ] {
+        upstream.set_script(Script::on_request(move |exchange| {
+            respond(exchange, header, &body);
+        }));
+        proxy.send(&Req::pay(key)).expect(200, "", "released");
+
+        upstream.set_script(Script::pay());
+        proxy.send(&Req::pay(key)).expect(201, "", "executed");
+        assert_eq!(upstream.executions(key), 1, "{key}");
+    }
+}
+
+#[test]
+fn shadow_mode_ignores_conditions_on_the_body() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        respond(exchange, None, b"{}")
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults(RELEASE_BY_HEADER)
+        .route(PAY)
+        .start();
+    send_and_count(&proxy, &Req::pay("k"));
+
+    upstream.set_script(Script::pay());
+    send_and_count(&proxy, &Req::pay("k"));
+
+    proxy.expect_no_problem();
+    assert_eq!(upstream.executions("k"), 1);
+}
