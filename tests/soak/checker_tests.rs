@@ -31,6 +31,7 @@ fn attempt(id: u64, result: AttemptResult) -> Attempt {
         operation: OPERATION,
         variant: 0,
         proxy: 0,
+        is_cancellation: false,
         sent,
         ended: sent + Duration::from_millis(500),
         result,
@@ -631,4 +632,30 @@ fn run_with_too_little_coverage_is_rejected() {
             "{shortfalls:?}"
         );
     }
+}
+
+#[test]
+fn cancelled_operation_must_never_execute() {
+    let cancelled = || problem(410, IdempotencyStatus::Cancelled, "cancelled");
+    let cancellation = |result| Attempt {
+        is_cancellation: true,
+        ..attempt(2, result)
+    };
+    let lost = || AttemptResult::Failed(Failure::ConnectionLost);
+    let rules = |attempts: &[Attempt], requests: &[UpstreamRequest]| {
+        let violations = check(&EXPECTATIONS, attempts, requests);
+        Vec::from_iter(violations.iter().map(|violation| violation.rule))
+    };
+
+    let stopped = [cancellation(cancelled()), attempt(3, cancelled())];
+    assert_eq!(rules(&stopped, &[]), []);
+
+    // The execution is a violation whether it precedes or follows the answer.
+    for id in [1, 3] {
+        let attempts = [cancellation(cancelled()), attempt(id, lost())];
+        assert_eq!(rules(&attempts, &[executed(1, id)]), [Rule::FalseCancelled]);
+    }
+
+    let forwarded = [cancellation(lost())];
+    assert_eq!(rules(&forwarded, &[executed(1, 2)]), [Rule::FalseCancelled]);
 }

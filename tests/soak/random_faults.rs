@@ -31,8 +31,17 @@ fn scaled(plan: Plan) -> Plan {
     }
 }
 
+/// About this many clients give up in a run that is not scaled up. In a run with failovers, most of
+/// them meet an outage, and neither of their requests wins.
+const GIVE_UPS: u64 = 250;
+/// The least number of times that each request must win the race with a cancellation.
+const MIN_RACES_WON: usize = 2;
+
 fn run_with_faults(plan: Plan) -> Report {
-    let plan = scaled(plan);
+    let plan = scaled(Plan {
+        give_ups_per_mille: GIVE_UPS * 1000 / plan.operations as u64,
+        ..plan
+    });
     let report = run(&plan);
     println!("{report}\n{}\n{}", Report::TABLE_HEADER, report.row());
     let minimum = MinimumCoverage {
@@ -49,6 +58,11 @@ fn run_with_faults(plan: Plan) -> Report {
             "upstream behaviour {behavior:?} occurred only {times} times"
         );
     }
+
+    let races = report.cancellation_races();
+    println!("{races:?}");
+    assert!(races.cancellation_first >= MIN_RACES_WON, "{races:?}");
+    assert!(races.execution_first >= MIN_RACES_WON, "{races:?}");
     report
 }
 

@@ -40,6 +40,9 @@ pub(crate) enum Rule {
     ForeignResponse,
     /// An attempt was executed, but its response states that it was not.
     FalseNotExecuted,
+    /// An operation was executed although it was answered `cancelled`, or a cancellation reached
+    /// the upstream.
+    FalseCancelled,
     /// A response has no matching execution, or the upstream received a request that no client
     /// sent.
     PhantomExecution,
@@ -94,6 +97,8 @@ pub(crate) enum ResponseKind {
     Unavailable,
     /// The upstream was unreachable, so nothing was executed.
     Unreachable,
+    /// The operation was cancelled, so nothing was or will be executed.
+    Cancelled,
 }
 
 /// Classifies a response. Returns `None` if oncegate should never send it.
@@ -136,9 +141,18 @@ pub(crate) fn classify(response: &ResponseSummary) -> Option<ResponseKind> {
             ("upstream-unreachable", 502, IdempotencyStatus::NotExecuted) => {
                 ResponseKind::Unreachable
             }
+            ("cancelled", 410, IdempotencyStatus::Cancelled) => ResponseKind::Cancelled,
             _ => return None,
         },
     )
+}
+
+/// Classifies the response to `attempt`, if it got a valid one.
+pub(crate) fn response_kind(attempt: &Attempt) -> Option<ResponseKind> {
+    match &attempt.result {
+        AttemptResult::Response(response) => classify(response),
+        AttemptResult::Failed(_) => None,
+    }
 }
 
 /// Returns all violations in the clients' `attempts` and the upstream's `requests`.
@@ -168,6 +182,7 @@ pub(crate) fn check(
             upstream: &upstream,
         };
         history.check_at_most_once(&mut sink);
+        history.check_cancellations(&mut sink);
         for attempt in attempts.iter() {
             history.check_attempt(attempt, &mut sink);
         }
@@ -277,6 +292,28 @@ impl OperationHistory<'_> {
         }
     }
 
+    /// Checks that no cancellation was forwarded, and that `cancelled` is true at any time in the
+    /// run.
+    fn check_cancellations(&self, sink: &mut ViolationSink<'_>) {
+        let execution = self.upstream.executions_of(sink.operation).next();
+
+        for attempt in self.attempts {
+            let id = attempt.id;
+            if attempt.is_cancellation && self.upstream.by_attempt.contains_key(&id) {
+                sink.add(
+                    Rule::FalseCancelled,
+                    format!("cancellation {id} was forwarded"),
+                );
+            }
+            if let Some(execution) = execution
+                && response_kind(attempt) == Some(ResponseKind::Cancelled)
+            {
+                let detail = format!("attempt {id} got Cancelled despite {execution:?}");
+                sink.add(Rule::FalseCancelled, detail);
+            }
+        }
+    }
+
     /// Checks one response against the upstream's log.
     fn check_attempt(&self, attempt: &Attempt, sink: &mut ViolationSink<'_>) {
         let AttemptResult::Response(response) = &attempt.result else {
@@ -293,6 +330,7 @@ impl OperationHistory<'_> {
             | ResponseKind::Unreachable
             | ResponseKind::Mismatch
             | ResponseKind::Replayed
+            | ResponseKind::Cancelled
             | ResponseKind::Released => true,
             // A 409 describes an earlier attempt. Other statuses describe this one.
             ResponseKind::InProgress | ResponseKind::Unknown | ResponseKind::NotStored => {
@@ -345,6 +383,7 @@ impl OperationHistory<'_> {
             | ResponseKind::Unknown
             | ResponseKind::InProgress
             | ResponseKind::Unavailable
+            | ResponseKind::Cancelled
             | ResponseKind::Unreachable => {}
         }
     }
@@ -414,6 +453,7 @@ impl OperationHistory<'_> {
             | ResponseKind::InProgress
             | ResponseKind::Mismatch
             | ResponseKind::Unavailable
+            | ResponseKind::Cancelled
             | ResponseKind::Unreachable => true,
         };
         if !is_consistent {
@@ -451,6 +491,7 @@ impl OperationHistory<'_> {
                 | ResponseKind::InProgress
                 | ResponseKind::Mismatch
                 | ResponseKind::Unavailable
+                | ResponseKind::Cancelled
                 | ResponseKind::Unreachable => false,
             };
             if !counts {
@@ -519,6 +560,7 @@ impl OperationHistory<'_> {
                 | ResponseKind::Truncated
                 | ResponseKind::Unknown
                 | ResponseKind::InProgress
+                | ResponseKind::Cancelled
                 | ResponseKind::Unreachable => false,
             };
             if !is_consistent {
@@ -535,13 +577,9 @@ impl OperationHistory<'_> {
     /// Checks that the key gets a final response in time after recovery. A 503 restarts the
     /// deadline, because a stall of the test machine also stalls the store.
     fn check_settled(&self, sink: &mut ViolationSink<'_>) {
-        let kind_of = |attempt: &Attempt| match &attempt.result {
-            AttemptResult::Failed(_) => None,
-            AttemptResult::Response(response) => classify(response),
-        };
         let is_settled = |attempt: &Attempt| {
             let unsettled = matches!(
-                kind_of(attempt),
+                response_kind(attempt),
                 Some(
                     ResponseKind::InProgress
                         | ResponseKind::Unavailable
@@ -553,7 +591,7 @@ impl OperationHistory<'_> {
         let outages = || {
             self.attempts
                 .iter()
-                .filter(|attempt| kind_of(attempt) == Some(ResponseKind::Unavailable))
+                .filter(|attempt| response_kind(attempt) == Some(ResponseKind::Unavailable))
                 .map(|attempt| attempt.sent)
         };
         let last = self.attempts.iter().map(|attempt| attempt.sent).max();

@@ -1,5 +1,6 @@
 //! Simulated clients. They retry each operation across instances, send concurrent duplicates,
-//! disconnect early and reuse keys with other bodies or callers. Every attempt is recorded.
+//! disconnect early, give up, and reuse keys with other bodies or callers. Every attempt is
+//! recorded.
 
 use std::{
     io::Write,
@@ -22,7 +23,8 @@ use super::{
 };
 use crate::support::{
     client::{Client, HOST, Response, parallel},
-    http1::Socket,
+    fault_relay::FaultRelay,
+    http1::{Address, Socket},
 };
 
 /// The number of regular callers. An equal number of others reuse their keys.
@@ -31,6 +33,13 @@ const CALLERS: u64 = 16;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The client timeout after all faults are cleared.
 const FINAL_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The path of the operations whose clients give up. Its route verifies callers by
+/// [`CALLER_HEADER`].
+pub(crate) const CANCELLABLE_PATH: &str = "/cancellable-orders";
+pub(crate) const CALLER_HEADER: &str = "X-Caller";
+/// The lowest key of such an operation.
+const FIRST_CANCELLABLE_KEY: u64 = 1 << 50;
 
 /// Runs all operations of `plan` and returns the attempts made.
 pub(crate) fn run_workload(plan: &Plan, deployment: &Deployment, pacer: &Pacer) -> Vec<Attempt> {
@@ -106,6 +115,7 @@ pub(crate) struct PendingAttempt {
     operation: Operation,
     variant: u8,
     proxy: usize,
+    is_cancellation: bool,
     sent: Duration,
     client: Result<Client, Failure>,
 }
@@ -130,6 +140,8 @@ impl<'a> Worker<'a> {
 
     /// Makes at least three attempts at an operation, each in a randomly chosen way.
     fn run_operation(&mut self, number: u64) {
+        self.maybe_give_up(number);
+
         // Seed by operation, so that the choices do not depend on which worker runs it.
         let mut random = Random::new(self.plan.seed, &[3, number]);
         let operation = nth_operation(number);
@@ -171,6 +183,61 @@ impl<'a> Worker<'a> {
                 proxy = random.below(self.plan.proxies);
             }
         }
+    }
+
+    /// For a share of the numbers, sends a new operation through a relay that delays it, and
+    /// cancels the operation directly. The relay lets the request through before, during or after
+    /// the cancellation.
+    fn maybe_give_up(&mut self, number: u64) {
+        let mut random = Random::new(self.plan.seed, &[4, number]);
+        if !random.per_mille(self.plan.give_ups_per_mille) {
+            return;
+        }
+
+        let operation = nth_operation(FIRST_CANCELLABLE_KEY + number);
+        let first_proxy = random.below(self.plan.proxies);
+        let relay = FaultRelay::start(self.deployment.address(first_proxy));
+        relay.stall_requests();
+        let first = self.send_through(&relay, operation, first_proxy);
+
+        let proxy = random.below(self.plan.proxies);
+        match random.below(3) {
+            0 => {
+                relay.restore();
+                self.finish(first);
+                self.cancel_and_wait(operation, proxy);
+            }
+            1 => {
+                relay.restore();
+                self.cancel_and_wait(operation, proxy);
+                self.finish(first);
+            }
+            _ => {
+                self.cancel_and_wait(operation, proxy);
+                relay.restore();
+                self.finish(first);
+            }
+        }
+
+        // The connection through the relay must not be reused.
+        self.connections[first_proxy] = None;
+        self.cancel_and_wait(operation, random.below(self.plan.proxies));
+    }
+
+    fn cancel_and_wait(&mut self, operation: Operation, proxy: usize) {
+        let pending = self.send_request(operation, 0, proxy, true, RESPONSE_TIMEOUT);
+        self.finish(pending);
+    }
+
+    /// Sends the original request of `operation` on a new connection to `relay`.
+    fn send_through(
+        &mut self,
+        relay: &FaultRelay,
+        operation: Operation,
+        proxy: usize,
+    ) -> PendingAttempt {
+        self.connections[proxy] = Some(Client::connect(&Address::Tcp(relay.address())));
+        self.send(operation, 0, proxy, RESPONSE_TIMEOUT)
     }
 
     /// Maintains load while the fault injector catches up. Usually retries a recent operation, and
@@ -251,8 +318,19 @@ impl<'a> Worker<'a> {
         proxy: usize,
         timeout: Duration,
     ) -> PendingAttempt {
+        self.send_request(operation, variant, proxy, false, timeout)
+    }
+
+    fn send_request(
+        &mut self,
+        operation: Operation,
+        variant: u8,
+        proxy: usize,
+        is_cancellation: bool,
+        timeout: Duration,
+    ) -> PendingAttempt {
         let id = self.ids.fetch_add(1, Ordering::SeqCst);
-        let request = request(id, operation, variant, proxy);
+        let request = request(id, operation, variant, proxy, is_cancellation);
         let sent = self.deployment.now();
         let reused = self.connections[proxy].take();
         let client = match reused {
@@ -279,6 +357,7 @@ impl<'a> Worker<'a> {
             operation,
             variant,
             proxy,
+            is_cancellation,
             sent,
             client,
         }
@@ -290,6 +369,7 @@ impl<'a> Worker<'a> {
             operation,
             variant,
             proxy,
+            is_cancellation,
             sent,
             client,
         } = pending;
@@ -320,6 +400,7 @@ impl<'a> Worker<'a> {
             operation,
             variant,
             proxy,
+            is_cancellation,
             sent,
             ended: self.deployment.now(),
             result,
@@ -334,14 +415,29 @@ fn nth_operation(number: u64) -> Operation {
     }
 }
 
-fn request(id: u64, operation: Operation, variant: u8, proxy: usize) -> Vec<u8> {
+fn request(
+    id: u64,
+    operation: Operation,
+    variant: u8,
+    proxy: usize,
+    is_cancellation: bool,
+) -> Vec<u8> {
+    let Operation { caller, key } = operation;
     let body = request_body(operation, variant);
+
+    let mut head = if key >= FIRST_CANCELLABLE_KEY {
+        format!("POST {CANCELLABLE_PATH} HTTP/1.1\r\n{CALLER_HEADER}: {caller}\r\n")
+    } else {
+        "POST /orders HTTP/1.1\r\n".to_owned()
+    };
+    if is_cancellation {
+        head.push_str("Idempotency-Cancel: true\r\n");
+    }
+
     format!(
-        "POST /orders HTTP/1.1\r\nHost: {HOST}\r\nAuthorization: Bearer caller-{}\r\n\
-         Idempotency-Key: \"soak-{}\"\r\n{ATTEMPT_HEADER}: {id} {proxy} {variant}\r\n\
+        "{head}Host: {HOST}\r\nAuthorization: Bearer caller-{caller}\r\n\
+         Idempotency-Key: \"soak-{key}\"\r\n{ATTEMPT_HEADER}: {id} {proxy} {variant}\r\n\
          Content-Type: text/plain\r\nContent-Length: {}\r\n\r\n{body}",
-        operation.caller,
-        operation.key,
         body.len()
     )
     .into_bytes()

@@ -8,6 +8,7 @@ use std::{
 };
 
 use super::{
+    client::{CALLER_HEADER, CANCELLABLE_PATH},
     plan::Plan,
     store_servers::StoreServers,
     upstream::RecordingUpstream,
@@ -165,6 +166,16 @@ fn configure(plan: &Plan, upstream: &RecordingUpstream) -> ProxyBuilder {
         .set("store", &format!("timeout = {}", millis(plan.lease / 4)))
         .defaults(&format!("lease = {}", millis(plan.lease)))
         .defaults(&format!("max_response_body = \"{MAX_RESPONSE_BODY}B\""));
+    if plan.give_ups_per_mille > 0 {
+        let route = format!(
+            "name = 'cancellable'\npath = '{CANCELLABLE_PATH}'\n\
+             scope = ['trusted-header:{CALLER_HEADER}']"
+        );
+        builder = builder
+            .set("server", "trusted_proxies = ['127.0.0.0/8']")
+            .route(&route);
+    }
+
     builder.binary = plan.binary.clone();
     builder.environment = plan.env.clone();
     builder.discard_access_log = true;

@@ -33,6 +33,8 @@ pub(crate) struct Attempt {
     /// body.
     pub(crate) variant: u8,
     pub(crate) proxy: usize,
+    /// Whether the request has `Idempotency-Cancel`.
+    pub(crate) is_cancellation: bool,
     /// Taken before the first byte is written.
     pub(crate) sent: Timestamp,
     /// Taken after the last byte is read or the attempt fails.
@@ -87,6 +89,7 @@ pub(crate) enum IdempotencyStatus {
     Unprotected,
     Released,
     NotExecuted,
+    Cancelled,
     /// The header is absent or has an unrecognized value.
     Missing,
 }
@@ -103,6 +106,7 @@ impl IdempotencyStatus {
             "unprotected" => Self::Unprotected,
             "released" => Self::Released,
             "not-executed" => Self::NotExecuted,
+            "cancelled" => Self::Cancelled,
             _ => Self::Missing,
         }
     }

@@ -43,6 +43,8 @@ pub(crate) struct Plan {
     pub(crate) proxies: usize,
     /// The number of distinct keys. Each gets at least three attempts.
     pub(crate) operations: usize,
+    /// For each thousand operations, the number of further ones whose client gives up.
+    pub(crate) give_ups_per_mille: u64,
     /// The kinds of fault to cycle through until `fault_count` have been injected.
     pub(crate) faults: Vec<Fault>,
     pub(crate) fault_count: usize,
@@ -72,6 +74,7 @@ impl Plan {
             store: StoreKind::Redis,
             proxies: 3,
             operations: 3_000,
+            give_ups_per_mille: 0,
             faults: Fault::FOR_REDIS.to_vec(),
             fault_count: 2 * Fault::FOR_REDIS.len(),
             fault_duration: [Duration::from_millis(100), Duration::from_millis(1400)],

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::{
-    checker::{ResponseKind, Rule, Violation, classify},
+    checker::{ResponseKind, Rule, Violation, classify, response_kind},
     fault_injector::{Fault, InjectedFault},
     history::{Attempt, AttemptResult, Failure, IdempotencyStatus, Operation, UpstreamRequest},
     upstream_behavior::Behavior,
@@ -39,6 +39,15 @@ pub(crate) struct MinimumCoverage {
     pub(crate) each_fault: usize,
     /// The minimum share of operations with an unknown outcome, per thousand.
     pub(crate) unknown_per_mille: usize,
+}
+
+/// How often each request won the race between an operation and its cancellation.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct CancellationRaces {
+    /// The delayed first request was answered `cancelled`.
+    pub(crate) cancellation_first: usize,
+    /// A cancellation got the replay.
+    pub(crate) execution_first: usize,
 }
 
 impl Report {
@@ -102,6 +111,32 @@ impl Report {
             .collect();
         recovery_times.sort();
         recovery_times
+    }
+
+    pub(crate) fn cancellation_races(&self) -> CancellationRaces {
+        let mut by_operation: BTreeMap<Operation, Vec<&Attempt>> = BTreeMap::new();
+        for attempt in &self.attempts {
+            by_operation
+                .entry(attempt.operation)
+                .or_default()
+                .push(attempt);
+        }
+
+        let mut races = CancellationRaces::default();
+        for attempts in by_operation.values() {
+            let first = attempts.iter().min_by_key(|attempt| attempt.id).unwrap();
+            if response_kind(first) == Some(ResponseKind::Cancelled) {
+                races.cancellation_first += 1;
+            }
+
+            let is_too_late = |attempt: &&Attempt| {
+                attempt.is_cancellation && response_kind(attempt) == Some(ResponseKind::Replayed)
+            };
+            if attempts.iter().any(is_too_late) {
+                races.execution_first += 1;
+            }
+        }
+        races
     }
 
     pub(crate) fn violation_count(&self, rule: Rule) -> usize {
@@ -209,6 +244,7 @@ impl Report {
             &[
                 Rule::PhantomExecution,
                 Rule::FalseMismatch,
+                Rule::FalseCancelled,
                 Rule::InvalidResponse,
             ]
             .map(|rule| self.violation_count(rule))
