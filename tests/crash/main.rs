@@ -25,6 +25,7 @@ macro_rules! tier_stores {
 )]
 mod simulation;
 
+mod cancel;
 mod failpoint_setup;
 mod fixtures;
 mod injected_defects;
