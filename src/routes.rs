@@ -432,6 +432,7 @@ mod tests {
                 ignore: Vec::new(),
                 headers: Vec::new(),
                 detects_json: true,
+                echo: None,
             },
             in_flight: InFlight::Reject,
             lease: Duration::from_secs(30),

@@ -257,7 +257,7 @@ pub(super) struct Probe {
     pub(super) verify: Located<bool>,
 }
 
-/// A route's `replay` table: header filtering and authorization for replayed responses.
+/// A route's `replay` table: how stored responses are filtered, authorized and adapted.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Replay {
     /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are
@@ -268,6 +268,9 @@ pub(super) struct Replay {
     /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A
     /// non-2xx response is returned instead of the replay. Empty disables the check.
     pub(super) authorize: Located<Option<AuthorizeRequest>>,
+    /// JSON field that may differ in a retry and is copied into its replay, such as `json:/id` for
+    /// JSON-RPC. Empty disables this.
+    pub(super) echo: Located<Option<EchoField>>,
 }
 
 /// A route's `forward_auth` table: how to ask the upstream who the caller is.
@@ -330,6 +333,24 @@ impl FromText for ResponseField {
             )
             .hint("for example `json:/id`")),
         }
+    }
+}
+
+/// The value of `replay.echo`.
+#[derive(Clone)]
+pub(super) struct EchoField(pub(super) JsonPointer);
+
+impl FromText for EchoField {
+    const EXPECTED: &'static str = "a field like \"json:/id\"";
+    const PATTERN: &'static str = "^json:/";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let Ok(FieldSource::Json(pointer)) = text.parse() else {
+            let hint = "name a field of the JSON request and response, for example `json:/id`";
+            return Err(ParseError::new("expected `json:/POINTER`").hint(hint));
+        };
+
+        Ok(Self(pointer))
     }
 }
 

@@ -5,6 +5,7 @@
 //! `Report::is_invalid` guards against false errors.
 
 mod conditions;
+mod echo;
 mod key_sources;
 mod probe;
 pub(super) mod reference;
@@ -93,6 +94,10 @@ fn build_settings(
         own_fields: OwnFields::default(),
     };
     let routes = resolve_routes(file, report);
+    if let Some(routes) = &routes {
+        echo::check_when(file, routes, &defaults_route, report);
+    }
+
     // A request without `Host` is matched against the upstream's authority.
     let authority = upstream
         .as_ref()
@@ -445,7 +450,8 @@ fn resolve_policy(
     } else {
         0
     };
-    Policy {
+
+    let policy = Policy {
         mode: rules.mode.value,
         methods: distinct_values(&rules.methods),
         key: KeyRules {
@@ -464,6 +470,7 @@ fn resolve_policy(
             ignore: distinct_values(&rules.fingerprint.ignore),
             headers: distinct_values(&rules.fingerprint.headers),
             detects_json: !key_sources.contains(&KeySource::RequestHash),
+            echo: rules.replay.echo.value.clone().map(|field| field.0),
         },
         in_flight: match rules.in_flight.value {
             WhenInFlight::Reject => InFlight::Reject,
@@ -500,7 +507,10 @@ fn resolve_policy(
             .0
             .map_or(auto_max_executions, BoundedInt::as_usize),
         store_down: rules.store_down.value,
-    }
+    };
+
+    echo::check(rules, &policy, report);
+    policy
 }
 
 fn distinct_values<T: Clone + PartialEq>(list: &List<T>) -> Vec<T> {

@@ -3,6 +3,7 @@
 
 pub(crate) mod caller;
 pub(crate) mod digest;
+pub(crate) mod echo;
 pub(crate) mod fingerprint;
 pub(crate) mod key;
 pub(crate) mod key_lookup;

@@ -18,7 +18,7 @@ pub(crate) use self::{
     key_rules::{KeyPattern, KeySource},
     upstream_status::{Preset, StatusClass, StatusClasses, StatusPattern},
 };
-use super::message::{FieldSource, ParseSourceError};
+use super::message::{FieldSource, JsonPointer, ParseSourceError};
 
 /// The idempotency settings of one route.
 #[derive(Clone, Debug, PartialEq)]
@@ -307,6 +307,8 @@ pub struct FingerprintRules {
     /// Whether `Auto` recognizes JSON. It does not on a route with `request-hash`, where a retry
     /// that crosses the size limit would get another key and execute again.
     pub detects_json: bool,
+    /// `replay.echo`: the JSON field whose value may differ in a retry, and is put into its replay.
+    pub echo: Option<JsonPointer>,
 }
 
 /// How a body is compared.

@@ -33,6 +33,7 @@ pub(crate) fn policy() -> Policy {
             ignore: Vec::new(),
             headers: Vec::new(),
             detects_json: true,
+            echo: None,
         },
         in_flight: InFlight::Reject,
         lease: Duration::from_secs(30),

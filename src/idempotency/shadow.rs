@@ -203,7 +203,7 @@ pub(crate) fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) 
 pub(crate) fn buffer_limit(rules: &FingerprintRules, headers: &HeaderMap) -> Option<u64> {
     let detects_multipart = rules.body == BodyFormat::Auto && is_multipart(headers);
 
-    if rules.body.names_a_format() || detects_multipart {
+    if rules.body.names_a_format() || detects_multipart || rules.echo.is_some() {
         Some(u64::MAX)
     } else if may_detect_json(rules, headers) {
         Some(MAX_DETECTED_JSON_BYTES as u64)

@@ -3,6 +3,7 @@
 
 pub(super) mod content_coding;
 pub(crate) mod cors;
+pub(super) mod echo;
 pub(super) mod problem;
 
 use bytes::Bytes;

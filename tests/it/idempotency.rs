@@ -5,6 +5,7 @@ mod cancel;
 mod client_disconnect;
 mod content_coding;
 mod delayed_writes;
+mod echo;
 mod fingerprint;
 mod graphql_guide;
 mod key_reuse;

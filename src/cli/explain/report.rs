@@ -12,11 +12,13 @@ use crate::{
         InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
         identity::{
             caller::{VerifiedIdentity, bearer_token, compared_headers},
+            echo::Echo,
             fingerprint::{format_of, selects_operation},
             key::KeyError,
             key_lookup::{KeyLookup, find_key},
             stamp::Insertion,
         },
+        message::{JsonPointer, Message},
         policy::{BodyFormat, InFlight, KeySource, ScopeRules, ScopeSource, Uniqueness},
         protocol::{cancel, rejection::Rejection},
         record::reference,
@@ -300,6 +302,9 @@ impl Report {
         if let Some(authorize) = &policy.replay.authorize {
             self.line("", format!("replay.authorize {authorize}"));
         }
+        if let Some(echo) = &policy.fingerprint.echo {
+            self.line("", format!("replay.echo json:{}", echo.as_str()));
+        }
         if !policy.reference.is_empty() {
             self.line("", format!("reference {}", list(&policy.reference)));
         }
@@ -373,6 +378,9 @@ impl Report {
                 ),
                 Err(error) => self.line("stamp", format!("{field} is not added: {error}")),
             }
+        }
+        if let Some(pointer) = &policy.fingerprint.echo {
+            self.line("echo", describe_echo(pointer, request));
         }
         if let (Some(auth), None) = (&policy.scope.forward_auth, request.credentials.upstream) {
             self.line(
@@ -625,6 +633,17 @@ fn describe_caller(
     )
 }
 
+fn describe_echo(pointer: &JsonPointer, request: &ExplainRequest) -> String {
+    let field = pointer.as_str();
+    let message = Message::request(&request.head(), &request.body);
+
+    if Echo::find(pointer, &message).is_some() {
+        format!("the fingerprint ignores the value of json:{field}, and a replay gets it")
+    } else {
+        format!("none: json:{field} is not a readable string or number of up to 255 bytes")
+    }
+}
+
 fn fingerprint_inputs(policy: &Policy, request: &ExplainRequest) -> String {
     let rules = &policy.fingerprint;
     let mut parts = vec!["method, host, path and query, Content-Type, Content-Encoding".to_owned()];
@@ -700,6 +719,11 @@ retention = "7d"
 max_request_body = "10B"
 
 [[route]]
+name = "rpc"
+path = "/rpc"
+replay.echo = "json:/id"
+
+[[route]]
 name = "ask"
 path = "/ask"
 unknown = "probe"
@@ -749,6 +773,20 @@ probe = { path = "/ask/{key}", executed = [200, "3xx"], settle = "2m" }
         let report = report_for("POST", "/ask", &headers, Some("{}"));
 
         assert!(report.contains("body (2 bytes, as json;"), "{report}");
+    }
+
+    #[test]
+    fn report_says_whether_a_value_is_echoed() {
+        let headers = [HOST, AUTH, "Idempotency-Key: k"];
+        let report = |body| report_for("POST", "/rpc", &headers, Some(body));
+
+        let echoed = report(r#"{"id":1}"#);
+        assert_line(&echoed, "", "replay.echo json:/id");
+        assert!(echoed.contains("ignores the value of json:/id"), "{echoed}");
+        assert_eq!(echoed, report(r#"{"id":2}"#));
+
+        let not_echoed = report(r#"{"id":null}"#);
+        assert!(not_echoed.contains("none: json:/id"), "{not_echoed}");
     }
 
     #[track_caller]

@@ -448,7 +448,8 @@ fn check_placeholders(
     }
 }
 
-/// Returns whether a retry in which `field` differs is rejected with `key-reused`.
+/// Returns whether a retry in which `field` differs is rejected with `key-reused`. The module
+/// `echo` checks the field in `replay.echo`.
 pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
     let mut ignored = rules
         .fingerprint

@@ -207,6 +207,7 @@ fn check_replay(rules: &Rules, report: &mut Report) {
         drop_headers,
         keep_headers,
         authorize: _,
+        echo: _,
     } = &rules.replay;
     for keep in &keep_headers.value {
         let dropped = drop_headers

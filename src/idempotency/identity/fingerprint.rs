@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderName, Method, header};
 
 use self::content_type::ContentType;
 pub(crate) use self::content_type::has_json_type;
-use super::{digest::Digest, keyring::HashKey};
+use super::{digest::Digest, echo::Echo, keyring::HashKey};
 use crate::idempotency::RequestHead;
 use crate::idempotency::{
     message::{
@@ -40,7 +40,7 @@ impl Fingerprint {
     ///    remove by redirecting.
     /// 4. `Content-Type` without a multipart boundary, and `Content-Encoding`.
     /// 5. The headers in `rules.headers`, sorted by name.
-    /// 6. The body.
+    /// 6. The body, without the value of the field in `rules.echo`.
     ///
     /// All values of a header are included, with surrounding whitespace trimmed. An absent header
     /// differs from an empty one.
@@ -84,7 +84,13 @@ impl Fingerprint {
         hash_values(&mut digest, headers, &header::CONTENT_ENCODING);
         hash_headers(&mut digest, headers, rules.headers.iter());
 
-        let is_normalized = hash_body(&mut digest, rules, headers, &content_type, body);
+        let request = Message::request(head, body);
+        let echo = rules.echo.as_ref();
+        let is_normalized = match echo.and_then(|pointer| Echo::find(pointer, &request)) {
+            Some(echo) => hash_body_without(&echo, &mut digest, rules, headers, body),
+            None => hash_body(&mut digest, rules, headers, &content_type, body),
+        };
+
         (Self(digest.finish()), is_normalized)
     }
 
@@ -97,6 +103,8 @@ impl Fingerprint {
 
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
+/// The largest JSON, XML or form body that is normalized, in bytes.
+const MAX_NORMALIZED_BYTES: usize = 1 << 20;
 /// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
 pub(crate) const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
@@ -251,6 +259,43 @@ fn hash_body(
     false
 }
 
+/// Like [`hash_body`], for a JSON body in which `echo` was found. The hash covers the presence of
+/// that field, but not its value.
+fn hash_body_without(
+    echo: &Echo,
+    digest: &mut Digest,
+    rules: &FingerprintRules,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> bool {
+    digest.part(b"echo");
+    digest.part(echo.pointer().as_str().as_bytes());
+
+    let max_normalized_bytes = match rules.body {
+        BodyFormat::None => {
+            digest.part(b"none");
+            return true;
+        }
+        BodyFormat::Json => Some(MAX_NORMALIZED_BYTES),
+        BodyFormat::Auto => may_detect_json(rules, headers).then_some(MAX_DETECTED_JSON_BYTES),
+        BodyFormat::Raw | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart => None,
+    };
+
+    // The value does not count towards the limit, so a longer one cannot move a retry beyond it.
+    let (before, after) = echo.split(body);
+    let length = before.len() + after.len();
+    if max_normalized_bytes.is_some_and(|limit| length < limit) {
+        let with_fixed_value = [before, b"0", after].concat();
+        if let Some(canonical) = json::canonical(&with_fixed_value, &rules.ignore) {
+            digest.part(b"json").part(&canonical);
+            return true;
+        }
+    }
+
+    digest.part(b"raw").part(before).part(after);
+    false
+}
+
 /// Returns the format in which `body` is compared: `Json` if `Auto` detects that, and otherwise the
 /// configured one.
 pub(crate) fn format_of(rules: &FingerprintRules, headers: &HeaderMap, body: &[u8]) -> BodyFormat {
@@ -294,12 +339,13 @@ fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
 /// its size. Sorting members or fields takes many times the memory of the body, outside
 /// `limits.body_memory`.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
-    const MAX_BYTES: usize = 1 << 20;
     const MAX_FORM_FIELDS: usize = 10_000;
+
     match rules.body {
-        BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_BYTES,
+        BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_NORMALIZED_BYTES,
         BodyFormat::Form => {
-            body.len() > MAX_BYTES || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS
+            body.len() > MAX_NORMALIZED_BYTES
+                || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS
         }
         BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
     }

@@ -200,6 +200,10 @@ pub(crate) fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
 /// does not compare bodies. It is used only to report replays to a request with a different body.
 pub(crate) const BODY_HASH_HEADER: &str = "oncegate.body-hash";
 
+/// The header name under which a record stores a hash of the `replay.echo` value of the request to
+/// which the upstream responded.
+pub(crate) const ECHO_HASH_HEADER: &str = "oncegate.echo";
+
 /// The header name that marks a stored response whose content coding the first request did not
 /// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
 /// decodes it.

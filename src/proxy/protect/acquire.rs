@@ -523,6 +523,7 @@ mod tests {
             claim_request: samples::claim_request(&route.policy),
             body: bytes::Bytes::new(),
             body_hash: None,
+            echo: None,
             insertion: None,
             request_hash: None,
             followed: None,

@@ -18,7 +18,7 @@ mod upstream_call;
 use std::{pin::pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, header};
+use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
 use http_body::Body as _;
 use tokio::{sync::oneshot, time::Instant};
 
@@ -35,13 +35,14 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     idempotency::{
-        Disposition, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody, StoredResponse,
-        UnknownReason,
+        Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody,
+        StoredResponse, UnknownReason,
         policy::response_conditions::ResponseFields,
         probe::shape::Sample,
         protocol::decide,
         record::response::{
-            BODY_HASH_HEADER, is_replayable, is_success, replayable_headers, set_trace_link,
+            BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, is_success, replayable_headers,
+            set_trace_link,
         },
     },
     proxy::{
@@ -117,6 +118,7 @@ pub(super) async fn execute(
         wants_trailers: operation.wants_trailers(),
         inbound: Arc::clone(&context.inbound),
         body_hash: operation.body_hash.clone(),
+        echo_hash: operation.echo_hash(),
         request_hash: operation.request_hash,
         followed: operation.followed.clone(),
         probe_check: probe::check::prepare(operation, guard.claim()),
@@ -171,6 +173,7 @@ struct Execution {
     wants_trailers: bool,
     inbound: Arc<InboundHead>,
     body_hash: Option<HeaderValue>,
+    echo_hash: Option<HeaderValue>,
     request_hash: Option<RequestHash>,
     followed: Option<Arc<FollowedRequest>>,
     /// Starts a check of the route's probe, if one is due.
@@ -441,6 +444,7 @@ impl Execution {
             }
             UpstreamResult::Truncated { head } => (head, StoredBody::NotStored(NotStored::Broken)),
         };
+
         let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
         // A HEAD response has no body from which a replay could derive `Content-Length`.
         if self.inbound.parts.method == Method::HEAD
@@ -448,23 +452,8 @@ impl Execution {
         {
             headers.push((header::CONTENT_LENGTH, length.clone()));
         }
-        // Add notes for `replay`, as headers that are removed before a client sees them: a custom
-        // reason phrase, whether the request did not accept the response's content coding, the hash
-        // of an ignored request body, and the execution's trace.
-        headers.extend(reply::reason_header(head));
-        content_coding::mark_unrequested(&mut headers, &self.inbound.parts.headers);
-        headers.extend(
-            self.body_hash
-                .clone()
-                .map(|hash| (header::HeaderName::from_static(BODY_HASH_HEADER), hash)),
-        );
-        if let Some(Ok(origin)) = self
-            .parent_span
-            .link_context()
-            .map(|origin| HeaderValue::from_str(&origin.to_string()))
-        {
-            set_trace_link(&mut headers, origin);
-        }
+        self.add_metadata(&mut headers, head);
+
         Outcome::Responded {
             status: head.status,
             headers: &head.headers,
@@ -474,6 +463,26 @@ impl Execution {
                 headers,
                 body,
             },
+        }
+    }
+
+    /// Adds notes for `replay` to the stored `headers` of the response `head`. They are removed
+    /// before a client sees them.
+    fn add_metadata(&self, headers: &mut HeaderList, head: &response::Parts) {
+        headers.extend(reply::reason_header(head));
+        content_coding::mark_unrequested(headers, &self.inbound.parts.headers);
+
+        if let Some(hash) = &self.body_hash {
+            headers.push((HeaderName::from_static(BODY_HASH_HEADER), hash.clone()));
+        }
+        if let Some(hash) = &self.echo_hash {
+            headers.push((HeaderName::from_static(ECHO_HASH_HEADER), hash.clone()));
+        }
+
+        if let Some(origin) = self.parent_span.link_context()
+            && let Ok(traceparent) = HeaderValue::from_str(&origin.to_string())
+        {
+            set_trace_link(headers, traceparent);
         }
     }
 
@@ -582,6 +591,7 @@ mod tests {
             wants_trailers: false,
             inbound: Arc::clone(&context.inbound),
             body_hash: None,
+            echo_hash: None,
             request_hash: None,
             followed: None,
             probe_check: None,

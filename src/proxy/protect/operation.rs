@@ -9,9 +9,9 @@ use tokio::time::Instant;
 use super::claim;
 use crate::{
     idempotency::{
-        Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, RecordId, Rejection,
+        Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, Message, RecordId, Rejection,
         RequestDetails, Stamp,
-        identity::stamp::Insertion,
+        identity::{echo::Echo, stamp::Insertion},
         policy::{BodyFormat, FingerprintRules},
         record::{details::References, reference},
     },
@@ -39,6 +39,8 @@ pub(super) struct Operation<'a> {
     /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
     /// a different body.
     pub(super) body_hash: Option<HeaderValue>,
+    /// The request's value of the field in `replay.echo`, if it has one that can be echoed.
+    pub(super) echo: Option<Box<Echo>>,
     /// How to add the stamp, if the route has one and this request can carry it.
     pub(super) insertion: Option<Insertion>,
     /// Set if the execution is compared with those of other callers.
@@ -96,9 +98,16 @@ impl<'a> Operation<'a> {
             // `retention`.
             window: key.window(&policy.key),
         };
+
+        let echo = if policy.fingerprint.echo.is_some() {
+            Box::pin(find_echo(context, route, &body)).await?
+        } else {
+            None
+        };
+
         let ignores_body = policy.fingerprint.body == BodyFormat::None;
         let body_hash = if ignores_body {
-            Box::pin(ignored_body_hash(context, &body)).await
+            Box::pin(ignored_body_hash(context, route, &body)).await
         } else {
             None
         };
@@ -116,6 +125,7 @@ impl<'a> Operation<'a> {
             claim_request,
             body,
             body_hash,
+            echo,
             insertion,
             request_hash,
             followed: followed.map(Arc::new),
@@ -139,6 +149,12 @@ impl<'a> Operation<'a> {
         if let Some(field) = &own_fields.stamp {
             tally.stamps.record(field, self.insertion.is_some());
         }
+    }
+
+    /// Returns the hash of [`Self::echo`], which is stored with the response.
+    pub(super) fn echo_hash(&self) -> Option<HeaderValue> {
+        let echo = self.echo.as_ref()?;
+        Some(echo.hash(&self.context.proxy.hash_key))
     }
 
     /// Returns whether the client accepts response trailers.
@@ -234,15 +250,43 @@ async fn prepare_stamp(
     Some((stamp, insertion.ok()?))
 }
 
+/// Returns the request's value of the field in `replay.echo`.
+///
+/// # Errors
+/// Fails if the runtime is shutting down.
+async fn find_echo(
+    context: &RequestContext,
+    route: &Arc<Route>,
+    body: &Bytes,
+) -> Result<Option<Box<Echo>>, Rejection> {
+    let inbound = Arc::clone(&context.inbound);
+    let route = Arc::clone(route);
+    let content = body.clone();
+    let find = move || {
+        let pointer = route.policy.fingerprint.echo.as_ref()?;
+        let request = Message::request(&request_head(&inbound), &content);
+        Echo::find(pointer, &request).map(Box::new)
+    };
+
+    let found = blocking::run_for_body(body.len(), find).await;
+    found.map_err(|_| Rejection::Draining)
+}
+
 /// Returns a short hash of the request that includes its body, for a route whose fingerprint does
 /// not.
-async fn ignored_body_hash(context: &RequestContext, body: &Bytes) -> Option<HeaderValue> {
+async fn ignored_body_hash(
+    context: &RequestContext,
+    route: &Route,
+    body: &Bytes,
+) -> Option<HeaderValue> {
     let rules = FingerprintRules {
         body: BodyFormat::Auto,
         ignore: Vec::new(),
         headers: Vec::new(),
         detects_json: false,
+        echo: route.policy.fingerprint.echo.clone(),
     };
+
     let hash = fingerprint(context, &rules, body)
         .await
         .keyed(&context.proxy.hash_key);

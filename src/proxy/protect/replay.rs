@@ -48,9 +48,17 @@ pub(super) async fn replay(
             return Ok(denial);
         }
     }
+
     if let Some(trace) = reply::original_trace(&stored) {
         access.span.link_to(&trace);
     }
+
+    if let Some(echo) = &operation.echo {
+        let proxy = &operation.context.proxy;
+        let hash = echo.hash(&proxy.hash_key);
+        Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
+    }
+
     // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it,
     // because it may be a separate operation that shares the key by mistake.
     if let Some(body_hash) = &operation.body_hash
@@ -65,6 +73,7 @@ pub(super) async fn replay(
             .route_metrics(operation.route)
             .record(RouteEvent::ReplayedOtherBody);
     }
+
     // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is
     // then taken out of `stored`, and attached to the response in decoded form. A body that cannot
     // be decoded is replayed as stored.
@@ -90,6 +99,7 @@ pub(super) async fn replay(
     if let Some(body) = decoded {
         response = body.attach_to(response);
     }
+
     if response.status().is_server_error() {
         operation
             .context

@@ -41,7 +41,7 @@ const CHUNK_BYTES: u64 = 32 << 10;
 static MEASURING: Semaphore = Semaphore::const_new(2);
 
 /// Headers and trailers that describe the encoded bytes.
-const ENCODED_ONLY: [&str; 6] = [
+pub(super) const ENCODED_ONLY: [&str; 6] = [
     "content-encoding",
     "content-length",
     "content-md5",
@@ -99,6 +99,52 @@ pub(crate) fn decode_small(headers: &HeaderMap, body: &Bytes) -> Option<Bytes> {
         .read_to_end(&mut decoded)
         .ok()?;
     (length as u64 <= LIMIT).then(|| decoded.into())
+}
+
+/// Returns the decoded content of a stored response, which counts against `budget` if it is a copy.
+/// Returns `None` if `body` is corrupt, decodes to more than 64 MiB, or has several codings or an
+/// unsupported one.
+///
+/// # Errors
+/// Fails if the content and the decoder's buffers do not fit in `budget`.
+pub(super) async fn decode_stored(
+    headers: &HeaderList,
+    body: &Bytes,
+    budget: &MemoryBudget,
+) -> Result<Option<Bytes>, Overload> {
+    let names: Vec<&[u8]> = headers
+        .iter()
+        .filter(|(name, _)| name == header::CONTENT_ENCODING)
+        .flat_map(|(_, value)| list_members(value))
+        .filter(|name| !name.eq_ignore_ascii_case(b"identity"))
+        .collect();
+    if names.is_empty() || body.is_empty() {
+        return Ok(Some(body.clone()));
+    }
+
+    let [name] = names[..] else {
+        return Ok(None);
+    };
+    let Some(coding) = Coding::from_name(name) else {
+        return Ok(None);
+    };
+    let Ok(length) = measure(coding, body.clone()).await else {
+        return Ok(None);
+    };
+
+    let capacity = usize::try_from(length).map_err(|_| Overload::BodyMemory)?;
+    let mut reservation = budget.reserve();
+    if !reservation.ensure_for_replay(capacity + coding.memory_for(length), length) {
+        return Err(Overload::BodyMemory);
+    }
+
+    let encoded = body.clone();
+    let decode = move || {
+        let mut content = vec![0; capacity];
+        coding.decoder(encoded).read_exact(&mut content).ok()?;
+        Some(reservation.attach_to(content.into()))
+    };
+    Ok(blocking::run(decode).await.ok().flatten())
 }
 
 /// Returns whether `Accept-Encoding` allows `coding`. An absent header allows none: RFC 9110

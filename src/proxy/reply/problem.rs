@@ -220,9 +220,7 @@ impl Problem {
             .with_member("since", since.map(|since| json!(rfc3339_seconds(since)))),
             Rejection::ResponseNotStored { original_status } => Self::new(
                 ProblemType::ResponseNotStored,
-                "An earlier request with this idempotency key was executed, but its response was \
-                 not stored and cannot be replayed. Look up the result through the API; using a \
-                 new key would repeat the operation.",
+                detail::response_not_stored(policy),
             )
             .idempotency_status(IdempotencyStatus::Executed)
             .with_member(

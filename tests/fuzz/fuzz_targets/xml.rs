@@ -23,6 +23,7 @@ fuzz_target!(|data: &[u8]| {
         ignore: vec![path.to_owned()],
         headers: Vec::new(),
         detects_json: true,
+        echo: None,
     };
     let head = RequestHead {
         method: &Method::POST,

@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use super::{Fingerprint, overriding_methods};
 use crate::idempotency::{
     RequestHead,
+    message::JsonPointer,
     policy::{BodyFormat, FingerprintRules},
 };
 
@@ -75,6 +76,7 @@ fn rules(body: BodyFormat) -> FingerprintRules {
         ignore: Vec::new(),
         headers: Vec::new(),
         detects_json: true,
+        echo: None,
     }
 }
 
@@ -656,6 +658,64 @@ fn auto_compares_json_raw_if_detection_is_off() {
     };
 
     assert!(!is_compared_as_json(&request(), &without_detection));
+}
+
+fn rules_with_echo(body: BodyFormat) -> FingerprintRules {
+    FingerprintRules {
+        echo: JsonPointer::parse("/amount").ok(),
+        ..rules(body)
+    }
+}
+
+#[test]
+fn fingerprint_with_an_echo_is_stable_across_versions() {
+    let hash = |format| hex::encode(request().fingerprint(&rules_with_echo(format)).0);
+
+    assert_eq!(
+        hash(BodyFormat::Auto),
+        "1c831f9c6528787c4ca4c43149cd3bae49344870e35689f499d4d4376f94263d"
+    );
+    assert_eq!(
+        hash(BodyFormat::Raw),
+        "e16d0ff662ef37189fc26727d91b086dbee847c6d14c5c03bc74eca7f0cccdcc"
+    );
+}
+
+#[test]
+fn echoed_value_is_ignored_in_every_format_but_its_presence_is_not() {
+    for format in FORMATS.into_iter().chain([BodyFormat::Auto]) {
+        let fingerprint = |body: &str| request().body(body).fingerprint(&rules_with_echo(format));
+
+        let with_number = fingerprint(r#"{"amount":0}"#);
+        assert_eq!(with_number, fingerprint(r#"{"amount":"a"}"#), "{format}");
+        assert_ne!(with_number, fingerprint(r#"{"amount":null}"#), "{format}");
+        assert_ne!(with_number, fingerprint("{}"), "{format}");
+    }
+}
+
+#[test]
+fn rest_of_a_body_with_an_echo_is_compared_as_configured() {
+    for (format, length, is_normalized) in [
+        (BodyFormat::Auto, 64 << 10, true),
+        (BodyFormat::Auto, (64 << 10) + 1, false),
+        (BodyFormat::Json, 1 << 20, true),
+        (BodyFormat::Json, (1 << 20) + 1, false),
+        (BodyFormat::Raw, 100, false),
+    ] {
+        let first = r#"{"amount":1,"to":"x"}"#;
+        let padding = " ".repeat(length - first.len());
+        let fingerprint = |body: &str| {
+            let padded = request().body(format!("{body}{padding}"));
+            padded.fingerprint(&rules_with_echo(format))
+        };
+
+        let original = fingerprint(first);
+        assert_eq!(original, fingerprint(r#"{"amount":1000,"to":"x"}"#));
+        assert_ne!(original, fingerprint(r#"{"amount":1,"to":"y"}"#));
+
+        let reordered = fingerprint(r#"{"to":"x","amount":2}"#);
+        assert_eq!(original == reordered, is_normalized, "{format} {length}");
+    }
 }
 
 const FORM: &str = "application/x-www-form-urlencoded";

@@ -69,6 +69,22 @@ pub(super) fn outcome_unknown(policy: &Policy, since: Option<WallMillis>) -> &'s
     }
 }
 
+/// Names the field in `replay.echo`, if there is one, because a new value may be the cause.
+pub(super) fn response_not_stored(policy: &Policy) -> String {
+    let cause = match &policy.fingerprint.echo {
+        Some(field) => format!(
+            "was not stored, or cannot be given this request's value of {}",
+            field.as_str()
+        ),
+        None => "was not stored and cannot be replayed".to_owned(),
+    };
+
+    format!(
+        "An earlier request with this idempotency key was executed, but its response {cause}. \
+         Look up the result through the API; using a new key would repeat the operation."
+    )
+}
+
 /// Names the credentials among the request's `headers` that are not in `scope`.
 pub(super) fn caller_unknown(policy: &Policy, headers: &HeaderMap) -> String {
     let sources: Vec<String> = policy

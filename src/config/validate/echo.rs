@@ -1,0 +1,191 @@
+//! Checks `replay.echo`. Its value may differ in a retry, so nothing that identifies, routes or
+//! looks up an operation may depend on it.
+
+use crate::{
+    config::{file::ConfigFile, report::Report, route_section::Rules, value::later_span},
+    idempotency::{
+        FieldSource, Policy, ProbePlan,
+        message::JsonPointer,
+        policy::{Mode, probe_plan::Placeholder},
+    },
+    routes::Route,
+};
+
+/// Checks the key and the probe of `policy`, which was built from `rules`.
+pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {
+    let Some(echo) = echo_in_use(policy) else {
+        return;
+    };
+    let span = &rules.replay.echo.span;
+
+    if policy.key.has_request_hash() {
+        let span = later_span(span.as_ref(), rules.key.sources.span.as_ref());
+        let message = "`replay.echo` cannot be combined with `request-hash`";
+        let hint = "two intended calls that differ only in that field would become one; remove \
+             `request-hash`, or set `replay.echo = \"\"` on this route";
+        report.error(span, message).hint(hint);
+    }
+
+    for field in policy.key.fields().filter(|field| may_read(field, echo)) {
+        let message = format!("the key `{field}` can read the field in `replay.echo`");
+        let hint = "a retry with a new value would get another key and execute again; take the \
+             key from another field, or set `replay.echo = \"\"` on this route";
+        report.error(span.clone(), message).hint(hint);
+    }
+
+    let probe_fields = policy.probe().map(request_fields).unwrap_or_default();
+    for field in probe_fields.iter().filter(|field| may_read(field, echo)) {
+        let message = format!("the placeholder `{{{field}}}` can read the field in `replay.echo`");
+        let hint = "a retry with a new value would probe for another operation; remove the \
+             placeholder, and let the lookup service return `null` in that field";
+        report.error(span.clone(), message).hint(hint);
+    }
+}
+
+/// Checks the `when` of each route against its own `replay.echo`, and against that of each route
+/// from which it takes requests. `routes` are those of `file`, in order.
+pub(super) fn check_when(
+    file: &ConfigFile,
+    routes: &[Route],
+    defaults: &Route,
+    report: &mut Report,
+) {
+    for (route, section) in routes.iter().zip(&file.routes) {
+        let others = routes
+            .iter()
+            .chain([defaults])
+            .filter(|other| route.takes_requests_from(other));
+        let affected: Vec<&Route> = [route].into_iter().chain(others).collect();
+
+        for condition in &section.selector.when.value {
+            let field = &condition.value.field;
+            let echoing = affected.iter().find(|affected| {
+                echo_in_use(&affected.policy).is_some_and(|echo| may_read(field, echo))
+            });
+            let Some(echoing) = echoing else {
+                continue;
+            };
+
+            let message = format!(
+                "`{field}` in `when` can read the field in `replay.echo` of route `{}`",
+                echoing.name
+            );
+            let hint = "a retry with a new value would get another route; use another field, or \
+                 set `replay.echo = \"\"` on that route";
+            report.error(condition.span.clone(), message).hint(hint);
+        }
+    }
+}
+
+fn echo_in_use(policy: &Policy) -> Option<&JsonPointer> {
+    match policy.mode {
+        Mode::Enforce | Mode::Shadow => policy.fingerprint.echo.as_ref(),
+        Mode::Off => None,
+    }
+}
+
+/// Returns whether `field` can differ between two requests that differ only in the value at `echo`.
+fn may_read(field: &FieldSource, echo: &JsonPointer) -> bool {
+    match field {
+        // An ignored value has no members, and the object around it is never read as a value.
+        FieldSource::Json(pointer) => pointer == echo,
+        // JSON that is labelled as a form can contain a form field, as in `{"id":"&op=pay&"}`.
+        FieldSource::Form(_) => true,
+        FieldSource::Header(_) | FieldSource::Query(_) | FieldSource::Xml(_) => false,
+        // Only a condition on a response can name the whole body.
+        FieldSource::Body => false,
+    }
+}
+
+/// Returns the fields of the request that the placeholders of `plan` read.
+fn request_fields(plan: &ProbePlan) -> Vec<&FieldSource> {
+    let mut placeholders: Vec<&Placeholder> = plan.placeholders().collect();
+    if let Some(fetch) = plan.fetch() {
+        placeholders.extend(fetch.0.placeholders().map(|(_, placeholder)| placeholder));
+    }
+
+    let mut fields = Vec::new();
+    for placeholder in placeholders {
+        if let Placeholder::Field(field) = placeholder {
+            fields.push(field);
+        }
+    }
+    fields
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use crate::config::parse;
+
+    const ECHO: &str = "replay.echo = 'json:/id'";
+
+    /// Returns the errors of a file with these lines in `[defaults]` and in the route `rpc`.
+    fn errors(defaults: &str, route: &str) -> Option<String> {
+        let text = format!(
+            "[upstream]\nurl = 'http://127.0.0.1:9000'\n[defaults]\n{defaults}\n\
+             [[route]]\nname = 'rpc'\npath = '/rpc'\n{route}"
+        );
+
+        let result = parse(&text, "oncegate.toml", Path::new(""), &|_| None);
+        result.err().map(|errors| errors.to_string())
+    }
+
+    #[test]
+    fn settings_that_depend_on_the_value_are_refused() {
+        let probe = "unknown = 'probe'\nprobe.path = '/calls/{key}'";
+        let in_path = "unknown = 'probe'\nprobe.path = '/calls/{key}/{json:/id}'";
+        let in_match = format!("{probe}\nprobe.match = {{ '/a' = '{{key}}{{json:/id}}' }}");
+        let in_fetch =
+            format!("{probe}\nprobe.match = {{ '/a' = '{{key}}' }}\nprobe.fetch = '/{{json:/id}}'");
+
+        for (route, expected) in [
+            ("key.sources = ['request-hash']", "with `request-hash`"),
+            ("key.sources = ['json:/id']", "the key `json:/id`"),
+            ("key.sources = [['query:a', 'json:/id']]", "the key"),
+            ("key.sources = ['form:key']", "the key `form:key`"),
+            ("when = ['json:/id=1']", "`replay.echo` of route `rpc`"),
+            ("when = ['form:op=pay']", "`form:op` in `when`"),
+            (in_path, "the placeholder `{json:/id}`"),
+            (&in_match, "the placeholder `{json:/id}`"),
+            (&in_fetch, "the placeholder `{json:/id}`"),
+        ] {
+            assert_eq!(errors("", route), None, "{route}");
+
+            let own = errors("", &format!("{ECHO}\n{route}")).unwrap();
+            assert!(own.contains(expected), "{route}\n{own}");
+
+            let inherited = errors(ECHO, route).unwrap();
+            assert!(inherited.contains(expected), "{route}\n{inherited}");
+        }
+    }
+
+    #[test]
+    fn when_must_not_take_a_retry_from_another_route() {
+        let route = "replay.echo = ''\nwhen = ['json:/id=1']";
+
+        let errors = errors(ECHO, route).unwrap();
+        assert!(errors.contains("of route `_defaults`"), "{errors}");
+    }
+
+    #[test]
+    fn other_fields_and_routes_without_an_echo_are_accepted() {
+        for route in [
+            "key.sources = ['json:/params/id', 'query:id']\nwhen = ['json:/method=pay']",
+            "key.sources = ['request-hash']\nreplay.echo = ''",
+            "key.sources = ['json:/id']\nmode = 'off'",
+        ] {
+            assert_eq!(errors(ECHO, route), None, "{route}");
+        }
+    }
+
+    #[test]
+    fn only_a_json_field_can_be_echoed() {
+        for field in ["/id", "json:", "json:id", "xml:/id", "header:Id"] {
+            let errors = errors("", &format!("replay.echo = '{field}'")).unwrap();
+
+            assert!(errors.contains("`json:/POINTER`"), "{field}\n{errors}");
+        }
+    }
+}
