@@ -37,7 +37,7 @@ impl Client {
         Self::spawn(tools::python().args(["clients/driver.py", name]))
     }
 
-    fn spawn(command: &mut Command) -> Self {
+    pub(crate) fn spawn(command: &mut Command) -> Self {
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

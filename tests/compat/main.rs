@@ -15,6 +15,7 @@ mod console;
 mod cors;
 mod credentials;
 mod matrix;
+mod mcp;
 mod reverse_proxies;
 mod server;
 mod shop;

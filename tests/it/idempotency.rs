@@ -8,6 +8,7 @@ mod delayed_writes;
 mod echo;
 mod fingerprint;
 mod graphql_guide;
+mod json_rpc_guide;
 mod key_reuse;
 mod key_sources;
 mod key_validation;

@@ -1,4 +1,4 @@
-//! Runs the files in the guide to GraphQL and JSON-RPC, changing only the addresses.
+//! Runs the file in the guide to GraphQL, changing only the addresses.
 
 use std::sync::{Arc, Mutex};
 
@@ -14,10 +14,9 @@ use crate::{
     },
 };
 
-/// Starts the guide's file number `index`. The API responds with 200 and the request's `X-Reply`.
-/// The lookup service finds the stamps that the API has received, and responds with `found`, given
-/// the last segment of its path.
-fn start(index: usize, found: fn(&str) -> Value) -> (Upstream, Upstream, Proxy) {
+/// Starts the guide's file. The API responds with 200 and the request's `X-Reply`. The lookup
+/// service finds the stamps that the API has received.
+fn start() -> (Upstream, Upstream, Proxy) {
     let received = Arc::new(Mutex::new(String::new()));
     let bodies = Arc::clone(&received);
     let api = Upstream::start(Script::on_request(move |exchange| {
@@ -31,24 +30,17 @@ fn start(index: usize, found: fn(&str) -> Value) -> (Upstream, Upstream, Proxy) 
         );
     }));
     let lookup = Upstream::start(Script::on_request(move |exchange| {
-        let target = exchange.request.target.clone();
-        if received
-            .lock()
-            .unwrap()
-            .contains(target.split('/').nth(2).unwrap())
-        {
-            exchange.respond(
-                200,
-                &[],
-                found(target.rsplit('/').next().unwrap())
-                    .to_string()
-                    .as_bytes(),
-            );
+        let stamp = exchange.request.target.strip_prefix("/transfers/").unwrap();
+        let is_found = received.lock().unwrap().contains(stamp);
+
+        if is_found {
+            let result = json!({ "data": { "createTransfer": { "id": 1 } } });
+            exchange.respond(200, &[], result.to_string().as_bytes());
         } else {
             not_found(exchange);
         }
     }));
-    let file = code_blocks("docs/guides/graphql.md", "toml")[index]
+    let file = code_blocks("docs/guides/graphql.md", "toml")[0]
         .replace("http://127.0.0.1:9500", &lookup.url());
     let proxy = Proxy::builder(&api)
         .route(file.split_once("[[route]]").unwrap().1)
@@ -66,7 +58,7 @@ fn post(path: &str, key: &str, body: &Value, reply: &Value) -> Req {
 
 #[test]
 fn only_the_named_mutation_is_stamped_and_recovered() {
-    let (api, _lookup, proxy) = start(0, |_| json!({ "data": { "createTransfer": { "id": 1 } } }));
+    let (api, _lookup, proxy) = start();
     let error = |code| json!({ "errors": [{ "extensions": { "code": code } }] });
     let body = |name: Option<&str>| json!({ "operationName": name, "query": "…", "variables": { "input": {} } });
     let named = body(Some("CreateTransfer"));
@@ -97,37 +89,4 @@ fn only_the_named_mutation_is_stamped_and_recovered() {
         assert_eq!(api.last_request().body.bytes, body.to_string().into_bytes());
         assert_eq!(api.executions(key), 1);
     }
-}
-
-#[test]
-fn json_rpc_result_is_recovered_with_its_id_and_a_batch_is_one_operation() {
-    let (api, _lookup, proxy) = start(
-        1,
-        |id| json!({ "jsonrpc": "2.0", "id": id.parse::<u32>().unwrap(), "result": 1 }),
-    );
-    let error = |code: i32| json!({ "error": { "code": code } });
-    let call = |id: u32| json!({ "jsonrpc": "2.0", "id": id, "method": "transfer.create", "params": { "amount": 1 } });
-    proxy
-        .send(&post("/rpc", "invalid", &call(6), &error(-32602)))
-        .expect(200, "", "released");
-    let failing = |id| post("/rpc", "k", &call(id), &error(-32603));
-    proxy.send(&failing(7)).expect(200, "", "unknown");
-    proxy
-        .send(&failing(8))
-        .expect(422, "key-reused", "mismatch");
-    assert_eq!(
-        proxy.send(&failing(7)).expect(200, "", "replayed").json()["id"],
-        7
-    );
-    let calls = json!([call(1), call(2)]);
-    let batch = post(
-        "/rpc",
-        "batch",
-        &calls,
-        &json!([{ "result": 1 }, error(-32603)]),
-    );
-    proxy.send(&batch).expect(200, "", "executed");
-    proxy.send(&batch).expect(200, "", "replayed");
-    assert_eq!(api.last_request().body.bytes, calls.to_string().as_bytes());
-    assert_eq!((api.executions("k"), api.executions("batch")), (1, 1));
 }

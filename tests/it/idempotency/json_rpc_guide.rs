@@ -1,0 +1,147 @@
+//! Runs the JSON-RPC file in its guide, changing only the addresses. The `compat` tier runs the
+//! file for MCP.
+
+use std::sync::{Arc, Mutex};
+
+use serde_json::{Value, json};
+
+use crate::{
+    all_stores::probe::not_found,
+    support::{
+        client::Req,
+        proxy::Proxy,
+        repo::code_blocks,
+        upstream::{Script, Upstream},
+    },
+};
+
+const JSON: [(&str, &str); 1] = [("Content-Type", "application/json")];
+
+/// The guide's file in front of an API and its lookup service.
+struct Deployment {
+    /// Executes each request, and then responds with its `X-Reply`, or closes the connection if it
+    /// has none.
+    api: Upstream,
+    _lookup: Upstream,
+    proxy: Proxy,
+}
+
+impl Deployment {
+    fn start() -> Self {
+        let bodies = Arc::new(Mutex::new(String::new()));
+
+        let received = Arc::clone(&bodies);
+        let api = Upstream::start(Script::on_request(move |exchange| {
+            exchange.execute();
+            let body = str::from_utf8(&exchange.request.body.bytes).unwrap();
+            received.lock().unwrap().push_str(body);
+
+            match exchange.request.header("X-Reply").map(str::to_owned) {
+                Some(reply) => exchange.respond(200, &JSON, reply.as_bytes()),
+                None => exchange.close(),
+            }
+        }));
+
+        let lookup = Upstream::start(Script::on_request(move |exchange| {
+            let stamp = exchange.request.target.strip_prefix("/transfers/").unwrap();
+            let is_found = bodies.lock().unwrap().contains(stamp);
+
+            if is_found {
+                exchange.respond(200, &JSON, result(Value::Null).to_string().as_bytes());
+            } else {
+                not_found(exchange);
+            }
+        }));
+
+        let file = &code_blocks("docs/guides/json-rpc.md", "toml")[0];
+        let file = file.replace("http://127.0.0.1:9500", &lookup.url());
+        let (_, routes) = file.split_once("[[route]]").unwrap();
+        let proxy = Proxy::builder(&api).route(routes).start();
+
+        Self {
+            api,
+            _lookup: lookup,
+            proxy,
+        }
+    }
+}
+
+fn call(method: &str, id: u32) -> Value {
+    json!({ "jsonrpc": "2.0", "id": id, "method": method, "params": { "amount": 1 } })
+}
+
+fn result(id: impl Into<Value>) -> Value {
+    json!({ "jsonrpc": "2.0", "id": id.into(), "result": { "transfer": 1 } })
+}
+
+fn post(body: &Value) -> Req {
+    Req::post("/rpc").auth("a").key("k").body(body.to_string())
+}
+
+#[test]
+fn retry_with_a_new_id_gets_the_result_on_either_route() {
+    for method in ["transfer.create", "user.rename"] {
+        let deployment = Deployment::start();
+        let proxy = &deployment.proxy;
+
+        let first = post(&call(method, 1)).header("X-Reply", &result(1).to_string());
+        proxy.send(&first).expect(200, "", "executed");
+
+        let retry = proxy.send(&post(&call(method, 2)));
+        assert_eq!(retry.expect(200, "", "replayed").json(), result(2));
+        assert_eq!(deployment.api.executions("k"), 1);
+    }
+}
+
+#[test]
+fn lost_response_is_recovered_with_the_id_of_the_retry() {
+    let deployment = Deployment::start();
+    let proxy = &deployment.proxy;
+
+    let first = proxy.send(&post(&call("transfer.create", 1)));
+    first.expect(502, "outcome-unknown", "unknown");
+
+    let retry = proxy.send(&post(&call("transfer.create", 2)));
+    assert_eq!(retry.expect(200, "", "replayed").json(), result(2));
+    assert_eq!(deployment.api.executions("k"), 1);
+}
+
+#[test]
+fn invalid_params_after_a_commit_do_not_release_the_key() {
+    let error = json!({ "jsonrpc": "2.0", "id": 1, "error": { "code": -32602 } });
+
+    for (method, status, problem, outcome) in [
+        ("transfer.create", 200, "", "replayed"),
+        ("user.rename", 409, "outcome-unknown", "unknown"),
+    ] {
+        let deployment = Deployment::start();
+        let proxy = &deployment.proxy;
+
+        let first = post(&call(method, 1)).header("X-Reply", &error.to_string());
+        proxy.send(&first).expect(200, "", "unknown");
+
+        let retry = proxy.send(&post(&call(method, 2)));
+        retry.expect(status, problem, outcome);
+        assert_eq!(deployment.api.executions("k"), 1);
+    }
+}
+
+#[test]
+fn batch_is_one_operation_and_must_keep_its_ids() {
+    let deployment = Deployment::start();
+    let proxy = &deployment.proxy;
+    let calls = |id| json!([call("transfer.create", id), call("transfer.create", id + 1)]);
+    let replies = json!([result(1), { "id": 2, "error": { "code": -32603 } }]);
+
+    let batch = post(&calls(1)).header("X-Reply", &replies.to_string());
+    proxy.send(&batch).expect(200, "", "executed");
+    let forwarded = deployment.api.last_request().body.bytes;
+    assert_eq!(forwarded, calls(1).to_string().as_bytes());
+
+    let retry = proxy.send(&batch);
+    assert_eq!(retry.expect(200, "", "replayed").json(), replies);
+
+    let renumbered = proxy.send(&post(&calls(3)));
+    renumbered.expect(422, "key-reused", "mismatch");
+    assert_eq!(deployment.api.executions("k"), 1);
+}
