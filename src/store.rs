@@ -4,11 +4,11 @@
 //! [`crate::idempotency`] decides what to write and how to respond when the store fails.
 //!
 //! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a
-//! request unprotected. [`Store::swap`] does not report that error during a quarantine, or once it
-//! has seen a record.
+//! request unprotected. [`Store::swap`] does not report that error during a quarantine, for a
+//! store that was moved, or once it has seen a record.
 //!
 //! A *suspension* rejects new claims, but no other writes, while the store is full, unverified or
-//! has lost data.
+//! has lost data. The suspension of a moved store allows only the writes of running executions.
 
 pub(crate) mod backend;
 mod compress;
@@ -21,6 +21,7 @@ mod failpoints;
 pub(crate) mod finding;
 pub(crate) mod health;
 pub(crate) mod id_settings;
+mod identity;
 pub(crate) mod listing;
 pub(crate) mod memory;
 pub(crate) mod migrate;
@@ -57,6 +58,7 @@ pub use self::{
 use self::{
     backend::{Change, Part, Selection, When, Written},
     health::HealthTracker,
+    identity::IdentityWatch,
     listing::MAX_PAGE_SIZE,
     rows::RowCodec,
     suspension::{SuspendReason, Suspensions},
@@ -91,6 +93,7 @@ pub struct Store {
     backend: OnceLock<Box<dyn Backend>>,
     rows: RowCodec,
     suspensions: Suspensions,
+    identity: IdentityWatch,
     usage: UsageEstimate,
     /// Set by [`start_health_checks`](Self::start_health_checks).
     metrics: OnceLock<StoreMetrics>,
@@ -114,6 +117,7 @@ impl Store {
             backend: OnceLock::new(),
             rows: RowCodec::new(settings, budget),
             suspensions: Suspensions::default(),
+            identity: IdentityWatch::new(&settings.location),
             usage: UsageEstimate::default(),
             metrics: OnceLock::new(),
             recheck: Arc::default(),
@@ -140,12 +144,18 @@ impl Store {
         let Write::Claim(Record { token, .. }) = write else {
             return self.write(id, expect, write).await;
         };
+
         let written = match self.suspensions.reason() {
             Some(reason) => Err(StoreError::Suspended(reason)),
             None => self.write(id, expect, write).await,
         };
         let result = match written {
-            Ok(swapped) => return self.verify_claim(*token, swapped),
+            Ok(swapped) => {
+                if !self.identity.is_recently_unmarked() && is_claim_stored(*token, &swapped) {
+                    Box::pin(self.confirm_unmarked()).await?;
+                }
+                return self.verify_claim(*token, swapped);
+            }
             Err(refusal @ (StoreError::Suspended(_) | StoreError::Refused(_)))
                 if expect == Expect::Absent =>
             {
@@ -153,7 +163,12 @@ impl Store {
             }
             Err(error) => Err(error),
         };
+
         match result {
+            // A moved store is likely to be shut down, and a bypass would leave no record anywhere.
+            Err(StoreError::Unreachable(_)) if self.is_suspended_for(SuspendReason::Moved) => {
+                Err(StoreError::Suspended(SuspendReason::Moved))
+            }
             // The retries of lost keys are expected now, and a bypass would execute them again.
             Err(StoreError::Unreachable(_)) if self.is_suspended_for(SuspendReason::DataLoss) => {
                 Err(StoreError::Suspended(SuspendReason::DataLoss))
@@ -180,6 +195,12 @@ impl Store {
         write: &Write,
         Transition { when, kind }: &Transition,
     ) -> Result<SwapResult, StoreError> {
+        // A running execution must still store its outcome, because `migrate` waits for it.
+        let is_by_holder = matches!(expect, Expect::HeldBy(_));
+        if !is_by_holder {
+            self.check_not_moved()?;
+        }
+
         let backend = self.backend()?;
         let size = write.response_size();
         let is_estimated = size >= MIN_ESTIMATED_BYTES;
@@ -226,14 +247,8 @@ impl Store {
         else {
             return Ok(swapped);
         };
-        let is_stored = match &swapped {
-            SwapResult::Applied | SwapResult::Recreated => true,
-            // A conflict with the same token means that an earlier attempt stored this claim.
-            SwapResult::Conflict { current } => current
-                .as_ref()
-                .is_some_and(|found| found.record.token == token),
-        };
-        if is_stored {
+
+        if is_claim_stored(token, &swapped) {
             // The store may have missed an earlier record of this key, so the caller must release
             // the claim unused.
             return Err(StoreError::UnsafeClaim(reason));
@@ -280,6 +295,8 @@ impl Store {
     async fn delete_unreadable(&self, id: &RecordId) -> Result<SwapResult, StoreError> {
         let changed =
             || StoreError::Indeterminate("the record changed while it was being released".into());
+        self.check_not_moved()?;
+
         let backend = self.backend()?;
         let Some(row) = backend.read(id, Part::Head).await? else {
             return Ok(SwapResult::Conflict { current: None });
@@ -314,6 +331,8 @@ impl Store {
     ///
     /// Unlike an operator's release, this leaves no tombstone, so it frees space in a full store.
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
+        self.check_not_moved()?;
+
         let when = Condition {
             phases: &[RecordPhase::Completed],
             token: Some(token),
@@ -500,6 +519,15 @@ impl Store {
         self.data_losses.load(Relaxed)
     }
 
+    /// Refuses a write to a store that is marked as moved, because the new store would not get it.
+    fn check_not_moved(&self) -> Result<(), StoreError> {
+        // No reason is more restrictive than this one, so no other can hide it.
+        if self.suspensions.reason() == Some(SuspendReason::Moved) {
+            return Err(StoreError::Suspended(SuspendReason::Moved));
+        }
+        Ok(())
+    }
+
     fn backend(&self) -> Result<&dyn Backend, StoreError> {
         let not_open =
             || StoreError::Unreachable("it could not be opened; see the earlier error".into());
@@ -521,6 +549,17 @@ impl Store {
             );
         }
         result
+    }
+}
+
+/// Returns whether the store holds the claim with `token`, given its reply to that claim.
+fn is_claim_stored(token: ClaimToken, swapped: &SwapResult) -> bool {
+    match swapped {
+        SwapResult::Applied | SwapResult::Recreated => true,
+        // A conflict with the same token means that an earlier attempt stored this claim.
+        SwapResult::Conflict { current } => current
+            .as_ref()
+            .is_some_and(|found| found.record.token == token),
     }
 }
 
@@ -590,6 +629,7 @@ pub(crate) mod tests {
     pub(crate) struct Faults {
         pub(crate) ping_error: Option<fn() -> StoreError>,
         pub(crate) pings: usize,
+        pub(crate) settings_error: Option<fn() -> StoreError>,
         write_error: Option<fn() -> StoreError>,
         read_error: Option<fn() -> StoreError>,
         /// Replies to the next reads and to the next write, which then do not reach the records.
@@ -660,6 +700,9 @@ pub(crate) mod tests {
             old: Option<&[u8]>,
             new: Option<&[u8]>,
         ) -> Result<Option<Bytes>, StoreError> {
+            if let Some(error) = self.1.lock().settings_error {
+                return Err(error());
+            }
             self.0.swap_settings(old, new).await
         }
 
@@ -689,7 +732,11 @@ pub(crate) mod tests {
         }
     }
 
-    async fn try_claim(store: &Store, id: u8, token: u8) -> Result<SwapResult, StoreError> {
+    pub(super) async fn try_claim(
+        store: &Store,
+        id: u8,
+        token: u8,
+    ) -> Result<SwapResult, StoreError> {
         store
             .swap(
                 &claim(id, token).id,
@@ -698,6 +745,10 @@ pub(crate) mod tests {
             )
             .await
     }
+
+    /// The reasons for which the existing records may be the wrong ones.
+    const HIDE_RECORDS: [SuspendReason; 2] =
+        [SuspendReason::Moved, SuspendReason::ConfigUnverified];
 
     fn is_suspended<T>(result: &Result<T, StoreError>, expected: SuspendReason) -> bool {
         matches!(result, Err(StoreError::Suspended(reason)) if *reason == expected)
@@ -756,7 +807,7 @@ pub(crate) mod tests {
             try_claim(&store, 1, 1).await.unwrap();
             store.suspensions.suspend(reason, "a test");
             match try_claim(&store, 1, 2).await {
-                swapped if reason == SuspendReason::ConfigUnverified => {
+                swapped if HIDE_RECORDS.contains(&reason) => {
                     assert!(is_suspended(&swapped, reason))
                 }
                 Ok(SwapResult::Conflict {
@@ -812,7 +863,7 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine() {
+    async fn suspended_store_is_unreachable_only_in_an_outage_without_a_quarantine_or_a_mark() {
         for reason in SuspendReason::ALL {
             let (store, faults) = stub();
             let failure = async || try_claim(&store, 1, 1).await.unwrap_err().failure();
@@ -823,7 +874,7 @@ pub(crate) mod tests {
             faults.lock().read_error = Some(unreachable);
             assert_eq!(
                 failure().await == StoreFailure::Unreachable,
-                reason != SuspendReason::DataLoss,
+                ![SuspendReason::DataLoss, SuspendReason::Moved].contains(&reason),
                 "{reason:?}"
             );
             store.suspensions.suspend(SuspendReason::DataLoss, "a test");
@@ -960,7 +1011,7 @@ pub(crate) mod tests {
                     shared.suspensions.suspend(reason, "a test")
                 }));
                 let swapped = try_claim(&store, 1, token).await;
-                match (token, reason == SuspendReason::ConfigUnverified) {
+                match (token, HIDE_RECORDS.contains(&reason)) {
                     (1, _) => assert_eq!(swapped.unwrap_err().failure(), StoreFailure::UnsafeClaim),
                     (_, true) => assert!(is_suspended(&swapped, reason)),
                     (_, false) => assert!(matches!(
@@ -1020,7 +1071,7 @@ pub(crate) mod tests {
             let (store, faults) = stub();
             store.suspensions.suspend(reason, "a test");
             faults.lock().next_reads.push_back(Ok(Some(corrupt_row())));
-            let is_hidden = reason == SuspendReason::ConfigUnverified;
+            let is_hidden = HIDE_RECORDS.contains(&reason);
             let expected = if is_hidden {
                 StoreFailure::Refused
             } else {

@@ -32,7 +32,7 @@ pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
         .all(|finding| finding.severity != CheckStatus::Unreachable);
     results.extend(store_findings);
     if is_reachable && settings.store.location != Location::Memory {
-        results.push(id_settings::diagnose(
+        results.extend(id_settings::diagnose(
             &settings.id_settings(),
             open::read_settings(&settings.store).await,
         ));

@@ -16,7 +16,7 @@ pub enum AppError {
     /// The store's file is in use or cannot be opened.
     #[error("{0}")]
     StoreFile(String),
-    /// The settings that determine record IDs differ from the store's.
+    /// The settings that determine record IDs differ from the store's, or the store was moved.
     #[error("{0}. To proceed, {remedy}", remedy = .0.remedy())]
     ConfigChanged(Mismatch),
     /// A listener cannot be bound.

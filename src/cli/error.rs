@@ -64,7 +64,7 @@ pub enum Exit {
     CannotBind = 71,
     /// The store's file is in use, or cannot be opened.
     StoreFile = 73,
-    /// The configuration is not valid, or changes record IDs.
+    /// The configuration is not valid, changes record IDs, or names a store that was moved.
     Config = 78,
 }
 

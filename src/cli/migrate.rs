@@ -1,4 +1,4 @@
-//! `oncegate migrate`: copies the records of another store into the configured one.
+//! `oncegate migrate`: moves the records of another store into the configured one.
 
 use std::{
     io::{self, IsTerminal},
@@ -7,21 +7,21 @@ use std::{
 
 use super::{Exit, admin_client, config_lookup, error::CliError, output};
 use crate::{
-    app::migrate::{self, MigrateError, Tally},
+    app::migrate::{Messages, MigrateError, Migration, Tally},
     config,
 };
 
 /// Copy the records of another store into the configured one
 ///
 /// Copies the records and ID settings of store.namespace between embedded, PostgreSQL and Redis
-/// stores. Stop every instance first, and start them only after exit code 0. Never use the old
-/// store again.
+/// stores. First marks the old store as moved: its instances then answer protected requests with
+/// 503, and none starts on it. Start instances on the new store only after exit code 0.
 ///
-/// No record is changed or overwritten, so the command can be interrupted and run again.
+/// After a failure or an interruption the mark stays. Run the command again, or use --abort.
 ///
-/// Exits with 1 if a lease is running, the source is missing or empty, the destination is full, or
-/// the ID settings or two records with the same ID differ. Exits with 69 if a store is unavailable,
-/// and 73 if its file is in use.
+/// Exits with 1 if a check refuses the move, a store changes during the copy, the destination is
+/// full, or two records with the same ID differ. Exits with 69 if a store is unavailable, and 73 if
+/// its file is in use.
 #[derive(clap::Args)]
 pub(super) struct Args {
     /// The old store, written like store.url; ${VAR} and ${file:PATH} are expanded. It gets no
@@ -33,6 +33,10 @@ pub(super) struct Args {
     #[arg(long)]
     dry_run: bool,
 
+    /// Remove the mark of an unfinished move from the old store, so that its instances resume
+    #[arg(long, conflicts_with = "dry_run")]
+    abort: bool,
+
     /// Configuration file [default: $ONCEGATE_CONFIG, ./oncegate.toml, then
     /// /etc/oncegate/oncegate.toml]
     #[arg(long, short, value_name = "FILE")]
@@ -42,55 +46,88 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let from = config::parse_store_url(&args.from)
         .map_err(|error| CliError::usage(format!("--from: {error}")))?;
-    let settings = config_lookup::load(args.config.as_deref(), "name the new store")?
-        .1
-        .settings;
-    let show_progress = |text: &str| {
-        if io::stderr().is_terminal() {
-            output::print_stderr(&format!("\r{text}\x1b[K"));
-        }
-    };
-    let (to, own) = (&settings.store, &settings.id_settings());
-    let result = admin_client::block_on(Box::pin(migrate::run(
-        from,
-        to,
-        own,
-        args.dry_run,
-        &show_progress,
-    )))?;
-    show_progress("");
-    let Tally {
-        copied,
-        present,
-        conflicts,
-        first_conflicts,
-    } = result.map_err(|error| match error {
-        MigrateError::File(..) => CliError::new(Exit::StoreFile, error),
-        MigrateError::Unavailable(..) => CliError::unavailable(error),
-        MigrateError::InUse(..) | MigrateError::Full(_) | MigrateError::Refused(_) => {
-            CliError::failed(error)
-        }
-    })?;
-    let (verb, copied) = (
-        if args.dry_run { "would copy" } else { "copied" },
-        output::pluralize(copied, "record"),
+    let (_, loaded) = config_lookup::load(args.config.as_deref(), "name the new store")?;
+    let settings = loaded.settings;
+
+    let source = format!(
+        "`{}` in {}",
+        settings.store.namespace,
+        from.location.address()
     );
-    let printed = output::print(&format!(
-        "{verb} {copied} to {}, which already had {present}\n",
-        to.location.address()
-    ));
-    if conflicts > 0 {
-        let (count, ids) = (
-            output::pluralize(conflicts, "ID"),
-            first_conflicts.iter().map(|id| format!("\n  {id}")),
-        );
-        let text = format!(
-            "the destination has a different record under {count}:{}",
-            ids.collect::<String>()
-        );
-        return Err(CliError::failed(format!(
-            "{text}\n  hint: see \"Conflicts\" in docs/guides/migrate.md"
-        )));
+    let destination = settings.store.location.address();
+    let own = settings.id_settings();
+    let messages = Messages {
+        progress: &show_progress,
+        warning: &show_warning,
+    };
+    let migration = Migration::new(from, settings.store, &own, messages);
+
+    if args.abort {
+        let was_marked = wait_for(Box::pin(migration.abort()))?;
+        return Ok(print_abort(&source, was_marked));
     }
-    Ok(printed)
+    if args.dry_run {
+        let tally = wait_for(Box::pin(migration.dry_run()))?;
+        return print_tally("would copy", &tally, &destination);
+    }
+
+    let tally = wait_for(Box::pin(migration.run()))?;
+    print_tally("copied", &tally, &destination)
+}
+
+fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T, CliError> {
+    let result = admin_client::block_on(work)?;
+    show_progress("");
+
+    result.map_err(|error| match error {
+        MigrateError::File(..) => CliError::new(Exit::StoreFile, error),
+        MigrateError::Unavailable(..) | MigrateError::ReadOnly(..) => CliError::unavailable(error),
+        MigrateError::InUse(..)
+        | MigrateError::Changed(..)
+        | MigrateError::Full(_)
+        | MigrateError::AlreadyMoved(_)
+        | MigrateError::MarkLost(_)
+        | MigrateError::Refused(_) => CliError::failed(error),
+    })
+}
+
+fn show_progress(text: &str) {
+    if io::stderr().is_terminal() {
+        output::print_stderr(&format!("\r{text}\x1b[K"));
+    }
+}
+
+fn show_warning(text: &str) {
+    show_progress("");
+    output::print_stderr(&format!("warning: {text}\n"));
+}
+
+fn print_abort(source: &str, was_marked: bool) -> Exit {
+    if !was_marked {
+        return output::print(&format!("{source} is not marked as moved\n"));
+    }
+    output::print(&format!(
+        "removed the mark from {source}, so its instances resume\n\
+         empty the destination before another try, because its copies will be out of date\n"
+    ))
+}
+
+/// Prints the counts. Fails if there are conflicts.
+fn print_tally(verb: &str, tally: &Tally, destination: &str) -> Result<Exit, CliError> {
+    let copied = output::pluralize(tally.copied, "record");
+    let present = tally.present;
+    let printed = output::print(&format!(
+        "{verb} {copied} to {destination}, which already had {present}\n"
+    ));
+    if tally.conflicts == 0 {
+        return Ok(printed);
+    }
+
+    let count = output::pluralize(tally.conflicts, "ID");
+    let mut text = format!("the destination has a different record under {count}:\n");
+    for id in &tally.first_conflicts {
+        text.push_str(&format!("  {id}\n"));
+    }
+    text.push_str("  hint: see \"Conflicts\" in docs/guides/migrate.md");
+    Err(CliError::failed(text))
 }

@@ -6,18 +6,23 @@
 //! it reloads its own file, so a deploy of other instances cannot disturb it.
 //!
 //! The stored settings also cover routes that do not enforce keys now, so that such a route is
-//! checked when it does.
+//! checked when it does. They hold the store's [`Identity`] too, and no route starts to enforce on
+//! a store that is marked as moved.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{Store, StoreError, finding::Finding, suspension::SuspendReason};
+use super::{
+    Store, StoreError,
+    finding::Finding,
+    identity::{Identity, Mark, random_id},
+    suspension::SuspendReason,
+};
 use crate::{BoxError, routes::id_settings::IdSettings, telemetry::log::with_sources};
 
-/// How often a check that failed is repeated, and how often to check whether the store has lost
-/// data.
+/// How often a check that failed is repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How many times one check starts over because another instance wrote first.
@@ -58,6 +63,15 @@ pub enum Mismatch {
          {FORMAT_VERSION}"
     )]
     NewerRelease(u32),
+    /// The store has a mark that is not final.
+    #[error("the store is marked as moved by an `oncegate migrate` that has not succeeded yet")]
+    Moving,
+    /// The store has a final mark.
+    #[error(
+        "the store was moved by `oncegate migrate`, and lacks the records written since, so their \
+         retries would execute again"
+    )]
+    Moved,
 }
 
 impl Mismatch {
@@ -68,6 +82,19 @@ impl Mismatch {
                 "restore these settings, or start once with `oncegate run --accept-config-change`"
             }
             Self::NewerRelease(_) => "run the release that last used this store",
+            Self::Moving => {
+                "finish the move and use the new store, or run `oncegate migrate --abort --from \
+                 URL`"
+            }
+            Self::Moved => "set store.url to the new store",
+        }
+    }
+
+    fn of_mark(mark: &Mark) -> Self {
+        if mark.is_final() {
+            Self::Moved
+        } else {
+            Self::Moving
         }
     }
 }
@@ -86,6 +113,8 @@ struct Stored {
     minimum_reader: u32,
     accepted: IdSettings,
     previous: Option<IdSettings>,
+    #[serde(flatten)]
+    identity: Identity,
     /// The members that a later release added. They are written back unchanged.
     #[serde(flatten)]
     later_fields: serde_json::Map<String, serde_json::Value>,
@@ -128,8 +157,14 @@ impl Stored {
             minimum_reader: FORMAT_VERSION,
             accepted: own.clone(),
             previous: None,
+            identity: Identity::default(),
             later_fields: Default::default(),
         }
+    }
+
+    fn encode(&self) -> Bytes {
+        let encoded = serde_json::to_vec(self).expect("invariant: all map keys are strings");
+        encoded.into()
     }
 
     fn decode(value: &[u8]) -> Result<Self, Mismatch> {
@@ -201,10 +236,33 @@ fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
     }
 }
 
-/// Reports what a start with `own` would do, given the result of reading the `stored` value.
-pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Finding {
+/// Returns the value for a store that has none, without an [`Identity`].
+pub(super) fn encode_first(own: &IdSettings) -> Bytes {
+    Stored::first(own).encode()
+}
+
+/// Reports what a start with `own` would do, and the store's ID if it has one, given the result of
+/// reading the `stored` value.
+pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Vec<Finding> {
+    let value = stored.as_ref().ok().and_then(Option::as_deref);
+    let identity = Identity::of(value).unwrap_or_default();
+
+    let verdict = match &identity.moved {
+        Some(mark) => Ok(Verdict::Changed(Mismatch::of_mark(mark))),
+        None => stored.map(|stored| compare(own, stored.as_deref()).0),
+    };
+    let mut findings = vec![describe_verdict(own, verdict)];
+
+    if let Some(id) = identity.store_id {
+        let message = format!("{id}; all instances of this API must show the same");
+        findings.push(Finding::ok("store ID", message));
+    }
+    findings
+}
+
+fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Finding {
     let check = "store configuration";
-    match stored.map(|stored| compare(own, stored.as_deref()).0) {
+    match verdict {
         _ if !own.is_enforcing() => {
             Finding::ok(check, "not compared, because no route enforces idempotency")
         }
@@ -261,19 +319,15 @@ pub(crate) struct IdCheck {
     own: IdSettings,
     /// Set until the check at startup has passed.
     pending: Option<ConfigChange>,
-    /// The stored value when a check last passed.
-    last_seen: Option<Bytes>,
-    /// How many data losses the store had detected when `last_seen` was last written back to it.
-    data_losses: u64,
 }
 
 impl IdCheck {
-    /// Runs the check. If the store is unavailable, claims stay suspended until
-    /// [`watch`](Self::watch) completes it.
+    /// Runs the check, and starts the periodic read of the store's [`Identity`]. If the store is
+    /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check.
     ///
     /// # Errors
     /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts
-    /// that, or if the stored settings need a newer release.
+    /// that, if the stored settings need a newer release, or if the store is marked as moved.
     pub(crate) async fn start(
         store: Arc<Store>,
         own: IdSettings,
@@ -283,32 +337,22 @@ impl IdCheck {
             store,
             own,
             pending: Some(change),
-            last_seen: None,
-            data_losses: 0,
         };
         check.check_pending().await?;
+
+        check.store.watch_identity();
         Ok(check)
     }
 
     /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
-    ///
-    /// After a data loss, also writes the settings back if they are missing, so that the next
-    /// deploy is still checked.
     pub(crate) async fn watch(&mut self) -> Mismatch {
-        loop {
+        while self.pending.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;
             if let Err(mismatch) = self.check_pending().await {
                 return mismatch;
             }
-            let data_losses = self.store.data_loss_count();
-            if data_losses > self.data_losses {
-                let (expected, new) = (None, self.last_seen.as_deref());
-                let restored = self.store.swap_settings(expected, new).await;
-                if restored.is_ok() {
-                    self.data_losses = data_losses;
-                }
-            }
         }
+        std::future::pending().await
     }
 
     /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
@@ -326,7 +370,7 @@ impl IdCheck {
             Mismatch::Changed(_) => {
                 format!("{mismatch}. To apply the change, restart with --accept-config-change")
             }
-            Mismatch::NewerRelease(_) => {
+            Mismatch::NewerRelease(_) | Mismatch::Moving | Mismatch::Moved => {
                 format!("{mismatch}. To apply the change, {}", mismatch.remedy())
             }
         };
@@ -371,7 +415,7 @@ impl IdCheck {
         let Some(change) = self.pending else {
             return Ok(());
         };
-        match self.check(&self.own.clone(), change).await {
+        match self.check(&self.own, change).await {
             Ok(()) => {
                 self.pending = None;
                 self.store
@@ -393,30 +437,36 @@ impl IdCheck {
     }
 
     /// Compares `own` with the store, and saves it there if it passes.
-    async fn check(&mut self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
+    async fn check(&self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
         if !own.is_enforcing() {
             return Ok(());
         }
-        // The swap returns the value that is stored afterwards. Without a new value, it only reads.
-        let mut stored = self
-            .store
-            .swap_settings(None, None)
-            .await
-            .map_err(CheckError::Store)?;
+
+        let store = &self.store;
+        let read = store.read_or_restore_settings().await;
+        let mut stored = read.map_err(CheckError::Store)?;
         for _ in 0..MAX_ATTEMPTS {
-            let (verdict, next) = compare(own, stored.as_deref());
-            let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
-            let next = serde_json::to_vec(&next).expect("invariant: all map keys are strings");
-            if stored.as_deref() != Some(&next) {
-                stored = self
-                    .store
-                    .swap_settings(stored.as_deref(), Some(&next))
-                    .await
-                    .map_err(CheckError::Store)?;
+            // This precedes every write, so no flag or reload changes a value that has a mark.
+            let identity = Identity::of(stored.as_deref()).unwrap_or_default();
+            if let Some(mark) = identity.moved.or_else(|| store.mark()) {
+                return Err(CheckError::Mismatch(Mismatch::of_mark(&mark)));
             }
-            if stored.as_deref() == Some(&next) {
-                warning.inspect(|warning| tracing::warn!("{warning}"));
-                self.last_seen = stored;
+
+            let (verdict, mut next) = compare(own, stored.as_deref());
+            let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
+            if next.identity.store_id.is_none() {
+                next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
+            }
+
+            let next = next.encode();
+            if stored.as_ref() != Some(&next) {
+                let swap = store.swap_and_observe_settings(stored.as_deref(), Some(&next));
+                stored = swap.await.map_err(CheckError::Store)?;
+            }
+            if stored == Some(next) {
+                if let Some(warning) = warning {
+                    tracing::warn!("{warning}");
+                }
                 return Ok(());
             }
         }

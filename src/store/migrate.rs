@@ -1,427 +1,388 @@
-//! Copies the records and ID settings of a namespace between two stores that no instance is using.
+//! Moves the records and ID settings of a namespace to another store.
 //!
-//! Rows are copied as bytes, so encrypted and unreadable ones stay as they are. Each is written
-//! like a new claim: only if its ID is free, with the destination's checks for space and data loss.
-//! That restarts its age, which can only delay its expiry and the end of `probe.settle`. Tombstones
-//! concern only running executions, and are left behind.
+//! 1. Make every check that can refuse the move.
+//! 2. [`mark`] the source as moved, and wait until all of its instances obey the mark.
+//! 3. [`copy`] the records, each claim once it has ended.
+//! 4. List the source again, and compare that [`inventory`] with the earlier ones.
+//! 5. Write the destination's ID settings, and make the mark final.
+
+mod copy;
+mod error;
+mod inventory;
+mod mark;
+mod side;
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::try_join_all;
-use tokio::sync::Semaphore;
 
+use self::{
+    copy::Copier,
+    inventory::Inventory,
+    side::{Access, Role, Side},
+};
+pub(crate) use self::{copy::Tally, error::MigrateError};
 use super::{
-    Backend, Cursor, Location, OpenError, Settings, StoreError,
-    backend::{Change, NewRow, Part, Row, Selection, When, Written},
-    id_settings::check_migration,
-    listing::MAX_PAGE_SIZE,
-    open::{open_backend, open_read_only},
-    suspension::SuspendReason,
+    Location, Settings,
+    encoder::RecordEncoder,
+    id_settings::{check_migration, encode_first},
+    identity::{Identity, Mark, NOTICE_TIME, random_id},
 };
 use crate::{
     idempotency::{
-        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
-        WallMillis, WriteKind,
-        protocol::swap::Condition,
-        record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
+        RecordId, RecordPhase,
+        record::codec::{self, DecodeError, Encoding},
     },
     routes::id_settings::IdSettings,
-    telemetry::log::with_sources,
 };
 
-/// The most bytes of large rows that are copied at once. A larger row is copied alone.
-const MAX_LARGE_BYTES: usize = 8 << 20;
 /// The least `store.timeout`. The default suits a waiting request, but not a whole page of writes.
 const MIN_TIMEOUT: Duration = Duration::from_secs(10);
-const MAX_LISTED_CONFLICTS: usize = 100;
-const IF_ABSENT: Condition = Condition {
-    phases: &[RecordPhase::Absent],
-    token: None,
-    min_unknown_for: Duration::ZERO,
-};
 
-/// Why a migration stopped. It can always be run again.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum MigrateError {
-    #[error("cannot use the {0}: {1}")]
-    File(&'static str, String),
-    #[error("cannot use the {0}: {1}")]
-    Unavailable(&'static str, String),
-    #[error(
-        "the {0} is in use: {1}. Stop every instance, wait until their leases have ended, and run \
-         this again"
-    )]
-    InUse(&'static str, String),
-    #[error(
-        "the destination is full: {0}. Make room, or raise store.max_size or maxmemory, and run \
-         this again"
-    )]
-    Full(String),
-    #[error("{0}")]
-    Refused(String),
-}
+const STILL_MARKED: &str = "the source stays marked as moved, so its instances answer protected \
+     requests with 503. Run this again to finish, or add --abort to resume on the source";
 
-/// What became of the source's records, or would in a dry run.
-#[derive(Debug, Default)]
-pub(crate) struct Tally {
-    pub(crate) copied: usize,
-    /// The destination already had a record with the same token.
-    pub(crate) present: usize,
-    /// The destination has a different record with the same ID.
-    pub(crate) conflicts: usize,
-    pub(crate) first_conflicts: Vec<RecordId>,
-}
-
-/// Copies the records from the store `from` to the store `to`, whose instances will have the ID
-/// settings `own`. The source's ID settings follow, unless a record conflicts. A dry run writes and
-/// creates nothing.
-pub(crate) async fn run(
+/// A move from one store to another.
+pub(crate) struct Migration<'a> {
     from: Settings,
-    to: &Settings,
-    own: &IdSettings,
-    is_dry_run: bool,
-    show_progress: &dyn Fn(&str),
-) -> Result<Tally, MigrateError> {
-    if from.location.has_same_address(&to.location) || to.location == Location::Memory {
-        return Err(MigrateError::Refused(
-            "store.url must name a durable store that differs from --from".to_owned(),
+    to: Settings,
+    /// The ID settings of the instances that will use the destination.
+    own: &'a IdSettings,
+    messages: Messages<'a>,
+}
+
+/// Where a migration sends the messages that precede its result.
+#[derive(Clone, Copy)]
+pub(crate) struct Messages<'a> {
+    /// Receives a line that replaces the previous one.
+    pub(crate) progress: &'a dyn Fn(&str),
+    pub(crate) warning: &'a dyn Fn(&str),
+}
+
+/// The two stores, once they have passed all checks.
+struct Checked {
+    source: Side,
+    survey: Survey,
+    destination: Side,
+}
+
+/// What the first listing of the source found.
+struct Survey {
+    count: usize,
+    /// The other records may still be released by running requests.
+    completed: Inventory,
+}
+
+impl<'a> Migration<'a> {
+    /// Prepares to move the namespace of `to` out of the store `from`.
+    pub(crate) fn new(
+        from: Settings,
+        to: Settings,
+        own: &'a IdSettings,
+        messages: Messages<'a>,
+    ) -> Self {
+        let timeout = to.timeout.max(MIN_TIMEOUT);
+        // A source that could lose records is one reason to move.
+        let from = Settings {
+            namespace: to.namespace.clone(),
+            timeout,
+            allow_eviction: true,
+            assume_durable: true,
+            ..from
+        };
+
+        Self {
+            from,
+            to: Settings { timeout, ..to },
+            own,
+            messages,
+        }
+    }
+
+    /// Makes the checks, and counts what [`run`](Self::run) would do. Writes and creates nothing.
+    pub(crate) async fn dry_run(&self) -> Result<Tally, MigrateError> {
+        let checked = self.check(Access::Read).await?;
+        self.copier(&checked).compare().await
+    }
+
+    /// Moves the records. The move is complete only if the result has no conflicts.
+    pub(crate) async fn run(&self) -> Result<Tally, MigrateError> {
+        let mut checked = self.check(Access::Write).await?;
+        checked.destination.check_health().await?;
+        checked.source.check_no_quarantine().await?;
+
+        checked.source = self.mark_source(checked.source).await?;
+        let result = self.transfer(&mut checked).await;
+
+        let is_finished = result.as_ref().is_ok_and(|tally| tally.conflicts == 0);
+        let has_lost_mark = matches!(result, Err(MigrateError::MarkLost(_)));
+        if checked.source.has_own_mark && !is_finished && !has_lost_mark {
+            (self.messages.warning)(STILL_MARKED);
+        }
+        result
+    }
+
+    /// Removes the source's mark, unless it is final. Returns whether there was one.
+    pub(crate) async fn abort(&self) -> Result<bool, MigrateError> {
+        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+        if source.settings.is_none() {
+            return Err(self.missing_source("has no ID settings"));
+        }
+
+        match source.identity().moved {
+            None => Ok(false),
+            Some(Mark::Final { destination }) => Err(MigrateError::AlreadyMoved(destination)),
+            Some(Mark::Copying { .. } | Mark::RecordsLost) => {
+                let mut source = source.reopen_for_writing(&self.from).await?;
+                mark::remove(&mut source).await?;
+                Ok(true)
+            }
+        }
+    }
+
+    /// Opens both stores, and makes the checks that only read.
+    async fn check(&self, destination_access: Access) -> Result<Checked, MigrateError> {
+        if self.from.location.has_same_address(&self.to.location)
+            || self.to.location == Location::Memory
+        {
+            return Err(MigrateError::Refused(
+                "store.url must name a durable store that differs from --from".to_owned(),
+            ));
+        }
+
+        let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+        let source_settings = source.settings.as_deref();
+        check_migration(self.own, source_settings, None).map_err(MigrateError::Refused)?;
+
+        let survey = self.survey(&source).await?;
+        if survey.count == 0 && source_settings.is_none() {
+            return Err(self.missing_source("has neither records nor ID settings"));
+        }
+
+        let destination = Side::open(Role::Destination, &self.to, destination_access).await?;
+        check_identities(&source.identity(), &destination.identity())?;
+        check_migration(self.own, source_settings, destination.settings.as_deref())
+            .map_err(MigrateError::Refused)?;
+        destination.check_no_lease(self.messages.progress).await?;
+
+        Ok(Checked {
+            source,
+            survey,
+            destination,
+        })
+    }
+
+    /// Lists the source. Fails if it has encrypted records, and the configuration has the key of
+    /// none of them.
+    async fn survey(&self, source: &Side) -> Result<Survey, MigrateError> {
+        let encoder = RecordEncoder::new(&self.to.keys);
+        let mut has_known_key = false;
+        let mut missing_key = None;
+        let mut count = 0;
+        let mut completed = Vec::new();
+
+        let mut listing = source.list();
+        while let Some(page) = listing.next_page().await? {
+            for (id, row) in &page.rows {
+                let header = codec::decode_header(id, &row.bytes);
+                if header.is_ok_and(|header| header.phase == RecordPhase::Completed) {
+                    completed.push(inventory::Entry::new(id, row, page.requested_at));
+                }
+
+                if !has_known_key && Encoding::of(&row.bytes) == Some(Encoding::Encrypted) {
+                    match encoder.decode_prefix(id, &row.bytes) {
+                        Ok(_) => has_known_key = true,
+                        Err(DecodeError::MissingKey(key)) => missing_key = Some(key),
+                        // A damaged record says nothing about the key.
+                        Err(_) => {}
+                    }
+                }
+            }
+
+            count += page.rows.len();
+            (self.messages.progress)(&format!("checked {count} records of the source"));
+        }
+
+        if !has_known_key && let Some(key) = missing_key {
+            return Err(MigrateError::Refused(format!(
+                "store.encryption_key decrypts none of the source's encrypted records, so they \
+                 could not be replayed; add the key {key} from the source's configuration"
+            )));
+        }
+        Ok(Survey {
+            count,
+            completed: Inventory::new(completed),
+        })
+    }
+
+    /// Marks the source, and waits until no instance can use a new claim. Only warns if the source
+    /// refuses the write.
+    async fn mark_source(&self, source: Side) -> Result<Side, MigrateError> {
+        // An earlier run has succeeded, so this one only confirms its result.
+        if source.identity().moved.is_some_and(|mark| mark.is_final()) {
+            return Ok(source);
+        }
+
+        let mut source = match source.reopen_for_writing(&self.from).await {
+            Ok(source) => source,
+            Err(error) => {
+                let source = Side::open(Role::Source, &self.from, Access::Read).await?;
+                self.warn_unmarked(&error);
+                return Ok(source);
+            }
+        };
+
+        match mark::set(&mut source, &encode_first(self.own)).await {
+            Ok(()) => {}
+            Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
+            Err(error) => return Err(error),
+        }
+
+        // The mark of an earlier run may have been set only a moment ago, so this always waits.
+        if source.has_own_mark && !source.is_locked {
+            let seconds = NOTICE_TIME.as_secs();
+            (self.messages.progress)(&format!(
+                "waiting {seconds} seconds for the instances to stop using the source"
+            ));
+            tokio::time::sleep(NOTICE_TIME).await;
+        }
+        Ok(source)
+    }
+
+    fn warn_unmarked(&self, cause: &MigrateError) {
+        (self.messages.warning)(&format!(
+            "the source cannot be written, so it is not marked as moved. Make sure that no \
+             instance uses it, now or later, or its retries will execute again ({cause})"
         ));
     }
-    let (namespace, timeout) = (to.namespace.clone(), to.timeout.max(MIN_TIMEOUT));
-    // A source that could lose records is one reason to move.
-    let from = Settings {
-        namespace,
-        timeout,
-        allow_eviction: true,
-        assume_durable: true,
-        ..from
-    };
-    let source = Side::open("source", &from, true, show_progress).await?;
-    if source.count == 0 && source.settings.is_none() {
-        let (address, namespace) = (from.location.address(), from.namespace);
-        let text =
-            format!("the source {address} does not exist, or has neither records nor ID settings");
+
+    /// Copies and verifies the records. Completes the move, unless a record conflicts.
+    async fn transfer(&self, checked: &mut Checked) -> Result<Tally, MigrateError> {
+        let (tally, copied) = self.copier(checked).copy().await?;
+        checked.destination.check_health().await?;
+
+        // The survey is dropped before the next listing, so that at most two are in memory.
+        let completed_before = std::mem::take(&mut checked.survey.completed);
+        let gone_before_copy = completed_before.gone_from(&copied);
+        drop(completed_before);
+        self.verify(checked, &copied, gone_before_copy).await?;
+        if tally.conflicts > 0 {
+            return Ok(tally);
+        }
+
+        // A Redis that may evict records never reports that it is full.
+        if self.to.allow_eviction {
+            let missing = self.copier(checked).compare().await?.copied;
+            if missing > 0 {
+                return Err(MigrateError::Full("Redis has evicted records".to_owned()));
+            }
+        }
+
+        let destination_id = self.write_settings(checked).await?;
+        if checked.source.has_own_mark {
+            mark::make_final(&mut checked.source, destination_id).await?;
+        }
+        Ok(tally)
+    }
+
+    /// Lists the source again. Fails unless it still has exactly the records that were `copied`,
+    /// apart from expired ones, and no record was `gone` before the copy reached it.
+    async fn verify(
+        &self,
+        checked: &Checked,
+        copied: &Inventory,
+        mut gone: Vec<RecordId>,
+    ) -> Result<(), MigrateError> {
+        let source = &checked.source;
+        (self.messages.progress)("listing the source again");
+        let current = source.inventory().await?;
+        mark::check(source).await?;
+
+        gone.extend(copied.gone_from(&current));
+        for id in &gone {
+            let copy = checked.destination.read_head(id).await?;
+            if copy.is_none() {
+                return Err(mark::report_lost_record(source, id).await);
+            }
+        }
+        if let Some(id) = gone.first() {
+            return Err(source.changed(&format!("the record {id} is gone before its expiry")));
+        }
+
+        match copied.first_difference_in(&current) {
+            Some(difference) => Err(source.changed(&difference.to_string())),
+            None => Ok(()),
+        }
+    }
+
+    /// Gives the destination the source's ID settings, and returns its store ID.
+    async fn write_settings(&self, checked: &mut Checked) -> Result<String, MigrateError> {
+        let destination = &mut checked.destination;
+        let store_id = destination.identity().store_id.unwrap_or_else(random_id);
+        let identity = Identity {
+            store_id: Some(store_id.clone()),
+            moved: None,
+        };
+
+        let known_settings = checked.source.settings.as_ref();
+        let known_settings = known_settings.or(destination.settings.as_ref());
+        let settings: Bytes = known_settings
+            .cloned()
+            .unwrap_or_else(|| encode_first(self.own));
+
+        let is_stored = destination
+            .replace_settings(identity.apply_to(&settings))
+            .await?;
+        if !is_stored {
+            return Err(destination.changed("its ID settings are different"));
+        }
+        Ok(store_id)
+    }
+
+    fn copier<'c>(&'c self, checked: &'c Checked) -> Copier<'c> {
+        Copier::new(
+            &checked.source,
+            &checked.destination,
+            checked.survey.count,
+            self.messages.progress,
+        )
+    }
+
+    fn missing_source(&self, symptom: &str) -> MigrateError {
+        let address = self.from.location.address();
+        let namespace = &self.from.namespace;
+        MigrateError::Refused(format!(
+            "the source {address} does not exist, or {symptom} in `{namespace}`; check --from and \
+             store.namespace"
+        ))
+    }
+}
+
+/// Checks that the source and the destination are two stores, whose marks allow the move.
+fn check_identities(source: &Identity, destination: &Identity) -> Result<(), MigrateError> {
+    if let Some(id) = &source.store_id
+        && source.store_id == destination.store_id
+    {
         return Err(MigrateError::Refused(format!(
-            "{text} in `{namespace}`; check --from and store.namespace"
+            "--from and store.url name the same store, or a copy of it: both have the ID {id}"
         )));
     }
-    let settings = source.settings.as_deref();
-    check_migration(own, settings, None).map_err(MigrateError::Refused)?;
-    let destination = Side::open(
-        "destination",
-        &Settings {
-            timeout,
-            ..to.clone()
-        },
-        is_dry_run,
-        show_progress,
-    )
-    .await?;
-    let existing = destination.settings.as_deref();
-    check_migration(own, settings, existing).map_err(MigrateError::Refused)?;
 
-    let tally = source
-        .copy_to(&destination, is_dry_run, show_progress)
-        .await?;
-    if is_dry_run || tally.conflicts > 0 {
-        return Ok(tally);
+    if destination.moved.is_some() {
+        return Err(MigrateError::Refused(
+            "the destination is marked as moved, so its records are out of date; stop its \
+             instances and empty it, or choose another store"
+                .to_owned(),
+        ));
     }
-    destination.check().await?;
-    // A Redis that may evict records never reports that it is full.
-    if to.allow_eviction
-        && source
-            .copy_to(&destination, true, show_progress)
-            .await?
-            .copied
-            > 0
-    {
-        return Err(MigrateError::Full("Redis has evicted records".to_owned()));
-    }
-    let stored = destination
-        .backend
-        .swap_settings(existing, settings)
-        .await
-        .map_err(destination.failed())?;
-    let is_stored = stored.as_deref() == settings.or(existing);
-    if is_stored {
-        Ok(tally)
-    } else {
-        Err(destination.in_use("its ID settings changed during the copy"))
-    }
-}
 
-/// The source or the destination, with the ID settings and the number of records that it had at
-/// first.
-struct Side {
-    name: &'static str,
-    backend: Box<dyn Backend>,
-    /// Whether a lock proves that the holders of all claims are gone.
-    is_locked: bool,
-    settings: Option<Bytes>,
-    count: usize,
-}
-
-impl Side {
-    /// Opens a store, and lists all of it to rule out a running lease. The index of unresolved
-    /// records is advisory.
-    async fn open(
-        name: &'static str,
-        store: &Settings,
-        read_only: bool,
-        show: &dyn Fn(&str),
-    ) -> Result<Self, MigrateError> {
-        let opened = if read_only {
-            open_read_only(store).await
-        } else {
-            open_backend(store, &[].into()).await
-        };
-        let explain = |text: String| {
-            if name == "source" {
-                text.replace("store.url", "--from")
-            } else {
-                text
-            }
-        };
-        let backend = opened.map_err(|error| match error {
-            OpenError::InUse(path) => {
-                MigrateError::File(name, format!("{} is in use; stop oncegate", path.display()))
-            }
-            OpenError::File { .. } => MigrateError::File(name, explain(error.to_string())),
-            OpenError::Unusable(text) => MigrateError::Unavailable(name, explain(text)),
-        })?;
-        let is_locked = matches!(store.location, Location::File(_));
-        let (mut side, mut cursor) = (
-            Self {
-                name,
-                backend,
-                is_locked,
-                settings: None,
-                count: 0,
-            },
-            Some(Cursor::Start),
-        );
-        side.settings = side
-            .backend
-            .swap_settings(None, None)
-            .await
-            .map_err(side.failed())?;
-        while let Some(page) = side.next_page(&mut cursor).await? {
-            side.count += page.len();
-            show(&format!("checked {} records of the {name}", side.count));
+    match &source.moved {
+        None | Some(Mark::Copying { .. }) => Ok(()),
+        Some(Mark::RecordsLost) => Err(mark::records_lost("it was not copied completely")),
+        Some(Mark::Final { destination: id }) if destination.store_id.as_ref() == Some(id) => {
+            Ok(())
         }
-        Ok(side)
+        // The source lacks whatever that store has recorded since.
+        Some(Mark::Final { destination: id }) => Err(MigrateError::AlreadyMoved(id.clone())),
     }
-
-    /// Returns the first bytes of the next rows, and advances `cursor`. Fails at a claim whose
-    /// lease is running.
-    async fn next_page(
-        &self,
-        cursor: &mut Option<Cursor>,
-    ) -> Result<Option<Vec<(RecordId, Row)>>, MigrateError> {
-        let Some(from) = cursor else { return Ok(None) };
-        let page = self
-            .backend
-            .scan(Selection::All, from, MAX_PAGE_SIZE)
-            .await
-            .map_err(self.failed())?;
-        let page = page.ok_or_else(|| {
-            MigrateError::Unavailable(self.name, "its nodes have changed".to_owned())
-        })?;
-        for (id, row) in page.records.iter().filter(|_| !self.is_locked) {
-            if decode_claim(id, &row.bytes)
-                .is_some_and(|claim| row.idle.is_ok_and(|idle| idle <= claim.lease))
-            {
-                return Err(self.in_use(&format!("the lease of the claim {id} is running")));
-            }
-        }
-        *cursor = page.next;
-        Ok(Some(page.records))
-    }
-
-    /// Copies the rows of each page concurrently, which fills the batches of every backend.
-    async fn copy_to(
-        &self,
-        to: &Self,
-        is_dry_run: bool,
-        show: &dyn Fn(&str),
-    ) -> Result<Tally, MigrateError> {
-        let (mut tally, mut cursor, permits) = (
-            Tally::default(),
-            Some(Cursor::Start),
-            Semaphore::new(MAX_LARGE_BYTES),
-        );
-        while let Some(page) = self.next_page(&mut cursor).await? {
-            let found = if is_dry_run {
-                try_join_all(page.iter().map(|(id, _)| to.backend.read(id, Part::Head)))
-                    .await
-                    .map_err(to.failed())?
-            } else {
-                to.check().await?;
-                try_join_all(
-                    page.iter()
-                        .map(|(id, row)| self.copy_row(to, id, row, &permits)),
-                )
-                .await?
-            };
-            for ((id, row), found) in page.iter().zip(found) {
-                match found {
-                    None => tally.copied += 1,
-                    Some(found) if is_same_record(id, &row.bytes, &found.bytes) => {
-                        tally.present += 1
-                    }
-                    Some(_) => {
-                        tally.conflicts += 1;
-                        tally
-                            .first_conflicts
-                            .extend((tally.conflicts <= MAX_LISTED_CONFLICTS).then_some(id));
-                    }
-                }
-            }
-            match tally.copied + tally.present + tally.conflicts {
-                done if done > self.count => {
-                    return Err(self.in_use("it gained records during the copy"));
-                }
-                done => show(&format!("{done} of {} records", self.count)),
-            }
-        }
-        Ok(tally)
-    }
-
-    /// Copies the row that starts with `head`, unless `to` has a row with this ID. Returns the head
-    /// of that one.
-    async fn copy_row(
-        &self,
-        to: &Self,
-        id: &RecordId,
-        head: &Row,
-        permits: &Semaphore,
-    ) -> Result<Option<Row>, MigrateError> {
-        let changed =
-            |side: &Self| side.in_use(&format!("the record {id} changed during the copy"));
-        // A listing does not give the length of a row that fills the prefix.
-        let mut row = Some(head.clone());
-        if head.bytes.len() >= SUMMARY_LEN {
-            row = self
-                .backend
-                .read(id, Part::Head)
-                .await
-                .map_err(self.failed())?;
-        }
-        let mut _permit = None;
-        if let Some(large) = row.as_ref().filter(|row| !row.is_whole()) {
-            _permit = Some(
-                permits
-                    .acquire_many(large.length.min(MAX_LARGE_BYTES) as u32)
-                    .await,
-            );
-            row = self
-                .backend
-                .read(id, Part::Full(large))
-                .await
-                .map_err(self.failed())?;
-        }
-        // A row that has expired since it was listed needs no copy.
-        let Some(Row { bytes, length, .. }) = row else {
-            return Ok(None);
-        };
-        if bytes.len() != length || !bytes.starts_with(&head.bytes) {
-            return Err(changed(self));
-        }
-        let expired =
-            decode_claim(id, &bytes).map(|claim| codec::encode(id, &claim.with_lease_expired()));
-        let bytes = expired.map_or(bytes, Bytes::from);
-        let change = Change {
-            kind: WriteKind::Claim,
-            row: Some(NewRow {
-                record: &columns(id, &bytes),
-                bytes,
-            }),
-        };
-        match to
-            .backend
-            .write(id, When::Matches(&IF_ABSENT), &change)
-            .await
-            .map_err(to.failed())?
-        {
-            Written::Created | Written::Changed => Ok(None),
-            Written::Conflict(found) => found.map(Some).ok_or_else(|| changed(to)),
-        }
-    }
-
-    /// Fails if the store is low on space or has lost data, which Redis detects from the first
-    /// check on.
-    async fn check(&self) -> Result<(), MigrateError> {
-        let health = self.backend.health().await.map_err(self.failed())?;
-        if health.data_losses > 0 {
-            let text = "data loss detected; run this again after store.quarantine".to_owned();
-            return Err(MigrateError::Unavailable(self.name, text));
-        }
-        health
-            .low_capacity
-            .map_or(Ok(()), |low| Err(MigrateError::Full(low.message)))?;
-        // This reports the suspended partitions of Redis.
-        self.backend.ping().await.map_err(self.failed())
-    }
-
-    fn failed(&self) -> impl Fn(StoreError) -> MigrateError {
-        |error| {
-            let is_full = matches!(
-                error,
-                StoreError::Suspended(SuspendReason::Full | SuspendReason::LowDisk)
-            );
-            let text = with_sources(&error);
-            if is_full {
-                MigrateError::Full(text)
-            } else {
-                MigrateError::Unavailable(self.name, text)
-            }
-        }
-    }
-
-    fn in_use(&self, evidence: &str) -> MigrateError {
-        MigrateError::InUse(self.name, evidence.to_owned())
-    }
-}
-
-/// Returns the record if it is a readable claim. That needs no encryption key, and its references
-/// stay encrypted.
-fn decode_claim(id: &RecordId, bytes: &Bytes) -> Option<Record> {
-    codec::decode(id, bytes)
-        .ok()
-        .filter(|record| record.state == State::Claimed)
-}
-
-/// Compares the tokens of two rows or, if they have none, their first bytes.
-fn is_same_record(id: &RecordId, one: &[u8], other: &[u8]) -> bool {
-    match [one, other].map(|bytes| codec::decode_header(id, bytes)) {
-        [Ok(one), Ok(other)] => one.token == other.token,
-        _ => one
-            .iter()
-            .take(SUMMARY_LEN)
-            .eq(other.iter().take(SUMMARY_LEN)),
-    }
-}
-
-/// Returns the [`NewRow::record`] for a row. An unreadable one is indexed as an unknown outcome.
-fn columns(id: &RecordId, bytes: &Bytes) -> Record {
-    codec::decode_without_response(id, bytes)
-        .or_else(|_| codec::decode(id, bytes))
-        .unwrap_or_else(|_| {
-            let header = codec::decode_header(id, bytes);
-            Record {
-                token: header.map_or(ClaimToken([0; 16]), |header| header.token),
-                fingerprint: Fingerprint([0; 32]),
-                caller: CallerTag([0; 32]),
-                lease: Duration::ZERO,
-                retention: header.map_or(UNREADABLE_RETENTION, |header| header.retention),
-                started_at: WallMillis(0),
-                route: "".into(),
-                details: None,
-                state: State::Unknown {
-                    reason: UnknownReason::InternalError,
-                    response: None,
-                },
-            }
-        })
 }

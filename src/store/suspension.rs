@@ -2,10 +2,10 @@
 //!
 //! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome
 //! is unknown). Running executions still renew and complete, and existing records are still
-//! returned unless record IDs may be wrong.
+//! returned unless record IDs may be wrong or the store has been moved.
 //!
-//! The `health` and `id_settings` modules decide when to call [`Suspensions::suspend`] and
-//! [`Suspensions::resume`]. The Redis backend suspends its partitions itself.
+//! The `health`, `id_settings` and `identity` modules decide when to call [`Suspensions::suspend`]
+//! and [`Suspensions::resume`]. The Redis backend suspends its partitions itself.
 
 use std::{
     collections::BTreeMap,
@@ -22,6 +22,9 @@ use crate::telemetry::LogLimiter;
 )]
 #[strum(serialize_all = "snake_case")]
 pub enum SuspendReason {
+    /// `oncegate migrate` is moving the records to another store, or has done so.
+    #[error("the store has been moved")]
+    Moved,
     /// The settings that determine record IDs have not been compared with the store's yet.
     #[error("configuration not verified yet")]
     ConfigUnverified,
@@ -42,7 +45,8 @@ pub enum SuspendReason {
 
 impl SuspendReason {
     /// All variants.
-    pub const ALL: [Self; 5] = [
+    pub const ALL: [Self; 6] = [
+        Self::Moved,
         Self::ConfigUnverified,
         Self::DataLoss,
         Self::DataUnverified,
@@ -58,6 +62,7 @@ impl SuspendReason {
     /// Returns the fixed text used in `/readyz` and in the `reason` field of logs.
     pub fn description(self) -> &'static str {
         match self {
+            Self::Moved => "store: moved",
             Self::ConfigUnverified => "store: configuration not verified yet",
             Self::DataUnverified => "store: data not verified yet",
             Self::DataLoss => "store: data loss detected, new keys suspended",
@@ -67,19 +72,19 @@ impl SuspendReason {
     }
 
     /// Returns whether existing records may be used. Returns `false` if this instance may derive
-    /// the wrong record IDs.
+    /// the wrong record IDs, or the records may be out of date.
     pub(super) fn allows_replay(self) -> bool {
         match self {
-            Self::ConfigUnverified => false,
+            Self::Moved | Self::ConfigUnverified => false,
             Self::DataUnverified | Self::DataLoss | Self::Full | Self::LowDisk => true,
         }
     }
 
-    /// Returns whether a record may be lost or stored under another ID, so that its absence proves
-    /// nothing.
+    /// Returns whether a record may be lost, in another store or under another ID, so that its
+    /// absence proves nothing.
     pub(super) fn may_hide_records(self) -> bool {
         match self {
-            Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
+            Self::Moved | Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
             Self::Full | Self::LowDisk => false,
         }
     }
@@ -87,7 +92,7 @@ impl SuspendReason {
     /// Returns whether the suspension is logged as an error rather than a warning.
     fn is_error(self) -> bool {
         match self {
-            Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::Moved | Self::DataLoss | Self::Full | Self::LowDisk => true,
             Self::ConfigUnverified | Self::DataUnverified => false,
         }
     }

@@ -223,6 +223,9 @@ fn check_sample(backend: &Backend, sample: &str, configure: fn(ProxyBuilder) -> 
     assert_eq!(unknown.len(), 1, "{unknown:?}");
     assert_eq!(unknown[0]["references"]["json:/id"], "7", "{unknown:?}");
     proxy.send(&Req::pay("new")).expect(201, "", "executed");
+
+    stop(proxy);
+    assert!(store.settings()["store_id"].is_string());
 }
 
 /// Returns what does not depend on the time or on random numbers.
@@ -234,8 +237,13 @@ fn describe(store: &mut RawStore<'_>) -> Vec<String> {
         .records()
         .into_iter()
         .map(|(id, bytes)| format!("{id} {}", header(&bytes)));
+
+    // The samples predate this optional member, so they also show that it can be missing.
+    let mut settings = store.settings();
+    settings.as_object_mut().unwrap().remove("store_id");
+
     records
-        .chain([store.settings().to_string()])
+        .chain([settings.to_string()])
         .chain(store.layout())
         .collect()
 }

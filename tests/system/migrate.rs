@@ -1,6 +1,10 @@
 //! `oncegate migrate`: after a move between any two stores, every retry gets what it got before.
 
-use std::{fs, process::Command};
+mod failures;
+mod live_source;
+mod refusals;
+
+use std::{fs, process::Command, thread};
 
 use serde_json::Value;
 
@@ -21,7 +25,7 @@ use crate::{
         postgres::PostgresServer,
         proxy::{CliOutput, Proxy, ProxyBuilder, binary, run_cli_with_env},
         redis::RedisServer,
-        redis_topology::{RedisCluster, wait_for},
+        redis_topology::RedisCluster,
         sync::Latch,
         upstream::{Script, Upstream, incompressible_bytes, refused_port},
     },
@@ -37,7 +41,10 @@ fn upstream() -> (Upstream, Latch) {
         let key = exchange.request.operation();
         match key.split('-').next().unwrap() {
             "lost" => exchange.close(),
-            "held" => held.wait(),
+            "held" => {
+                held.wait();
+                exchange.respond(201, &[], b"paid held");
+            }
             "gateway" => exchange.respond(502, &[], b"bad gateway"),
             "medium" => exchange.respond(201, &[], &incompressible_bytes(6_000, 1)),
             "large" => exchange.respond(201, &[], &incompressible_bytes(300_000, 2)),
@@ -95,6 +102,22 @@ fn migrate(from: &str, to: &ProxyBuilder, options: &[&str]) -> CliOutput {
         &[&["migrate", "--from", from], options].concat(),
         &variables,
     )
+}
+
+/// Runs the scenarios at the same time, because a move from a shared store spends ten seconds
+/// waiting.
+fn concurrently(scenarios: &[fn()]) {
+    thread::scope(|scope| {
+        for scenario in scenarios {
+            scope.spawn(scenario);
+        }
+    });
+}
+
+/// Returns the state of the store's mark, or `None` if it has none.
+fn mark_of(backend: &Backend, config: &ProxyBuilder) -> Option<String> {
+    let settings = RawStore::new(backend, config).settings();
+    settings["moved"]["state"].as_str().map(str::to_owned)
 }
 
 #[track_caller]
@@ -209,20 +232,22 @@ fn every_retry_gets_what_it_got_before(from: &Backend, to: &Backend) {
     proxy.kill_9();
 
     let (url, before) = (url_of(from, &old), contents(from, &old));
-    let dry_run = wait_for("the end of the lease", || {
-        Some(migrate(&url, &new, &["--dry-run"]))
-            .filter(|output| !output.stderr.contains("is running"))
-    });
+    let dry_run = migrate(&url, &new, &["--dry-run"]);
     assert!(expect_success(dry_run).starts_with("would copy 11 records"));
     assert!(
         contents(to, &new).is_empty(),
         "the dry run wrote to the destination"
     );
-    // The copy needs no encryption key.
-    let without_key = new.clone().set("store", "encryption_key = ''");
-    expect_copied(migrate(&url, &without_key, &[]), 11, 0);
+    assert!(
+        contents(from, &old) == before,
+        "the dry run wrote to the source"
+    );
+
+    expect_copied(migrate(&url, &new, &[]), 11, 0);
     expect_copied(migrate(&url, &new, &[]), 0, 11);
-    assert!(contents(from, &old) == before, "the source changed");
+    assert_eq!(mark_of(from, &old).as_deref(), Some("final"));
+    assert_eq!(RawStore::new(from, &old).records().len(), 11);
+
     let stored = RawStore::new(to, &new).records();
     let has = |text: &[u8]| {
         stored
@@ -275,22 +300,26 @@ fn cancelled_key_stays_cancelled() {
     assert_eq!(upstream.executions_total(), 0);
 }
 
-macro_rules! directions {
-    ($($name:ident: $from:ident => $to:ident;)+) => {$(
-        #[test]
-        fn $name() {
-            every_retry_gets_what_it_got_before(&Backend::$from(), &Backend::$to());
-        }
-    )+};
+#[test]
+fn from_embedded() {
+    every_retry_gets_what_it_got_before(&Backend::embedded(), &Backend::postgres());
+    every_retry_gets_what_it_got_before(&Backend::embedded(), &Backend::redis());
 }
 
-directions! {
-    from_embedded_to_postgres: embedded => postgres;
-    from_embedded_to_redis: embedded => redis;
-    from_postgres_to_embedded: postgres => embedded;
-    from_postgres_to_redis: postgres => redis;
-    from_redis_to_embedded: redis => embedded;
-    from_redis_to_postgres: redis => postgres;
+#[test]
+fn from_postgres() {
+    concurrently(&[
+        || every_retry_gets_what_it_got_before(&Backend::postgres(), &Backend::embedded()),
+        || every_retry_gets_what_it_got_before(&Backend::postgres(), &Backend::redis()),
+    ]);
+}
+
+#[test]
+fn from_redis() {
+    concurrently(&[
+        || every_retry_gets_what_it_got_before(&Backend::redis(), &Backend::embedded()),
+        || every_retry_gets_what_it_got_before(&Backend::redis(), &Backend::postgres()),
+    ]);
 }
 
 #[test]
@@ -322,26 +351,32 @@ fn killed_copy_is_completed_by_the_next_and_a_cluster_works_on_either_side() {
     let new = new.store(&to.url());
     expect_success(migrate(&url, &new, &[]));
     assert_eq!(server.sql(state), "f|1");
-    let cluster = RedisCluster::start(3, 0);
-    expect_copied(
-        migrate(
-            &to.url(),
-            &Proxy::builder(&upstream).store(&cluster.url()),
-            &[],
-        ),
-        520,
-        0,
-    );
-    let last = from.proxy(&upstream);
-    expect_copied(migrate(&cluster.url(), &last, &[]), 520, 0);
-    for proxy in [new.start(), last.start()] {
+    let replay_all = |config: &ProxyBuilder| {
+        let proxy = config.start();
         for key in &keys {
+            let retry = proxy.send(&order(key));
             assert_eq!(
-                proxy.send(&order(key)).expect(201, "", "replayed").text(),
+                retry.expect(201, "", "replayed").text(),
                 format!("paid {key}")
             );
         }
-    }
+    };
+    replay_all(&new);
+
+    // A source that cannot be marked needs no wait.
+    server.set("default_transaction_read_only", "on");
+    let cluster = RedisCluster::start(3, 0);
+    let on_cluster = Proxy::builder(&upstream).store(&cluster.url());
+    let output = migrate(&to.url(), &on_cluster, &[]);
+    expect_failure(&output, 0, "warning: the source cannot be written");
+    assert!(
+        output.stdout.starts_with("copied 520 records"),
+        "{output:?}"
+    );
+
+    let last = from.proxy(&upstream);
+    expect_copied(migrate(&cluster.url(), &last, &[]), 520, 0);
+    replay_all(&last);
     assert_eq!(upstream.executions_total(), keys.len());
 }
 
@@ -365,7 +400,7 @@ fn destination_that_loses_data_during_the_copy_is_not_a_success() {
 }
 
 #[test]
-fn store_in_use_is_refused_on_either_side() {
+fn locked_file_and_destination_in_use_are_refused() {
     for shared in [Backend::postgres(), Backend::redis()] {
         let ((upstream, latch), embedded) = (upstream(), Backend::embedded());
         let (file, server) = (
@@ -386,13 +421,13 @@ fn store_in_use_is_refused_on_either_side() {
         stop(local);
         let _client = order("held").begin(remote.address());
         latch.wait_for_waiters(1);
-        for (output, side) in both().iter().zip(["destination", "source"]) {
-            expect_failure(
-                output,
-                1,
-                &format!("the {side} is in use: the lease of the claim"),
-            );
-        }
+        let output = migrate(&url_of(&embedded, &file), &server, &[]);
+        expect_failure(
+            &output,
+            1,
+            "the destination is in use: the lease of the claim",
+        );
+        assert_eq!(mark_of(&embedded, &file), None);
         assert_eq!(
             [(&embedded, &file), (&shared, &server)]
                 .map(|(b, c)| RawStore::new(b, c).records().len()),
@@ -484,8 +519,16 @@ fn full_destination_stops_the_copy_until_there_is_room() {
     let ((upstream, _), from) = (upstream(), Backend::embedded());
     let old = from.proxy(&upstream).buffer_responses();
     seed(&old, &numbered("large", 30));
-    let url = url_of(&from, &old);
+
+    // A store can be moved only once, so each destination gets its own copy.
+    let new_source = || {
+        let copy = old.dir().join("copy.db");
+        fs::copy(old.dir().join("records.db"), &copy).unwrap();
+        format!("file:{}", copy.display())
+    };
+
     for to in [Backend::embedded(), Backend::postgres()] {
+        let url = new_source();
         let new = to.proxy(&upstream);
         expect_failure(
             &migrate(&url, &new.clone().set("store", "max_size = '1MiB'"), &[]),
@@ -499,6 +542,7 @@ fn full_destination_stops_the_copy_until_there_is_room() {
         ("noeviction", "allow_eviction = false"),
         ("volatile-lru", "allow_eviction = true"),
     ] {
+        let url = new_source();
         let redis = RedisServer::start_with(&["--maxmemory", "5mb", "--maxmemory-policy", policy]);
         let new = Proxy::builder(&upstream)
             .store(&redis.url())
@@ -528,15 +572,10 @@ fn source_gets_only_the_password_in_its_url() {
         69,
         "cannot use the source",
     );
-    expect_copied(
-        migrate(
-            &format!("redis://:${{OLD}}@{address}"),
-            &new.env("OLD", "hunter2"),
-            &[],
-        ),
-        1,
-        0,
-    );
+
+    let url = format!("redis://:${{OLD}}@{address}");
+    let output = migrate(&url, &new.env("OLD", "hunter2"), &["--dry-run"]);
+    assert!(expect_success(output).starts_with("would copy 1 record"));
 }
 
 #[test]

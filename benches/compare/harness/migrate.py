@@ -3,6 +3,7 @@
 import argparse
 import contextlib
 import os
+import shutil
 import sqlite3
 import statistics
 import sys
@@ -57,7 +58,7 @@ class Instance:
 
 
 def create_source(testbed, namespace, path, records):
-    """Executes one request, and repeats its record under random IDs. Returns the store's URL."""
+    """Executes one request, and repeats its record under random IDs. Returns the store's file."""
     file = os.path.join(testbed.directory, f"{namespace}.db")
     with Instance(testbed, f"file:{file}", namespace).running() as server:
         if post(server.port, path, KEY) != 200:
@@ -69,18 +70,21 @@ def create_source(testbed, namespace, path, records):
         # Bytes 34 to 50 of a record repeat the start of its ID.
         rows = ((id, *columns, head[:34] + id[:16] + head[50:], tail) for id in ids)
         database.executemany("INSERT INTO records VALUES (?, ?, ?, ?, ?, ?)", rows)
-    return f"file:{file}"
+    return file
 
 
 def migrate(testbed, source, destination, records):
     """Returns the duration in seconds and the peak memory in MiB."""
-    command = [testbed.binary, "migrate", "--from", source, "--config", destination.file]
+    # A store can be moved only once, so each destination gets its own copy.
+    copy = shutil.copy(source, f"{source}.copy")
+    command = [testbed.binary, "migrate", "--from", f"file:{copy}", "--config", destination.file]
     started, peak = time.monotonic(), 0
     process = testbed.start(command, f"migrate-{destination.admin}", None)
     while process.child.poll() is None:
         peak = max(peak, process.memory("VmHWM"))
         time.sleep(0.1)
     seconds = time.monotonic() - started
+    os.remove(copy)
     with open(process.log) as log:
         output = log.read()
     if process.child.returncode or not output.startswith(f"copied {records} record"):

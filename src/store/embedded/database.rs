@@ -116,7 +116,7 @@ impl Database {
         if is_missing_or_empty(path)? {
             return Ok(None);
         }
-        let database = Self::load(Files::lock(path)?, StartupTime::current())?;
+        let database = Self::load(Files::lock_for_reading(path)?, StartupTime::current())?;
         Ok(tables::exist(&database.connection)?.then_some(database))
     }
 
@@ -208,7 +208,26 @@ impl Database {
     }
 }
 
+/// Opens the database file for reading. SQLite takes no lock and does not open the WAL.
+pub(super) fn connect_immutable(path: &Path) -> Result<Connection, FileError> {
+    let path = path.canonicalize()?;
+    let escaped: Vec<_> = path
+        .as_os_str()
+        .as_encoded_bytes()
+        .iter()
+        .map(|byte| format!("%{byte:02x}"))
+        .collect();
+
+    let uri = format!("file:{}?immutable=1", escaped.concat());
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
+    Ok(Connection::open_with_flags(uri, flags)?)
+}
+
 fn connect(files: &Files) -> Result<Connection, FileError> {
+    if files.is_read_only {
+        return connect_immutable(&files.path);
+    }
+
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     // SQLite gives some relative paths a special meaning, such as `:memory:`.
     let connection = Connection::open_with_flags(files.path.canonicalize()?, flags)?;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use rusqlite::ErrorCode;
-use rustix::fs::statvfs;
+use rustix::fs::{Access, access, statvfs};
 
 use crate::store::{
     health::LowCapacity,
@@ -85,6 +85,8 @@ pub(super) struct Files {
     pub(super) path: PathBuf,
     pub(super) wal_path: PathBuf,
     pub(super) database: File,
+    /// Whether the database was opened without write access. It then has no WAL.
+    pub(super) is_read_only: bool,
     database_metadata: Metadata,
     wal_metadata: Option<Metadata>,
 }
@@ -101,6 +103,29 @@ impl Files {
             .truncate(false)
             .mode(0o600)
             .open(path)?;
+        Self::lock_open_file(path, database)
+    }
+
+    /// Like [`lock`](Self::lock) for an existing store that will only be read. It may be on a
+    /// read-only volume, unless it has a WAL, which SQLite cannot apply there.
+    pub(super) fn lock_for_reading(path: &Path) -> Result<Self, FileError> {
+        let wal_path = wal_path_for(path);
+        let can_write = |path: &Path| access(path, Access::WRITE_OK).is_ok();
+        let is_writable = can_write(path) && can_write(parent_directory(&wal_path)?);
+        if is_writable {
+            return Self::lock(path);
+        }
+
+        let mut files = Self::lock_open_file(path, File::open(path)?)?;
+        if !is_missing_or_empty(&wal_path)? {
+            drop(files);
+            return Self::lock(path);
+        }
+        files.is_read_only = true;
+        Ok(files)
+    }
+
+    fn lock_open_file(path: &Path, database: File) -> Result<Self, FileError> {
         let database_metadata = database.metadata()?;
         if !database_metadata.is_file() {
             return Err(FileError::Location("the path is not a regular file"));
@@ -118,6 +143,7 @@ impl Files {
             path: path.to_owned(),
             wal_path: wal_path_for(path),
             database,
+            is_read_only: false,
             database_metadata,
             wal_metadata: None,
         })

@@ -12,10 +12,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use rusqlite::{Connection, OpenFlags};
 
 use super::{
-    database::check_header,
+    database::{check_header, connect_immutable},
     files::{
         FileError, SpaceLimits, check_file_system, check_no_orphan_wal, is_missing_or_empty,
         parent_directory, wal_path_for, with_hint,
@@ -74,19 +73,7 @@ pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxE
     if is_missing_or_empty(path)? {
         return Ok(None);
     }
-    let path = path.canonicalize()?;
-    let escaped: Vec<_> = path
-        .as_os_str()
-        .as_encoded_bytes()
-        .iter()
-        .map(|byte| format!("%{byte:02x}"))
-        .collect();
-    // With `immutable`, SQLite takes no lock and does not open the WAL.
-    let uri = format!("file:{}?immutable=1", escaped.concat());
-    let connection = Connection::open_with_flags(
-        uri,
-        OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI,
-    )?;
+    let connection = connect_immutable(path)?;
     Ok(tables::settings(&connection)?)
 }
 

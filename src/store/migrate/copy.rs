@@ -1,0 +1,318 @@
+//! Copies the rows of the source to the destination.
+//!
+//! Rows are copied as bytes, so encrypted and unreadable ones stay as they are. Each is written
+//! like a new claim: only if its ID is free, with the destination's checks for space and data loss.
+//! That restarts its age, which can only delay its expiry and the end of `probe.settle`. Tombstones
+//! concern only running executions, and are left behind.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use tokio::sync::Semaphore;
+
+use super::{
+    MigrateError,
+    inventory::{Entry, Inventory},
+    mark,
+    side::{Side, decode_claim},
+};
+use crate::{
+    idempotency::{
+        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
+        WallMillis, WriteKind,
+        protocol::swap::Condition,
+        record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
+    },
+    store::backend::{Change, NewRow, Part, Row, When, Written},
+};
+
+/// The most bytes of large rows that are copied at once. A larger row is copied alone.
+const MAX_LARGE_BYTES: usize = 8 << 20;
+
+const MAX_LISTED_CONFLICTS: usize = 100;
+
+/// How often a running claim is read again.
+const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const IF_ABSENT: Condition = Condition {
+    phases: &[RecordPhase::Absent],
+    token: None,
+    min_unknown_for: Duration::ZERO,
+};
+
+/// What became of the source's records, or would in a dry run.
+#[derive(Debug, Default)]
+pub(crate) struct Tally {
+    pub(crate) copied: usize,
+    /// The destination already had the same record.
+    pub(crate) present: usize,
+    /// The destination has a different record with the same ID.
+    pub(crate) conflicts: usize,
+    pub(crate) first_conflicts: Vec<RecordId>,
+}
+
+impl Tally {
+    fn add(&mut self, id: &RecordId, found: Found) {
+        match found {
+            Found::Nothing | Found::Outdated => self.copied += 1,
+            Found::Same => self.present += 1,
+            Found::Different => {
+                self.conflicts += 1;
+                if self.first_conflicts.len() < MAX_LISTED_CONFLICTS {
+                    self.first_conflicts.push(*id);
+                }
+            }
+        }
+    }
+}
+
+/// What the destination had under the ID of a source's record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Found {
+    Nothing,
+    Same,
+    /// An earlier run copied the record as an unknown outcome, and its response arrived afterwards.
+    Outdated,
+    Different,
+}
+
+impl Found {
+    /// Compares the first bytes of the `original` with the destination's row.
+    fn new(id: &RecordId, original: &[u8], existing: Option<&Row>) -> Self {
+        let Some(existing) = existing else {
+            return Self::Nothing;
+        };
+
+        let original_header = codec::decode_header(id, original);
+        let existing_header = codec::decode_header(id, &existing.bytes);
+        let (Ok(original_header), Ok(existing_header)) = (original_header, existing_header) else {
+            let original_summary = original.iter().take(SUMMARY_LEN);
+            let is_same = original_summary.eq(existing.bytes.iter().take(SUMMARY_LEN));
+            return if is_same { Self::Same } else { Self::Different };
+        };
+
+        if original_header.token != existing_header.token {
+            Self::Different
+        } else if original_header.phase == RecordPhase::Completed
+            && existing_header.phase != RecordPhase::Completed
+        {
+            Self::Outdated
+        } else {
+            Self::Same
+        }
+    }
+}
+
+/// One pass over the source. The rows of a page are handled concurrently, which fills the batches
+/// of every backend.
+pub(super) struct Copier<'a> {
+    source: &'a Side,
+    destination: &'a Side,
+    /// The expected number of records, for `progress`.
+    total: usize,
+    progress: &'a dyn Fn(&str),
+    /// One permit per byte of a large row.
+    large_bytes: Semaphore,
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(
+        source: &'a Side,
+        destination: &'a Side,
+        total: usize,
+        progress: &'a dyn Fn(&str),
+    ) -> Self {
+        Self {
+            source,
+            destination,
+            total,
+            progress,
+            large_bytes: Semaphore::new(MAX_LARGE_BYTES),
+        }
+    }
+
+    /// Counts what [`copy`](Self::copy) would do.
+    pub(super) async fn compare(&self) -> Result<Tally, MigrateError> {
+        let mut tally = Tally::default();
+        let mut listing = self.source.list();
+        while let Some(page) = listing.next_page().await? {
+            let rows = page.rows;
+            let reads = rows.iter().map(|(id, _)| self.destination.read_head(id));
+            let existing_rows = try_join_all(reads).await?;
+
+            for ((id, row), existing) in rows.iter().zip(existing_rows) {
+                tally.add(id, Found::new(id, &row.bytes, existing.as_ref()));
+            }
+            self.show_progress(&tally);
+        }
+        Ok(tally)
+    }
+
+    /// Copies all rows. Also returns the inventory of what it has copied or found.
+    pub(super) async fn copy(&self) -> Result<(Tally, Inventory), MigrateError> {
+        let mut tally = Tally::default();
+        let mut entries = Vec::new();
+
+        let mut listing = self.source.list();
+        while let Some(page) = listing.next_page().await? {
+            let mut rows = Vec::with_capacity(page.rows.len());
+            for (id, row) in page.rows {
+                if let Some(row) = self.wait_for_claim(&id, row).await? {
+                    entries.push(Entry::new(&id, &row, page.requested_at));
+                    rows.push((id, row));
+                }
+            }
+
+            mark::check(self.source).await?;
+            self.destination.check_health().await?;
+
+            let copies = rows.iter().map(|(id, row)| self.copy_row(id, row));
+            let results = try_join_all(copies).await?;
+            for ((id, _), found) in rows.iter().zip(results) {
+                if let Some(found) = found {
+                    tally.add(id, found);
+                }
+            }
+            self.show_progress(&tally);
+        }
+
+        Ok((tally, Inventory::new(entries)))
+    }
+
+    /// Waits while `row` is a claim whose lease is running. Returns the row that it has become, or
+    /// `None` if it was released.
+    async fn wait_for_claim(
+        &self,
+        id: &RecordId,
+        mut row: Row,
+    ) -> Result<Option<Row>, MigrateError> {
+        while self.source.is_lease_running(id, &row) {
+            // Without a mark, its instance would go on to claim other keys.
+            if !self.source.has_own_mark {
+                return Err(self.source.running_lease(id));
+            }
+
+            (self.progress)(&format!("waiting for the running request {id}"));
+            tokio::time::sleep(CLAIM_POLL_INTERVAL).await;
+            mark::check(self.source).await?;
+
+            match self.source.read_head(id).await? {
+                Some(current) => row = current,
+                None => return Ok(None),
+            }
+        }
+        Ok(Some(row))
+    }
+
+    /// Copies the row that starts with `listed`. Returns `None` if the source no longer has it,
+    /// which the comparison of the inventories allows only after its expiry.
+    async fn copy_row(&self, id: &RecordId, listed: &Row) -> Result<Option<Found>, MigrateError> {
+        // A listing does not give the length of a row that fills the prefix.
+        let mut row = Some(listed.clone());
+        if listed.bytes.len() >= SUMMARY_LEN {
+            row = self.source.read_head(id).await?;
+        }
+
+        let mut _permit = None;
+        if let Some(large) = row.as_ref().filter(|row| !row.is_whole()) {
+            let permits = large.length.min(MAX_LARGE_BYTES) as u32;
+            _permit = Some(self.large_bytes.acquire_many(permits).await);
+            let whole = self.source.backend.read(id, Part::Full(large)).await;
+            row = whole.map_err(|error| self.source.failed(error))?;
+        }
+
+        let Some(row) = row else {
+            return Ok(None);
+        };
+        if !row.is_whole() || !row.bytes.starts_with(&listed.bytes) {
+            return Err(self.source.changed(&format!("the record {id} has changed")));
+        }
+
+        let bytes = match decode_claim(id, &row.bytes) {
+            Some(claim) => codec::encode(id, &claim.with_lease_expired()).into(),
+            None => row.bytes,
+        };
+        self.write(id, bytes).await.map(Some)
+    }
+
+    /// Stores a row, unless the destination has the same or a different record under its ID.
+    async fn write(&self, id: &RecordId, bytes: Bytes) -> Result<Found, MigrateError> {
+        let record = columns(id, &bytes);
+        let row = NewRow {
+            record: &record,
+            bytes,
+        };
+        let changed = || {
+            let evidence = format!("the record {id} has changed");
+            self.destination.changed(&evidence)
+        };
+
+        let created = self.write_if(id, &IF_ABSENT, WriteKind::Claim, &row);
+        let found = match created.await? {
+            Written::Created | Written::Changed => return Ok(Found::Nothing),
+            Written::Conflict(Some(existing)) => Found::new(id, &row.bytes, Some(&existing)),
+            Written::Conflict(None) => return Err(changed()),
+        };
+        if found != Found::Outdated {
+            return Ok(found);
+        }
+
+        // If the copy stayed unknown, a takeover could execute an operation that has completed.
+        let if_still_unknown = Condition {
+            phases: &[RecordPhase::Unknown],
+            token: Some(record.token),
+            min_unknown_for: Duration::ZERO,
+        };
+        let completed = self.write_if(id, &if_still_unknown, WriteKind::Completion, &row);
+        match completed.await? {
+            Written::Created | Written::Changed => Ok(found),
+            Written::Conflict(_) => Err(changed()),
+        }
+    }
+
+    async fn write_if(
+        &self,
+        id: &RecordId,
+        condition: &Condition,
+        kind: WriteKind,
+        row: &NewRow<'_>,
+    ) -> Result<Written, MigrateError> {
+        let change = Change {
+            kind,
+            row: Some(row.clone()),
+        };
+        let backend = &self.destination.backend;
+        let written = backend.write(id, When::Matches(condition), &change).await;
+        written.map_err(|error| self.destination.failed(error))
+    }
+
+    fn show_progress(&self, tally: &Tally) {
+        let done = tally.copied + tally.present + tally.conflicts;
+        (self.progress)(&format!("{done} of {} records", self.total.max(done)));
+    }
+}
+
+/// Returns the [`NewRow::record`] for a row. An unreadable one is indexed as an unknown outcome.
+fn columns(id: &RecordId, bytes: &Bytes) -> Record {
+    let decoded = codec::decode_without_response(id, bytes).or_else(|_| codec::decode(id, bytes));
+    if let Ok(record) = decoded {
+        return record;
+    }
+
+    let header = codec::decode_header(id, bytes);
+    Record {
+        token: header.map_or(ClaimToken([0; 16]), |header| header.token),
+        fingerprint: Fingerprint([0; 32]),
+        caller: CallerTag([0; 32]),
+        lease: Duration::ZERO,
+        retention: header.map_or(UNREADABLE_RETENTION, |header| header.retention),
+        started_at: WallMillis(0),
+        route: "".into(),
+        details: None,
+        state: State::Unknown {
+            reason: UnknownReason::InternalError,
+            response: None,
+        },
+    }
+}

@@ -1,0 +1,291 @@
+//! The source or the destination of a migration: a backend whose errors name its role.
+
+use bytes::Bytes;
+
+use super::{
+    MigrateError,
+    inventory::{Entry, Inventory},
+};
+use crate::{
+    idempotency::{Record, RecordId, State, record::codec},
+    runtime::boot_time::BootTime,
+    store::{
+        Backend, Cursor, Health, Location, OpenError, Settings, StoreError,
+        backend::{Part, Row, Selection},
+        identity::Identity,
+        listing::MAX_PAGE_SIZE,
+        open::{open_backend, open_read_only},
+        suspension::SuspendReason,
+    },
+    telemetry::log::with_sources,
+};
+
+/// Which of the two stores is meant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
+#[strum(serialize_all = "lowercase")]
+pub(crate) enum Role {
+    Source,
+    Destination,
+}
+
+/// How to open a store.
+#[derive(Clone, Copy)]
+pub(super) enum Access {
+    /// A missing store is not created, and appears empty.
+    Read,
+    Write,
+}
+
+/// An open store.
+pub(super) struct Side {
+    role: Role,
+    pub(super) backend: Box<dyn Backend>,
+    /// Whether a lock proves that no instance is using the store.
+    pub(super) is_locked: bool,
+    /// The ID settings, as this run first read or last wrote them.
+    pub(super) settings: Option<Bytes>,
+    /// Whether this run has marked the store as moved.
+    pub(super) has_own_mark: bool,
+}
+
+impl Side {
+    /// Opens a store, and reads its ID settings.
+    pub(super) async fn open(
+        role: Role,
+        store: &Settings,
+        access: Access,
+    ) -> Result<Self, MigrateError> {
+        let opened = match access {
+            Access::Read => open_read_only(store).await,
+            Access::Write => open_backend(store, &[].into()).await,
+        };
+
+        let mut side = Self {
+            role,
+            backend: opened.map_err(|error| open_error(role, error))?,
+            is_locked: matches!(store.location, Location::File(_)),
+            settings: None,
+            has_own_mark: false,
+        };
+        side.settings = side.swap_settings(None, None).await?;
+        Ok(side)
+    }
+
+    /// Makes a store that was opened with [`Access::Read`] writable. Only a file has to be opened
+    /// again for that.
+    pub(super) async fn reopen_for_writing(self, store: &Settings) -> Result<Self, MigrateError> {
+        if !self.is_locked {
+            return Ok(self);
+        }
+
+        // The earlier settings are kept, so that a write fails if they changed between the locks.
+        let Self {
+            role,
+            backend,
+            settings,
+            ..
+        } = self;
+        drop(backend);
+
+        let reopened = Self::open(role, store, Access::Write).await?;
+        Ok(Self {
+            settings,
+            ..reopened
+        })
+    }
+
+    /// Returns the ID and the mark in [`Self::settings`].
+    pub(super) fn identity(&self) -> Identity {
+        Identity::of(self.settings.as_deref()).unwrap_or_default()
+    }
+
+    /// See [`Backend::swap_settings`].
+    pub(super) async fn swap_settings(
+        &self,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Option<Bytes>, MigrateError> {
+        let swapped = self.backend.swap_settings(expected, new).await;
+        swapped.map_err(|error| self.failed(error))
+    }
+
+    /// Stores `new`, provided that the store still has [`Self::settings`]. Returns whether it did.
+    pub(super) async fn replace_settings(&mut self, new: Bytes) -> Result<bool, MigrateError> {
+        let expected = self.settings.as_deref();
+        let stored = match self.backend.swap_settings(expected, Some(&new)).await {
+            Ok(stored) => stored,
+            Err(
+                error @ (StoreError::Refused(_) | StoreError::Frozen(_) | StoreError::Suspended(_)),
+            ) => return Err(MigrateError::ReadOnly(self.role, with_sources(&error))),
+            Err(error) => return Err(self.failed(error)),
+        };
+
+        let is_stored = stored.as_ref() == Some(&new);
+        if is_stored {
+            self.settings = stored;
+        }
+        Ok(is_stored)
+    }
+
+    pub(super) async fn read_head(&self, id: &RecordId) -> Result<Option<Row>, MigrateError> {
+        let head = self.backend.read(id, Part::Head).await;
+        head.map_err(|error| self.failed(error))
+    }
+
+    /// Starts a listing of all rows. The index of unresolved records is advisory, so no decision
+    /// here uses it.
+    pub(super) fn list(&self) -> Listing<'_> {
+        Listing {
+            side: self,
+            cursor: Some(Cursor::Start),
+        }
+    }
+
+    pub(super) async fn inventory(&self) -> Result<Inventory, MigrateError> {
+        let mut entries = Vec::new();
+        let mut listing = self.list();
+        while let Some(page) = listing.next_page().await? {
+            for (id, row) in &page.rows {
+                entries.push(Entry::new(id, row, page.requested_at));
+            }
+        }
+        Ok(Inventory::new(entries))
+    }
+
+    /// Returns whether `row` is a claim whose holder may still be executing it.
+    pub(super) fn is_lease_running(&self, id: &RecordId, row: &Row) -> bool {
+        if self.is_locked {
+            return false;
+        }
+        let Some(claim) = decode_claim(id, &row.bytes) else {
+            return false;
+        };
+        row.idle.is_ok_and(|idle| idle <= claim.lease)
+    }
+
+    /// Fails if the lease of any claim is running.
+    pub(super) async fn check_no_lease(&self, progress: &dyn Fn(&str)) -> Result<(), MigrateError> {
+        let mut count = 0;
+        let mut listing = self.list();
+        while let Some(page) = listing.next_page().await? {
+            for (id, row) in &page.rows {
+                if self.is_lease_running(id, row) {
+                    return Err(self.running_lease(id));
+                }
+            }
+
+            count += page.rows.len();
+            progress(&format!("checked {count} records of the {}", self.role));
+        }
+        Ok(())
+    }
+
+    /// Fails if the store is low on space or has lost data, which Redis detects from the first
+    /// check on.
+    pub(super) async fn check_health(&self) -> Result<(), MigrateError> {
+        let health = self.backend.health().await;
+        let health = health.map_err(|error| self.failed(error))?;
+        self.check_no_data_loss(&health)?;
+        if let Some(low_capacity) = health.low_capacity {
+            return Err(MigrateError::Full(low_capacity.message));
+        }
+
+        // This reports the suspended partitions of Redis.
+        let ping = self.backend.ping().await;
+        ping.map_err(|error| self.failed(error))
+    }
+
+    /// Fails if the store is in a quarantine. The destination would have none, and would execute
+    /// the retries of the lost keys at once.
+    pub(super) async fn check_no_quarantine(&self) -> Result<(), MigrateError> {
+        match self.backend.health().await {
+            Ok(health) => self.check_no_data_loss(&health),
+            // This check needs writes, but a source that refuses them can still be copied.
+            Err(_) => Ok(()),
+        }
+    }
+
+    fn check_no_data_loss(&self, health: &Health) -> Result<(), MigrateError> {
+        if health.data_losses > 0 {
+            let text = "data loss detected; run this again after store.quarantine".to_owned();
+            return Err(MigrateError::Unavailable(self.role, text));
+        }
+        Ok(())
+    }
+
+    pub(super) fn failed(&self, error: StoreError) -> MigrateError {
+        let text = with_sources(&error);
+        if let StoreError::Suspended(SuspendReason::Full | SuspendReason::LowDisk) = error {
+            MigrateError::Full(text)
+        } else {
+            MigrateError::Unavailable(self.role, text)
+        }
+    }
+
+    pub(super) fn changed(&self, evidence: &str) -> MigrateError {
+        MigrateError::Changed(self.role, evidence.to_owned())
+    }
+
+    pub(super) fn running_lease(&self, id: &RecordId) -> MigrateError {
+        MigrateError::InUse(self.role, format!("the lease of the claim {id} is running"))
+    }
+}
+
+/// A listing in progress. Redis may return a row more than once.
+pub(super) struct Listing<'a> {
+    side: &'a Side,
+    cursor: Option<Cursor>,
+}
+
+/// The first bytes of some rows.
+pub(super) struct ListedPage {
+    pub(super) rows: Vec<(RecordId, Row)>,
+    /// The ages of the rows were measured after this time.
+    pub(super) requested_at: BootTime,
+}
+
+impl Listing<'_> {
+    /// Returns the next page, or `None` after the last.
+    pub(super) async fn next_page(&mut self) -> Result<Option<ListedPage>, MigrateError> {
+        let Some(cursor) = &self.cursor else {
+            return Ok(None);
+        };
+
+        let side = self.side;
+        let requested_at = BootTime::now();
+        let scan = side.backend.scan(Selection::All, cursor, MAX_PAGE_SIZE);
+        let Some(page) = scan.await.map_err(|error| side.failed(error))? else {
+            let text = "its nodes have changed".to_owned();
+            return Err(MigrateError::Unavailable(side.role, text));
+        };
+
+        self.cursor = page.next;
+        Ok(Some(ListedPage {
+            rows: page.records,
+            requested_at,
+        }))
+    }
+}
+
+/// Returns the record if it is a readable claim. That needs no encryption key, and its references
+/// stay encrypted.
+pub(super) fn decode_claim(id: &RecordId, bytes: &Bytes) -> Option<Record> {
+    codec::decode(id, bytes)
+        .ok()
+        .filter(|record| record.state == State::Claimed)
+}
+
+fn open_error(role: Role, error: OpenError) -> MigrateError {
+    let text = match role {
+        Role::Source => error.to_string().replace("store.url", "--from"),
+        Role::Destination => error.to_string(),
+    };
+
+    match error {
+        OpenError::InUse(path) => {
+            MigrateError::File(role, format!("{} is in use; stop oncegate", path.display()))
+        }
+        OpenError::File { .. } => MigrateError::File(role, text),
+        OpenError::Unusable(_) => MigrateError::Unavailable(role, text),
+    }
+}

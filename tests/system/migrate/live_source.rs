@@ -1,0 +1,226 @@
+//! Instances that are still running on the source: none executes a request that the destination
+//! does not know.
+
+use std::{
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use serde_json::json;
+
+use super::{concurrently, expect_copied, mark_of, migrate, order, upstream};
+use crate::{
+    all_stores::{
+        admin_records::{id_of, resolve, single_record},
+        keys_command::{expect_failure, expect_success},
+    },
+    support::{
+        backend::Backend,
+        client::{Req, in_background, parallel},
+        fault_relay::FaultRelay,
+        metrics::Scrape,
+        postgres::PostgresServer,
+        proxy::{CliOutput, Proxy, ProxyBuilder},
+        upstream::Upstream,
+    },
+};
+
+const MIGRATIONS: usize = 20;
+
+/// The time between the requests to one instance.
+const PACE: Duration = Duration::from_millis(100);
+
+pub(super) fn start_migration(from: &str, to: &ProxyBuilder) -> JoinHandle<CliOutput> {
+    let from = from.to_owned();
+    let to = to.clone();
+    in_background(move || migrate(&from, &to, &[]))
+}
+
+pub(super) fn wait_for_mark(proxy: &Proxy) {
+    proxy.wait_until("the instance notices the mark", || {
+        Scrape::fetch(proxy).get("oncegate_store_claims_suspended{reason=\"moved\"}") == 1.0
+    });
+}
+
+/// Holds a migration that has set its mark. Returns once it has listed the source's first page,
+/// and before it has copied that. `relay` leads to the source.
+pub(super) fn hold_after_listing(source: &Backend, relay: &FaultRelay) {
+    // Its next read of the ID settings follows the listing.
+    if let Backend::Postgres(_) = source {
+        relay.hold_at(b"swap_settings($1");
+    } else {
+        relay.hold_at(b"oncegate:settings");
+    }
+    relay.wait_held();
+}
+
+#[track_caller]
+pub(super) fn expect_unavailable(proxy: &Proxy, key: &str) {
+    let response = proxy.send(&order(key));
+    response.expect(503, "store-unavailable", "not-executed");
+}
+
+#[test]
+fn twenty_moves_from_postgres_under_traffic_execute_nothing_twice() {
+    let server = PostgresServer::start_with(&["max_connections = 250"]);
+    let source = Backend::Postgres(server);
+    parallel(MIGRATIONS, |number| move_under_traffic(&source, number));
+}
+
+#[test]
+fn twenty_moves_from_redis_under_traffic_execute_nothing_twice() {
+    let source = Backend::redis();
+    parallel(MIGRATIONS, |number| move_under_traffic(&source, number));
+}
+
+fn move_under_traffic(source: &Backend, number: usize) {
+    let upstream = Upstream::payments();
+    let [old, new] = [source, &Backend::Embedded].map(|backend| {
+        backend
+            .proxy(&upstream)
+            .set("store", &format!("namespace = 'move-{number}'"))
+            .set("store", "timeout = '5s'")
+    });
+    let old_proxy = old.start();
+
+    let mut keys = Vec::new();
+    let mut send_new_key = || {
+        let key = format!("key-{}", keys.len());
+        let response = old_proxy.send(&Req::pay(&key));
+        keys.push(key);
+        response
+    };
+    send_new_key().expect(201, "", "executed");
+
+    let migration = start_migration(&source.url(), &new);
+    while !migration.is_finished() {
+        send_new_key();
+        thread::sleep(PACE);
+    }
+    expect_success(migration.join().unwrap());
+    send_new_key().expect(503, "store-unavailable", "not-executed");
+
+    let new_proxy = new.start();
+    for key in &keys {
+        assert_eq!(new_proxy.send(&Req::pay(key)).status, 201, "{key}");
+        assert_eq!(upstream.executions(key), 1, "{key}");
+    }
+}
+
+#[test]
+fn every_instance_stops_using_the_source() {
+    concurrently(&[
+        || running_and_paused_instances_stop(&Backend::postgres()),
+        || running_and_paused_instances_stop(&Backend::redis()),
+        instance_that_cannot_read_the_mark_stops,
+        abort_resumes_the_instances_and_fails_the_run,
+    ]);
+}
+
+fn running_and_paused_instances_stop(source: &Backend) {
+    let (upstream, latch) = upstream();
+    let instance_relay = FaultRelay::start(source.address());
+    let old = source
+        .proxy(&upstream)
+        .store(&source.url_through(&instance_relay))
+        .defaults("store_down = 'bypass'");
+    let running = old.start();
+    let paused = source.proxy(&upstream).start();
+    running.send(&order("small")).expect(201, "", "executed");
+    running.send(&order("lost"));
+    let mut held_client = order("held").begin(running.address());
+    latch.wait_for_waiters(1);
+    paused.sigstop();
+
+    let new = Backend::Embedded.proxy(&upstream);
+    let relay = FaultRelay::start(source.address());
+    let migration = start_migration(&source.url_through(&relay), &new);
+    wait_for_mark(&running);
+    expect_unavailable(&running, "new");
+    expect_unavailable(&running, "small");
+    assert!(running.admin_get("/readyz").text().contains("store: moved"));
+
+    // Neither an operator, a reload nor a start changes the marked store.
+    let unknown = id_of(&single_record(&running, "state=unknown"));
+    let verdict = json!({ "executed": false, "reason": "a test" });
+    assert_eq!(resolve(&running, &unknown, verdict).status, 503);
+    let with_route = old.clone().route("name = 'added'\npath = '/added'");
+    let refusal = running.reload(&with_route).unwrap_err();
+    assert!(refusal.contains("marked as moved"), "{refusal}");
+    let late = source.proxy(&upstream).flag("--accept-config-change");
+    let (code, log) = late.start_expecting_exit();
+    assert!(code == 78 && log.contains("--abort"), "{log}");
+
+    // The request ends only after the migration has seen its claim.
+    hold_after_listing(source, &relay);
+    latch.open();
+    assert_eq!(held_client.response().idempotency_status(), "executed");
+    relay.restore();
+    expect_copied(migration.join().unwrap(), 3, 0);
+
+    // This request is already waiting when the instance wakes up.
+    let mut waiting_client = order("new").begin(paused.address());
+    paused.sigcont();
+    let response = waiting_client.response();
+    response.expect(503, "store-unavailable", "not-executed");
+
+    instance_relay.cut();
+    running.wait_until("the outage is noticed", || {
+        running.admin_get("/readyz").text().contains("unreachable")
+    });
+    expect_unavailable(&running, "new");
+
+    let proxy = new.start();
+    proxy.send(&order("held")).expect(201, "", "replayed");
+    proxy.send(&order("new")).expect(201, "", "executed");
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+fn instance_that_cannot_read_the_mark_stops() {
+    let (upstream, _) = upstream();
+    let source = Backend::redis();
+    let relay = FaultRelay::start(source.address());
+    let old = source
+        .proxy(&upstream)
+        .store(&source.url_through(&relay))
+        .defaults("store_down = 'bypass'");
+    let proxy = old.start();
+    proxy.send(&order("small")).expect(201, "", "executed");
+
+    // From now on, this instance's reads of the settings fail, but its claims work.
+    let Backend::Redis(server) = &source else {
+        unreachable!()
+    };
+    server.command(&["LPUSH", "oncegate:the-list", "item"]);
+    relay.rewrite_requests(b"oncegate:settings", b"oncegate:the-list");
+
+    let new = Backend::Embedded.proxy(&upstream);
+    expect_copied(migrate(&source.url(), &new, &[]), 1, 0);
+    expect_unavailable(&proxy, "new");
+    proxy.wait_log_text("cannot read the ID settings");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+fn abort_resumes_the_instances_and_fails_the_run() {
+    let (upstream, _) = upstream();
+    let source = Backend::redis();
+    let old = source.proxy(&upstream);
+    let proxy = old.start();
+    proxy.send(&order("small")).expect(201, "", "executed");
+
+    let new = Backend::Embedded.proxy(&upstream);
+    let migration = start_migration(&source.url(), &new);
+    wait_for_mark(&proxy);
+    let text = expect_success(migrate(&source.url(), &new, &["--abort"]));
+    assert!(text.contains("empty the destination"), "{text}");
+
+    proxy.wait_ready();
+    proxy.send(&order("small")).expect(201, "", "replayed");
+    proxy.send(&order("new")).expect(201, "", "executed");
+    expect_failure(&migration.join().unwrap(), 1, "mark was removed");
+    assert_eq!(mark_of(&source, &old), None);
+
+    let text = expect_success(migrate(&source.url(), &new, &["--abort"]));
+    assert!(text.contains("is not marked"), "{text}");
+    assert_eq!(upstream.executions_total(), 2);
+}
