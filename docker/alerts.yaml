@@ -203,6 +203,16 @@ groups:
           description: "Requests with a new key get 503. Check the oncegate log for the cause, and see docs/reference/admin-api.md#readiness-reasons."
           runbook: docs/troubleshooting.md#store-unavailable
 
+      - alert: OncegateStoresDiffer
+        expr: count by (job) (count by (job, id) (oncegate_store_info)) > 1
+        for: 10m
+        labels:
+          severity: page
+        annotations:
+          summary: "The instances of {{ $labels.job }} use {{ $value }} different stores"
+          description: "A retry that reaches an instance with another store executes again. Give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
+          runbook: docs/troubleshooting.md#instances-use-different-stores
+
       - alert: OncegateBypassInUse
         expr: sum by (job, instance, route) (increase(oncegate_requests_total{outcome="bypassed"}[5m])) > 0
         labels:

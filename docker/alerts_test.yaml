@@ -587,6 +587,34 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'oncegate_store_info{job="oncegate",instance="proxy-1",backend="redis",id="aaaa"}'
+        values: '1x20'
+      - series: 'oncegate_store_info{job="oncegate",instance="proxy-2",backend="redis",id="aaaa"}'
+        values: '1x20'
+      - series: 'oncegate_store_info{job="oncegate",instance="proxy-3",backend="redis",id="bbbb"}'
+        values: '1x12 stale'
+      - series: 'oncegate_store_info{job="other-api",instance="proxy-4",backend="redis",id="cccc"}'
+        values: '1x20'
+    alert_rule_test:
+      - eval_time: 9m
+        alertname: OncegateStoresDiffer
+        exp_alerts: []
+      - eval_time: 11m
+        alertname: OncegateStoresDiffer
+        exp_alerts:
+          - exp_labels:
+              job: oncegate
+              severity: page
+            exp_annotations:
+              summary: "The instances of oncegate use 2 different stores"
+              description: "A retry that reaches an instance with another store executes again. Give all instances the same `store.url` and `store.namespace`. The label `id` of oncegate_store_info shows which of them differ."
+              runbook: docs/troubleshooting.md#instances-use-different-stores
+      - eval_time: 15m
+        alertname: OncegateStoresDiffer
+        exp_alerts: []
+
+  - interval: 1m
+    input_series:
       - series: 'oncegate_requests_total{job="oncegate",instance="proxy-1",route="pay",mode="enforce",outcome="bypassed"}'
         values: '0 0 0 1 2 3 3 3 3 3 3 3 3 3 3 3'
     alert_rule_test:

@@ -159,6 +159,7 @@ impl App {
             .await
             .map_err(AppError::ConfigChanged)?;
         scrape_metrics::store(&metrics, &store);
+        scrape_metrics::store_id(&metrics, &store, settings.store.location.kind());
         let shutdown = Shutdown::default();
         let stop_admin = CancellationToken::new();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));

@@ -30,6 +30,22 @@ pub(super) fn store(metrics: &Metrics, store: &Arc<Store>) {
     });
 }
 
+/// Registers the store's random ID. The series is absent until the ID is known.
+pub(super) fn store_id(metrics: &Metrics, store: &Arc<Store>, backend: &'static str) {
+    let store = Arc::downgrade(store);
+    metrics.register_sampler(move || {
+        let Some(id) = store.upgrade().and_then(|store| store.id()) else {
+            return Vec::new();
+        };
+
+        let help = "Random ID of the store and namespace that this instance uses; always 1";
+        let sample = Sample::gauge("oncegate_store_info", help, 1.0)
+            .with_label("backend", backend)
+            .with_label("id", &id);
+        vec![sample]
+    });
+}
+
 /// Registers the proxy's connection, memory and shadow mode metrics.
 pub(super) fn server(metrics: &Metrics, server: &Arc<Server>) {
     // The server owns the metrics, so a strong reference would form a cycle.

@@ -111,6 +111,9 @@ fn render(report: &Report) -> String {
             "No results: the logs have no request on a route in mode \"shadow\".\n".to_owned()
         }
     };
+    if let Some(id) = &report.store_id {
+        let _ = writeln!(text, "Store ID: {}", id.escape_debug());
+    }
     for route in &report.routes {
         let _ = write!(text, "\n{}", route_text(route));
     }
@@ -460,6 +463,7 @@ impl LogTotals {
         ];
         let (since, until) = self.period.unzip();
         Report {
+            store_id: None,
             since,
             until,
             routes: routes.collect(),

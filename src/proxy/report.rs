@@ -68,6 +68,7 @@ impl Proxy {
         Report {
             since: Some(timestamp::rfc3339(self.metrics.started_at)),
             until: None,
+            store_id: self.store.id(),
             routes,
             notes,
             unmatched,

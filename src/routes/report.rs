@@ -50,6 +50,8 @@ pub(crate) struct Report {
     pub(crate) since: Option<String>,
     /// `None` for a running instance.
     pub(crate) until: Option<String>,
+    /// The store's random ID. `None` for logs, and until the store has one.
+    pub(crate) store_id: Option<String>,
     pub(crate) routes: Vec<RouteReport>,
     pub(crate) notes: Vec<Finding>,
     /// The busiest requests that matched no route, by method and path. Empty unless `log.path` is

@@ -7,6 +7,7 @@ mod failed_sync;
 mod index;
 mod redis;
 mod rolling_deploy;
+mod store_id;
 mod topologies;
 
 /// Selects the stores on which this binary runs the conformance tests in `conformance`.

@@ -131,7 +131,7 @@ pub struct Sample {
     pub help: &'static str,
     /// Whether the metric is a counter rather than a gauge.
     pub is_counter: bool,
-    /// Label names and values. Values must be fixed strings or route names.
+    /// Label names and values. Values must be fixed strings, route names or the store's ID.
     pub labels: Vec<(&'static str, String)>,
     /// The current value.
     pub value: f64,
