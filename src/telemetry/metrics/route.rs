@@ -87,11 +87,10 @@ impl RouteFamilies {
                 "Requests, by route, mode and outcome",
             ),
             events: PerLabel::from_variants(|event: RouteEvent| {
-                register(
-                    registry,
-                    event.into(),
-                    event.get_documentation().unwrap_or_default(),
-                )
+                // A line break in a help text would make Prometheus reject the whole scrape.
+                let comment = event.get_documentation().unwrap_or_default();
+                let help = comment.replace('\n', " ");
+                register(registry, event.into(), &help)
             }),
             durations: register_histogram(
                 registry,
