@@ -167,3 +167,22 @@ impl RouteReport {
 pub(crate) fn requests(count: u64) -> String {
     format!("{count} request{}", if count == 1 { "" } else { "s" })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn third_ignored_key_is_a_problem() {
+        let mut headers = Examples::default();
+        headers.add("x-idempotency-key");
+        let mut report = RouteReport::default();
+
+        report.add_ignored_keys(2, &headers);
+        assert!(report.problems.is_empty());
+
+        report.add_ignored_keys(3, &headers);
+        assert_eq!(report.problems[0].kind, "key-ignored");
+        assert!(report.problems[0].message.ends_with("`x-idempotency-key`"));
+    }
+}

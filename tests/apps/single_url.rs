@@ -313,5 +313,11 @@ fn every_identical_graphql_mutation_is_made_exactly_once() {
          their commit"
     );
     assert!(finished > 0 && held_after_commit > 0);
-    deployment.expect_no_problem();
+
+    // oncegate may have been killed after the last call without a stamp had succeeded.
+    let last_voucher = call("bob", "SendVoucher", "dave").key("last");
+    last_voucher
+        .send(&deployment.address)
+        .expect(200, "", "executed");
+    deployment.expect_protected(&["create-transfer", "graphql"]);
 }

@@ -328,4 +328,25 @@ mod tests {
         assert!(attempt(1, 7).is_same_request(attempt(2, 7)));
         assert!(!attempt(1, 7).is_same_request(attempt(1, 8)));
     }
+
+    #[test]
+    fn only_a_completed_2xx_or_3xx_stores_a_success() {
+        let response = |status| StoredResponse {
+            status: http::StatusCode::from_u16(status).ok(),
+            headers: Vec::new(),
+            body: crate::idempotency::StoredBody::NotLoaded,
+        };
+
+        for (status, expected) in [(200, true), (303, true), (400, false), (500, false)] {
+            let completed = Disposition::Complete(response(status));
+            assert_eq!(completed.stores_success(), expected, "{status}");
+        }
+
+        let unknown = Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: Some(response(200)),
+        };
+        assert!(!unknown.stores_success());
+        assert!(!Disposition::Release.stores_success());
+    }
 }
