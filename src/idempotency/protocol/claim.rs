@@ -334,7 +334,7 @@ mod tests {
         let response = |status| StoredResponse {
             status: http::StatusCode::from_u16(status).ok(),
             headers: Vec::new(),
-            body: crate::idempotency::StoredBody::NotLoaded,
+            body: StoredBody::NotLoaded,
         };
 
         for (status, expected) in [(200, true), (303, true), (400, false), (500, false)] {

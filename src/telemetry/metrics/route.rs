@@ -211,7 +211,11 @@ impl RouteMetrics {
     }
 
     pub(super) fn totals(&self) -> RouteTotals {
-        use RequestOutcome::{Abandoned, Bypassed, Cancelled, Executed, Passthrough};
+        use RequestOutcome::{
+            Abandoned, Bypassed, CallerChanged, Cancelled, Conflict, Denied, Draining, Executed,
+            Invalid, KeyMissing, Mismatch, NotStored, Passthrough, RejectedIdentity, RejectedLimit,
+            RejectedOverload, RejectedStore, Replayed, UnknownBlocked, Unreachable, Waited,
+        };
 
         let reasons = UnknownReasonKind::VARIANTS.iter();
         let mut totals = RouteTotals {
@@ -228,8 +232,13 @@ impl RouteMetrics {
                 Executed => totals.executed += count,
                 Cancelled => totals.cancelled += count,
                 Passthrough | Bypassed | Abandoned => {}
-                _ if outcome.is_prevented_duplicate() => totals.prevented += count,
-                _ => totals.rejected += count,
+                Replayed | Waited | Conflict | UnknownBlocked | NotStored | CallerChanged => {
+                    totals.prevented += count;
+                }
+                Mismatch | KeyMissing | Invalid | Denied | RejectedOverload | RejectedStore
+                | RejectedIdentity | RejectedLimit | Unreachable | Draining => {
+                    totals.rejected += count;
+                }
             }
         }
         totals
