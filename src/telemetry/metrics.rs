@@ -345,6 +345,20 @@ mod tests {
     }
 
     #[test]
+    fn every_help_text_is_one_line() {
+        let metrics = Metrics::new();
+        let _series = metrics.route(&"pay".into(), Mode::Enforce);
+
+        let (_, text) = metrics.encode(Some("application/openmetrics-text"));
+        for line in text.lines() {
+            let is_valid = ["# ", "oncegate_", "process_"]
+                .iter()
+                .any(|prefix| line.starts_with(prefix));
+            assert!(is_valid, "{line}");
+        }
+    }
+
+    #[test]
     fn route_series_start_at_zero() {
         let metrics = Metrics::new();
         let _series = metrics.route(&"pay".into(), Mode::Enforce);
