@@ -6,19 +6,24 @@
 //! header.
 //!
 //! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
-//! not depend on it.
+//! not depend on it. [`Fields`] reads several values in the time of one. The parser of each format
+//! takes a list of locations, and a single lookup passes a list of one.
 
+mod by_name;
+pub(crate) mod fields;
+mod form;
+mod json;
 pub(super) mod multipart;
 pub(crate) mod request;
 pub(crate) mod xml;
 
-use std::{fmt, str::FromStr};
+use std::str::FromStr;
 
 use http::{HeaderMap, HeaderName, header};
-use serde::de::{Deserializer as _, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
 use self::{
+    fields::Fields,
     request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote},
     xml::XmlPath,
 };
@@ -62,14 +67,14 @@ impl FieldSource {
             Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
                 .map(|value| text(trim_ows(value.as_bytes())))
                 .transpose(),
-            Self::Query(name) => url_encoded(message.query.as_bytes(), name),
+            Self::Query(name) => only(form::url_encoded(message.query.as_bytes(), &[name])),
             Self::Json(pointer) => message.read_body(|body| pointer.text(body.json()?)),
             Self::Xml(path) => message.read_body(|body| {
                 path.select(&xml::decode(body)?)?
                     .map(|node| node.value)
                     .transpose()
             }),
-            Self::Form(name) => message.read_body(|body| find_in_form(body, name)),
+            Self::Form(name) => message.read_body(|body| only(form::find_all(body, &[name])?)),
             Self::Body => message.read_body(whole_text),
         }
     }
@@ -77,45 +82,8 @@ impl FieldSource {
     /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an
     /// error is `None`.
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
-        self.try_scalar(message).ok()?
-    }
-
-    /// Like [`scalar`](Self::scalar), but fails if the value cannot be read. A JSON object or array
-    /// is `None`.
-    pub(crate) fn try_scalar(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
-        let Self::Json(pointer) = self else {
-            return self.extract(message);
-        };
-        message.read_body(|body| match pointer.select(body.json()?)? {
-            Some(value) if !value.get().starts_with(['{', '[']) => {
-                bounded(value.get().as_bytes()).map(|_| scalar(value))
-            }
-            Some(_) | None => Ok(None),
-        })
-    }
-
-    /// Returns whether `message` has the field, with any value except a JSON `null`, `false` or
-    /// `[]`. A header or an XML element may be repeated.
-    pub(super) fn is_present(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
-        let is_set = |value: &&RawValue| match value.get().strip_prefix('[') {
-            Some(elements) => elements.trim_ascii_start() != "]",
-            None => !matches!(value.get(), "null" | "false"),
-        };
-        let found = match self {
-            Self::Header(name) => return Ok(message.headers.contains_key(name)),
-            Self::Json(pointer) => {
-                message.read_body(|body| Ok(pointer.select(body.json()?)?.filter(is_set).map(drop)))
-            }
-            Self::Xml(path) => {
-                message.read_body(|body| Ok(path.select(&xml::decode(body)?)?.map(drop)))
-            }
-            Self::Form(_) | Self::Query(_) | Self::Body => match self.extract(message) {
-                // These errors concern only the value, such as an uploaded file.
-                Err(ExtractError::NotText | ExtractError::TooLarge) => return Ok(true),
-                found => found.map(|value| value.map(drop)),
-            },
-        };
-        Ok(found?.is_some())
+        let fields = Fields::read(message, [self]);
+        fields.get(self).scalar.clone().ok()?
     }
 
     /// Returns the part after the colon in the configuration.
@@ -217,9 +185,21 @@ pub enum ExtractError {
     /// The body or its `Content-Type` has a syntax error.
     #[error("the body or its Content-Type is malformed")]
     Malformed,
-    /// An XML body has a document type declaration.
-    #[error("the XML body has a DOCTYPE")]
-    Doctype,
+    /// An XML body has a document type declaration with an internal subset.
+    #[error("the XML body has a DOCTYPE with an internal subset")]
+    InternalSubset,
+    /// An XML body has a document type declaration, and a parser that loads the DTD could see
+    /// another value of the attribute.
+    #[error("the DTD of the XML body could supply or change the attribute")]
+    DependsOnDtd,
+    /// A JSON body has an array where the pointer needs an object. Only `when` treats this as an
+    /// error.
+    #[error("the body has an array in place of an object")]
+    MemberOfArray,
+    /// `Connection` lists the header, or one that says how to parse the body, so the upstream would
+    /// not receive it. Only `when` treats this as an error.
+    #[error("the Connection header would remove a header that it depends on")]
+    HopByHop,
     /// The body has a content coding or an unsupported charset.
     #[error("the body is compressed or uses an unsupported charset")]
     Encoded,
@@ -403,111 +383,10 @@ fn whole_text(body: &Body<'_>) -> Result<Option<String>, ExtractError> {
     text(trimmed).map(Some)
 }
 
-/// Returns the field `name` of a form body.
-fn find_in_form(body: &Body<'_>, name: &str) -> Result<Option<String>, ExtractError> {
-    if body.media_type == b"application/x-www-form-urlencoded" {
-        return url_encoded(body.content, name);
-    }
-    if body.media_type.starts_with(b"multipart/") {
-        let boundary = parameter(body.parameters, "boundary")?
-            .filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()));
-        return find_in_multipart(
-            body.content,
-            &boundary.ok_or(ExtractError::Malformed)?,
-            name,
-        );
-    }
-    // This may be a form with the wrong `Content-Type`. A URL inside another format must not be
-    // mistaken for one.
-    if body.resembles_json()
-        || !body
-            .content
-            .iter()
-            .all(|&byte| byte.is_ascii_graphic() && byte != b'<')
-    {
-        return Err(ExtractError::OtherFormat);
-    }
-    // Without the field, nothing shows that the body is a form.
-    url_encoded(body.content, name)?
-        .map(Some)
-        .ok_or(ExtractError::OtherFormat)
-}
-
-/// The longest multipart boundary, in bytes. RFC 2046 allows 70, but some clients send more.
-const MAX_BOUNDARY: usize = 256;
-
-/// Returns the field `name` of URL-encoded `input`.
-fn url_encoded(input: &[u8], name: &str) -> Result<Option<String>, ExtractError> {
-    // Decoding copies, so decode only names that can match. An escape turns one byte into three.
-    let has_name = |field: &&[u8]| {
-        let found = &field[..field
-            .iter()
-            .position(|&byte| byte == b'=')
-            .unwrap_or(field.len())];
-        (name.len()..=3 * name.len()).contains(&found.len())
-            && form_urlencoded::parse(found).any(|(found, _)| found == name)
-    };
-    let Some(field) = at_most_one(input.split(|&byte| byte == b'&').filter(has_name))? else {
-        return Ok(None);
-    };
-    match form_urlencoded::parse(bounded(field)?).next() {
-        // The decoder replaces invalid UTF-8, which would make different values equal.
-        Some((_, value)) if value.contains(char::REPLACEMENT_CHARACTER) => {
-            Err(ExtractError::NotText)
-        }
-        decoded => Ok(decoded.map(|(_, value)| value.into_owned())),
-    }
-}
-
-fn find_in_multipart(
-    content: &[u8],
-    boundary: &str,
-    name: &str,
-) -> Result<Option<String>, ExtractError> {
-    let mut found = Ok(None);
-    let envelope = multipart::split(content, boundary.as_bytes(), |part| {
-        let Ok(earlier) = found else { return };
-        found = match form_field(part) {
-            None => Err(ExtractError::Malformed),
-            Some((other, _)) if other != name => Ok(earlier),
-            Some(_) if earlier.is_some() => Err(ExtractError::Ambiguous),
-            Some((_, value)) => Ok(Some(value)),
-        };
-    });
-    envelope.ok_or(ExtractError::Malformed)?;
-    found?.map(text).transpose()
-}
-
-/// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it
-/// has no name, or if another parser could find a different one: in a folded line, after a bare
-/// line ending, or in `name*=`.
-fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
-    const MAX_HEAD_BYTES: usize = 16 << 10;
-    let end = part
-        .windows(4)
-        .take(MAX_HEAD_BYTES)
-        .position(|bytes| bytes == b"\r\n\r\n")?;
-    let mut disposition = None;
-    for line in part[..end + 2].split_inclusive(|&byte| byte == b'\n') {
-        let line = line
-            .strip_suffix(b"\r\n")
-            .filter(|line| !line.contains(&b'\r'))?;
-        let colon = line.iter().position(|&byte| byte == b':')?;
-        if HeaderName::from_bytes(&line[..colon]).ok()? == header::CONTENT_DISPOSITION
-            && disposition.replace(&line[colon + 1..]).is_some()
-        {
-            return None;
-        }
-    }
-    let parameters = split_unquoted(disposition?, b';')?;
-    if parameters.iter().any(|piece| {
-        piece
-            .get(..5)
-            .is_some_and(|start| start.eq_ignore_ascii_case(b"name*"))
-    }) {
-        return None;
-    }
-    Some((parameter(&parameters, "name").ok()??, &part[end + 4..]))
+/// Returns the result of a parser that was given one location.
+fn only<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
+    let first = results.into_iter().next();
+    first.unwrap_or(Err(ExtractError::Malformed))
 }
 
 /// A JSON Pointer (RFC 6901).
@@ -594,21 +473,11 @@ impl JsonPointer {
 }
 
 fn descend<'a>(
-    mut value: &'a RawValue,
+    value: &'a RawValue,
     segments: &[String],
 ) -> Result<Option<&'a RawValue>, ExtractError> {
-    for segment in segments {
-        if !value.get().starts_with(['{', '[']) {
-            return Ok(None);
-        }
-        let mut parser = serde_json::Deserializer::from_str(value.get());
-        let child = parser
-            .deserialize_any(Child(segment))
-            .map_err(|_| ExtractError::Malformed)??;
-        let Some(child) = child else { return Ok(None) };
-        value = child;
-    }
-    Ok(Some(value))
+    let target = only(json::select_all(value, &[segments]))?;
+    Ok(target.value())
 }
 
 fn scalar(value: &RawValue) -> Option<String> {
@@ -635,53 +504,6 @@ fn is_nested_too_deeply(json: &[u8]) -> bool {
             }
             depth > MAX_DEPTH
         })
-}
-
-/// Selects the member or element that one pointer segment names.
-struct Child<'a>(&'a str);
-
-impl<'de> Visitor<'de> for Child<'_> {
-    type Value = Result<Option<&'de RawValue>, ExtractError>;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or array")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
-        let (mut found, mut is_repeated) = (None, false);
-        // Decoding copies, so decode only names that can match. Quotes add two bytes, and an escape
-        // turns one into six.
-        let lengths = self.0.len() + 2..=6 * self.0.len() + 2;
-        while let Some((name, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
-            if lengths.contains(&name.get().len())
-                && serde_json::from_str::<String>(name.get()).map_err(A::Error::custom)? == self.0
-            {
-                is_repeated |= found.replace(value).is_some();
-            }
-        }
-        Ok(if is_repeated {
-            Err(ExtractError::Ambiguous)
-        } else {
-            Ok(found)
-        })
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        // An index has no sign or leading zeros (RFC 6901 §4).
-        let wanted = self
-            .0
-            .parse::<usize>()
-            .ok()
-            .filter(|index| index.to_string() == self.0);
-        let (mut found, mut index) = (None, 0);
-        while let Some(value) = elements.next_element::<&'de RawValue>()? {
-            if wanted == Some(index) {
-                found = Some(value);
-            }
-            index += 1;
-        }
-        Ok(Ok(found))
-    }
 }
 
 #[cfg(test)]
@@ -787,6 +609,8 @@ mod tests {
             ("json:/k", r#"{"k":null,"k":1}"#, Err(Ambiguous)),
             ("json:/a/k", r#"{"a":{},"a":{"k":1}}"#, Err(Ambiguous)),
             ("json:/k", r#"{}{"k":1}"#, Err(Malformed)),
+            ("json:/kk", r#"{"kk\ud800":1}"#, Err(Malformed)),
+            ("json:/k", r#"{"long\ud800":1,"k":2}"#, found("2")),
             ("json:/k", "", Ok(None)),
         ] {
             assert_eq!(extract(source, JSON, body), expected, "{body}");

@@ -5,17 +5,19 @@
 //! record ID of another operation. It is rejected if any route that could match would protect it,
 //! and is otherwise forwarded unprotected.
 
-use std::{cell::LazyCell, collections::HashMap, sync::Arc};
+use std::sync::Arc;
 
 use super::{Route, Routed};
 use crate::idempotency::{
-    Admission, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
-    message::ExtractError, policy::condition::Condition,
+    Admission, FieldSource, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
+    message::{ExtractError, fields::Fields, request::is_same_name},
+    policy::{Mode, condition::Condition},
+    protocol::decide::connection_may_list,
 };
 
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
-    "its operation cannot be determined, because a field that names it is repeated, or the body is \
-     malformed, compressed, too large or in another format",
+    "its operation cannot be determined, because a field that names it is repeated, inside an \
+     array or left to a DTD, or the body is malformed, compressed, too large or in another format",
 ));
 
 /// The condition that kept a route from being selected.
@@ -37,103 +39,210 @@ pub(super) fn select<'t>(
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Routed<'t> {
-    let message = Message::request(head, body.unwrap_or_default());
-    let is_in_known_format = LazyCell::new(|| {
-        let mut on_body = conditional
-            .iter()
-            .flat_map(|route| &route.matcher.when)
-            .filter(|one| one.field.reads_body());
-        on_body.any(|one| matches!(one.holds(&message), Ok(_) | Err(ExtractError::Ambiguous)))
-    });
-    // Many routes usually compare one field, which is read only once.
-    let mut values = HashMap::new();
-    let mut test = |condition: &'t Condition| {
-        let result = match condition {
-            Condition { field, .. } if field.reads_body() && body.is_none() => {
-                Err(ExtractError::TooLarge)
-            }
-            Condition { value: None, .. } => condition.holds(&message),
-            Condition { field, value } => {
-                let found = values
-                    .entry(field)
-                    .or_insert_with(|| field.try_scalar(&message));
-                found
-                    .as_ref()
-                    .map(|found| found == value)
-                    .map_err(|error| *error)
-            }
-        };
-        if result == Err(ExtractError::OtherFormat) && *is_in_known_format {
-            Ok(false)
-        } else {
-            result
-        }
-    };
-    let (mut failed, mut possible) = (Vec::new(), Vec::new());
+    let evaluator = Evaluator::new(conditional, head, body);
+
+    // `possible` has the routes without a false condition, up to the first that certainly matches.
+    let mut possible = Vec::new();
+    let mut failed = Vec::new();
     for &route in conditional.iter().chain([&fallback]) {
-        let results = route
-            .matcher
-            .when
-            .iter()
-            .map(|condition| (condition, test(condition)));
-        let failure = results
-            .filter(|(_, result)| *result != Ok(true))
-            .min_by_key(|(_, result)| result.is_err());
-        possible.extend(
-            failure
-                .is_none_or(|(_, result)| result.is_err())
-                .then_some(route),
-        );
-        let Some((condition, result)) = failure else {
+        let Some(failure) = evaluator.failure(route) else {
+            possible.push(route);
             break;
         };
-        failed.push(FailedCondition {
-            route,
-            condition,
-            error: result.err(),
-        });
-    }
-    if let [route] = possible[..] {
-        // The body may have been read within the larger limit of another route.
-        let (limit, mut admission) = (route.policy.max_request_body, route.admit(head, body));
-        if matches!(admission, Admission::Protect(_)) && message.body.len() as u64 > limit {
-            admission = Admission::Reject(Rejection::RequestTooLarge { limit });
+        if failure.error.is_some() {
+            possible.push(route);
         }
+        failed.push(failure);
+    }
+
+    if let [route] = possible[..] {
         return Routed {
             route,
-            admission,
+            admission: admit_selected(route, head, body),
             body_limit: None,
             failed,
         };
     }
-    let protecting = possible
+
+    let is_hop_by_hop = failed
         .iter()
-        .copied()
-        .filter(|route| !matches!(route.admit(head, None), Admission::Passthrough(_)));
-    let lacks_key = |route: &&Arc<Route>| {
-        route.admit(head, None) == Admission::Passthrough(PassthroughReason::NoKey)
+        .any(|failure| failure.error == Some(ExtractError::HopByHop));
+    let rejection = if is_hop_by_hop {
+        Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse)
+    } else {
+        UNDECIDED
     };
-    let (route, admission) =
-        match protecting.min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required)) {
-            Some(route) if route.is_enforcing() => (route, Admission::Reject(UNDECIDED)),
-            Some(route) => (route, Admission::Shadow(Err(UNDECIDED))),
-            // Skip routes that are off, because the report has no counts for them.
-            None => match possible.iter().copied().find(lacks_key) {
-                Some(route) => (route, Admission::Passthrough(PassthroughReason::Undecided)),
-                None => (possible[0], possible[0].admit(head, None)),
-            },
-        };
-    let waiting = possible
-        .iter()
-        .filter(|route| route.matcher.when.iter().any(|one| one.field.reads_body()));
-    let body_limit = waiting
-        .map(|route| route.policy.max_request_body)
-        .max()
-        .filter(|_| body.is_none());
+    let (route, admission) = admit_undecided(&possible, head, rejection);
+
+    let body_limit = match body {
+        Some(_) => None,
+        None => possible
+            .iter()
+            .filter(|route| route.matcher.when.iter().any(|one| one.field.reads_body()))
+            .map(|route| route.policy.max_request_body)
+            .max(),
+    };
     Routed {
         route,
         admission,
         body_limit,
         failed,
     }
+}
+
+/// Admits a request whose route is certain.
+fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let admission = route.admit(head, body);
+
+    // The body may have been read within the larger limit of another route.
+    let limit = route.policy.max_request_body;
+    let is_too_large = body.is_some_and(|body| body.len() as u64 > limit);
+    if is_too_large && matches!(admission, Admission::Protect(_)) {
+        return Admission::Reject(Rejection::RequestTooLarge { limit });
+    }
+    admission
+}
+
+/// Admits a request that could belong to any of the `possible` routes, of which there are several.
+/// Also returns the route on which it is counted.
+fn admit_undecided<'t>(
+    possible: &[&'t Arc<Route>],
+    head: &RequestHead<'_>,
+    rejection: Rejection,
+) -> (&'t Arc<Route>, Admission) {
+    let mut protecting = Vec::new();
+    let mut first_without_key = None;
+    for &route in possible {
+        match route.admit(head, None) {
+            Admission::Passthrough(PassthroughReason::NoKey) => {
+                first_without_key = first_without_key.or(Some(route));
+            }
+            Admission::Passthrough(_) => {}
+            Admission::Protect(_)
+            | Admission::Reject(_)
+            | Admission::Shadow(_)
+            | Admission::NeedsBody => protecting.push(route),
+        }
+    }
+
+    let strictest = protecting
+        .into_iter()
+        .min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required));
+    match (strictest, first_without_key) {
+        (Some(route), _) if route.is_enforcing() => (route, Admission::Reject(rejection)),
+        (Some(route), _) => (route, Admission::Shadow(Err(rejection))),
+        // Routes that are off come last, because the report has no counts for them.
+        (None, Some(route)) => (route, Admission::Passthrough(PassthroughReason::Undecided)),
+        (None, None) => (possible[0], possible[0].admit(head, None)),
+    }
+}
+
+/// Evaluates the conditions of one path's routes for one request.
+struct Evaluator<'t, 'r> {
+    head: &'r RequestHead<'r>,
+    has_body: bool,
+    /// The fields of all conditions. They are read together, so that more routes do not cost more
+    /// passes over the body.
+    fields: Fields<'t>,
+    /// Whether the body is in a format that some condition reads.
+    is_in_known_format: bool,
+}
+
+impl<'t, 'r> Evaluator<'t, 'r> {
+    fn new(routes: &[&'t Arc<Route>], head: &'r RequestHead<'r>, body: Option<&[u8]>) -> Self {
+        let has_body = body.is_some();
+        let conditions = routes
+            .iter()
+            .flat_map(|&route| &route.matcher.when)
+            .filter(|condition| has_body || !condition.field.reads_body());
+
+        let message = Message::request(head, body.unwrap_or_default());
+        let sources = conditions.clone().map(|condition| &condition.field);
+        let fields = Fields::read(&message, sources);
+
+        let was_parsed = |condition: &Condition| {
+            matches!(
+                condition.holds_for(fields.get(&condition.field)),
+                Ok(_) | Err(ExtractError::Ambiguous | ExtractError::DependsOnDtd)
+            )
+        };
+        let is_in_known_format = conditions
+            .filter(|condition| condition.field.reads_body())
+            .any(was_parsed);
+
+        Self {
+            head,
+            has_body,
+            fields,
+            is_in_known_format,
+        }
+    }
+
+    /// Returns why `route` cannot be selected, or `None` if all of its conditions hold.
+    fn failure(&self, route: &'t Route) -> Option<FailedCondition<'t>> {
+        let mut first_undecided = None;
+        for condition in &route.matcher.when {
+            let failure = |error| FailedCondition {
+                route,
+                condition,
+                error,
+            };
+            match self.holds(route, condition) {
+                Ok(true) => {}
+                Ok(false) => return Some(failure(None)),
+                Err(error) => first_undecided = first_undecided.or(Some(failure(Some(error)))),
+            }
+        }
+        first_undecided
+    }
+
+    /// Returns whether `condition`, which belongs to `route`, holds.
+    fn holds(&self, route: &Route, condition: &Condition) -> Result<bool, ExtractError> {
+        let field = &condition.field;
+        check_headers(field, self.head)?;
+        if field.reads_body() && !self.has_body {
+            return Err(ExtractError::TooLarge);
+        }
+
+        let reading = self.fields.get(field);
+        if reading.is_member_of_array && is_bypassed_by_batch(route) {
+            return Err(ExtractError::MemberOfArray);
+        }
+
+        match condition.holds_for(reading) {
+            Err(ExtractError::OtherFormat) if self.is_in_known_format => Ok(false),
+            result => result,
+        }
+    }
+}
+
+/// Fails if the upstream would not see the headers that `field` depends on as the proxy does.
+fn check_headers(field: &FieldSource, head: &RequestHead<'_>) -> Result<(), ExtractError> {
+    let needed: &[&str] = if let FieldSource::Header(name) = field {
+        // Many servers read `X_Op` as `X-Op`, but others do not.
+        let mut others = head.headers.keys().filter(|&other| other != name);
+        if others.any(|other| is_same_name(other.as_str(), name.as_str())) {
+            return Err(ExtractError::Ambiguous);
+        }
+        &[name.as_str()]
+    } else if field.reads_body() {
+        &["content-type", "content-encoding"]
+    } else {
+        return Ok(());
+    };
+
+    // The headers that `Connection` lists are not forwarded.
+    let is_needed = |listed: &str| needed.iter().any(|name| is_same_name(name, listed));
+    if connection_may_list(head.headers, is_needed) {
+        return Err(ExtractError::HopByHop);
+    }
+    Ok(())
+}
+
+/// Returns whether an operation of `route` could lose its protection by being sent in an array.
+/// Another route would not require its key, or would not find it in the body.
+fn is_bypassed_by_batch(route: &Route) -> bool {
+    let key = &route.policy.key;
+    let needs_own_route = key.required || key.has_body_field() || key.has_request_hash();
+    route.policy.mode != Mode::Off && needs_own_route
 }

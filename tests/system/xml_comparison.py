@@ -11,6 +11,8 @@ TEXTS = ["x", "7", " ", "\t", "\n", "\r\n", "\r", "é", "\x85", "\xa0", "€", "
 TEXTS += ["&amp;", "&lt;", "&apos;", "&#32;", "&#13;", "&#x1F600;"]
 MARKUP = ["<![CDATA[<a>&lt;\r\n]]>", "<!-- <a>1</a> -->", "<?pi <b/> ?>", "'", '"']
 INVALID = ["&nbsp;", "&#0;", "&#1;", "&", "]]>", "<", "</a>", "\x01", "<a b=1/>", "<a b='<'/>", "<!-- -- -->"]
+DOCTYPES = ["<!DOCTYPE a>", '<!DOCTYPE p:b SYSTEM "a.dtd">\n', "<!DOCTYPE a PUBLIC '-//A//B' 'http://[::1]/a.dtd' >"]
+SUBSET = "<!DOCTYPE a [<!ATTLIST a b CDATA 'x'>]>"
 DAMAGE = [b"", b"<", b">", b"/", b"&", b";", b"'", b'"', b" ", b":", b"=", b"!", b"?", b"-", b"a", b"\0", b"\xe9"]
 
 
@@ -36,7 +38,8 @@ def element(depth):
 
 
 def document():
-    root = rng.choice(["", "\n", "<!-- c -->"]) + element(0) + rng.choice(["", "\r\n", "<?pi?>"])
+    doctype = rng.choice([*DOCTYPES, SUBSET]) if rng.random() < 0.2 else ""
+    root = rng.choice(["", "\n", "<!-- c -->"]) + doctype + element(0) + rng.choice(["", "\r\n", "<?pi?>"])
     encoding = rng.choice([None, "utf-8-sig", "UTF-8", "ISO-8859-1"])
     if encoding in (None, "utf-8-sig"):
         return root.encode(encoding or "utf-8")
@@ -84,6 +87,9 @@ for _ in range(20_000):
         root = None
     steps, attribute = choose_steps(root), rng.choice([None, None, None, *NAMES])
     is_readable, value = (False, None) if root is None else select(root, steps, attribute)
+    # An internal subset is refused, and so is an attribute whose spaces a DTD could collapse.
+    if SUBSET.encode() in body or (b"<!DOCTYPE" in body and attribute and "  " in (value or "")):
+        is_readable = False
     path = "/" + "/".join(steps) + (f"/@{attribute}" if attribute else "")
     case = dict(document=body.hex(), path=path, is_damaged=is_damaged, is_parsed=root is not None)
     print(json.dumps(case | dict(is_readable=is_readable, value=value)))

@@ -17,7 +17,8 @@ struct Case {
     is_damaged: bool,
     /// Whether Python parsed the document.
     is_parsed: bool,
-    /// Whether the path selects at most one node, without children or a repeated ancestor.
+    /// Whether the path selects at most one node, without children or a repeated ancestor, and no
+    /// DTD could change its value.
     is_readable: bool,
     value: Option<String>,
 }

@@ -485,7 +485,7 @@ fn rejection_reason(rejection: &Rejection) -> String {
         }
         Rejection::RequestInvalid(invalid) => match invalid {
             InvalidRequest::HopByHopAbuse => {
-                "the Connection header lists a header that must reach the upstream"
+                "the Connection header lists a header that must reach the upstream, or is too long"
             }
             InvalidRequest::DuplicateCredential => {
                 "a credential listed in `scope` appears more than once"

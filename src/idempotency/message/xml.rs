@@ -1,7 +1,12 @@
 //! Finds an element or attribute in an XML 1.0 document.
 //!
-//! The whole document is checked, but no tree is built. A document type declaration is refused,
-//! because its entities and default attributes could change any value.
+//! The whole document is checked, but no tree is built. A DTD is never fetched. A document type
+//! declaration with an internal subset is refused, because its entities and default attributes
+//! could change any value. Any other is skipped. Its DTD can then affect only attributes, because
+//! references to its entities are refused too.
+
+mod doctype;
+mod select;
 
 use std::{borrow::Cow, ops::Range};
 
@@ -11,10 +16,11 @@ use quick_xml::{
     events::{BytesStart, Event},
 };
 
+pub(super) use self::select::{Selection, select_all};
 use super::{
     Body,
-    ExtractError::{self, Ambiguous, Doctype, Encoded, Malformed, NotText, OtherFormat, TooLarge},
-    MAX_VALUE_BYTES, ParseSourceError, parameter,
+    ExtractError::{self, Ambiguous, Encoded, Malformed, OtherFormat, TooLarge},
+    ParseSourceError, only, parameter,
 };
 
 /// The limit for one tag, and for the parser's copy of the names of all open elements.
@@ -80,112 +86,9 @@ impl XmlPath {
     /// Fails if the document is malformed or exceeds a limit, or if a step before the last is
     /// repeated.
     pub(super) fn select(&self, document: &str) -> Result<Option<Node>, ExtractError> {
-        let mut found: Option<Node> = None;
-        // How many elements are open, how many of those are on the path, and the most that have
-        // been.
-        let (mut depth, mut matched, mut deepest) = (0, 0, 0);
-        for_each_event(document, |event, range| {
-            let is_inside =
-                matched > 0 && matched == self.elements.len() && self.attribute.is_none();
-            let text = match event {
-                Event::Start(tag) => {
-                    let is_next = |step: &String| {
-                        matched == depth && tag.local_name().into_inner() == step.as_str()
-                    };
-                    let is_step = self.elements.get(depth).is_some_and(is_next);
-                    depth += 1;
-                    if is_step {
-                        let (is_last, is_repeated) =
-                            (depth == self.elements.len(), depth <= deepest);
-                        (matched, deepest) = (depth, deepest.max(depth));
-                        match (&self.attribute, is_last, is_repeated) {
-                            (None, true, true) => {
-                                found = Some(Node {
-                                    range,
-                                    value: Err(Ambiguous),
-                                })
-                            }
-                            (None, true, false) => {
-                                found = Some(Node {
-                                    range,
-                                    value: Ok(String::new()),
-                                })
-                            }
-                            (_, _, true) => return Err(Ambiguous),
-                            (Some(name), true, false) => found = attribute(document, tag, name)?,
-                            (_, false, false) => {}
-                        }
-                        return Ok(());
-                    }
-                    Err(NotText)
-                }
-                Event::End(_) => {
-                    depth -= 1;
-                    matched = matched.min(depth);
-                    Ok(Cow::Borrowed(""))
-                }
-                _ if !is_inside => return Ok(()),
-                Event::Text(_) | Event::CData(_) if range.len() > MAX_VALUE_BYTES => Err(TooLarge),
-                Event::Text(text) => Ok(text.xml10_content()),
-                Event::CData(text) => Ok(text.xml10_content()),
-                Event::GeneralRef(_) => unescape(&document[range.clone()]).map_err(|_| Malformed),
-                Event::Comment(_)
-                | Event::PI(_)
-                | Event::Decl(_)
-                | Event::DocType(_)
-                | Event::Empty(_)
-                | Event::Eof => {
-                    return Ok(());
-                }
-            };
-            if let Some(node) = found.as_mut().filter(|_| is_inside) {
-                node.range.end = range.end;
-                match (&mut node.value, text) {
-                    (Ok(value), Ok(text)) if value.len() + text.len() <= MAX_VALUE_BYTES => {
-                        value.push_str(&text)
-                    }
-                    (Ok(_), text) => node.value = text.and(Err(TooLarge)),
-                    (Err(_), _) => {}
-                }
-            }
-            Ok(())
-        })?;
-        Ok(found.map(|node| Node {
-            value: node
-                .value
-                .map(|text| text.trim_matches(WHITESPACE).to_owned()),
-            ..node
-        }))
+        let selection = only(select_all(document, &[self])?)?;
+        Ok(selection.node)
     }
-}
-
-/// Returns the attribute with the local `name` of `tag`, which borrows from `document`.
-fn attribute(
-    document: &str,
-    tag: &BytesStart<'_>,
-    name: &str,
-) -> Result<Option<Node>, ExtractError> {
-    let mut named = tag.attributes().flatten().filter(|attribute| {
-        attribute.key.local_name().into_inner() == name
-            && attribute.key.as_namespace_binding().is_none()
-    });
-    let Some(attribute) = named.next() else {
-        return Ok(None);
-    };
-    let offset = |part: &str| part.as_ptr().addr() - document.as_ptr().addr();
-    // This includes the space before the name, and the closing quote.
-    let range = offset(attribute.key.0) - 1..offset(&attribute.value) + attribute.value.len() + 1;
-    let value = attribute
-        .normalized_value(XmlVersion::Implicit1_0)
-        .map_err(|_| Malformed)?;
-    Ok(Some(Node {
-        range,
-        value: if named.next().is_some() {
-            Err(Ambiguous)
-        } else {
-            Ok(value.into_owned())
-        },
-    }))
 }
 
 /// Calls `visit` with each event of `document` and its position. An empty element is a start and an
@@ -200,6 +103,7 @@ fn for_each_event(
     // `open_bytes` is the memory for the names of the open elements, and therefore 0 outside the
     // root.
     let (mut start, mut open_bytes, mut has_root) = (0, 0, false);
+    let mut has_doctype = false;
     loop {
         // The parser copies names, so it must not see more of a tag than the limit.
         let rest = &document.as_bytes()[start..];
@@ -236,7 +140,12 @@ fn for_each_event(
                 start == 0 && declaration.version().is_ok_and(|version| version == "1.0")
             }
             Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
-            Event::DocType(_) => return Err(Doctype),
+            Event::DocType(_) => {
+                doctype::check(source)?;
+                let is_misplaced = has_root || has_doctype;
+                has_doctype = true;
+                !is_misplaced
+            }
             Event::Eof => {
                 return if has_root && open_bytes == 0 {
                     Ok(())
@@ -332,30 +241,29 @@ pub(crate) fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> 
 /// be located.
 pub(crate) fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
     let document = decode(body)?;
-    let mut ranges = Vec::new();
-    // The default path checks the document even if nothing is ignored.
-    for path in ignored
+    let paths: Vec<XmlPath> = ignored
         .iter()
         .filter_map(|path| XmlPath::parse(path).ok())
-        .chain([XmlPath::default()])
-    {
-        match path.select(&document)? {
-            Some(Node {
-                value: Err(Ambiguous),
-                ..
-            }) => return Err(Ambiguous),
-            node => ranges.extend(node.map(|node| node.range)),
+        .collect();
+    let paths: Vec<&XmlPath> = paths.iter().collect();
+
+    let mut ranges = Vec::new();
+    for selection in select_all(&document, &paths)? {
+        let Some(node) = selection?.node else {
+            continue;
+        };
+        if node.value == Err(Ambiguous) {
+            return Err(Ambiguous);
         }
+        ranges.push(node.range);
     }
     ranges.sort_by_key(|range| range.start);
-    let (mut kept, mut position) = (
-        String::from(if body.has_byte_order_mark {
-            "\u{feff}"
-        } else {
-            ""
-        }),
-        0,
-    );
+
+    let mut kept = String::new();
+    if body.has_byte_order_mark {
+        kept.push('\u{feff}');
+    }
+    let mut position = 0;
     for range in ranges {
         // The range is reversed if this node is inside the previous one.
         kept += document.get(position..range.start).unwrap_or_default();
@@ -370,7 +278,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::idempotency::message::{FieldSource, Message};
+    use crate::idempotency::message::{
+        ExtractError::{DependsOnDtd, InternalSubset, NotText},
+        FieldSource, MAX_VALUE_BYTES, Message,
+    };
 
     fn read_as(
         content_type: &str,
@@ -492,11 +403,43 @@ mod tests {
         }
         assert_eq!(
             read("/r", "<!DOCTYPE r [<!ENTITY e '1'>]><r>&e;</r>"),
-            Err(Doctype)
+            Err(InternalSubset)
         );
         assert_eq!(read("/r", "r=1"), Err(Malformed));
         assert_eq!(read_as("text/plain", "/r", b"r=1"), Err(OtherFormat));
         assert_eq!(read_as("application/json", "/r", b"<r>1</r>"), found("1"));
+    }
+
+    #[test]
+    fn doctype_is_skipped_only_before_the_root() {
+        for (path, body, expected) in [
+            ("/o/@id", "<!DOCTYPE o SYSTEM 'o'><o id='1'/>", found("1")),
+            ("/o/@id", "<!DOCTYPE o SYSTEM 'o'><o/>", Ok(None)),
+            (
+                "/o",
+                "<?xml version='1.0'?>\n<!DOCTYPE o>\n<o>1</o>",
+                found("1"),
+            ),
+            ("/o", "<!DOCTYPE o SYSTEM 'o'><o>&e;</o>", Err(Malformed)),
+            ("/o", "<!DOCTYPE o SYSTEM 'o'><o a='&e;'/>", Err(Malformed)),
+            ("/o", "<!DOCTYPE o><!DOCTYPE o><o/>", Err(Malformed)),
+            ("/o", "<o><!DOCTYPE o></o>", Err(Malformed)),
+            ("/o", "<o/><!DOCTYPE o>", Err(Malformed)),
+            ("/o", "<!DOCTYPE o>", Err(Malformed)),
+        ] {
+            assert_eq!(read(path, body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn attribute_that_a_dtd_could_normalize_is_unreadable() {
+        for (body, expected) in [
+            ("<o a='x \ty'/>", found("x  y")),
+            ("<!DOCTYPE o SYSTEM 'o'><o a='x \ty'/>", Err(DependsOnDtd)),
+            ("<!DOCTYPE o SYSTEM 'o'><o a='  x y  '/>", found("x y")),
+        ] {
+            assert_eq!(read("/o/@a", body), expected, "{body}");
+        }
     }
 
     #[test]

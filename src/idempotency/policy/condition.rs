@@ -3,7 +3,10 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::idempotency::message::{ExtractError, FieldSource, Message, ParseSourceError};
+use crate::idempotency::message::{
+    ExtractError, FieldSource, Message, ParseSourceError,
+    fields::{Fields, Reading},
+};
 
 /// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this
 /// syntax.
@@ -21,9 +24,19 @@ impl Condition {
     /// # Errors
     /// Fails if the field cannot be read.
     pub fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
-        match &self.value {
-            None => self.field.is_present(message),
-            Some(value) => Ok(self.field.try_scalar(message)?.as_ref() == Some(value)),
+        let fields = Fields::read(message, [&self.field]);
+        self.holds_for(fields.get(&self.field))
+    }
+
+    /// Like [`holds`](Self::holds), for a field that has been read.
+    pub(crate) fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
+        let Some(expected) = &self.value else {
+            return reading.is_present;
+        };
+
+        match &reading.scalar {
+            Ok(found) => Ok(found.as_ref() == Some(expected)),
+            Err(error) => Err(*error),
         }
     }
 
@@ -204,6 +217,29 @@ mod tests {
         let error = |text: &str| text.parse::<Condition>().unwrap_err();
         assert!(error("text=fail").contains("`body`"));
         assert!(!error("json:a=fail").contains("`body`"));
+    }
+
+    #[test]
+    fn attribute_that_a_dtd_could_supply_is_unreadable() {
+        for (condition, root, expected) in [
+            ("xml:/r/@a=x", "<r a='x'/>", Ok(true)),
+            ("xml:/r/@a=x", "<r a='y'/>", Ok(false)),
+            ("xml:/r/@a=x", "<r/>", Err(DependsOnDtd)),
+            ("xml:/r/@a", "<r/>", Err(DependsOnDtd)),
+            ("xml:/r/@a=x", "<r p:a='y'/>", Err(DependsOnDtd)),
+            ("xml:/r/@a", "<r p:a='y'/>", Ok(true)),
+            // A DTD cannot supply an element.
+            ("xml:/r/e/@a", "<r/>", Ok(false)),
+            ("xml:/r/e", "<r/>", Ok(false)),
+        ] {
+            let content = format!("<!DOCTYPE r SYSTEM 'r.dtd'>{root}");
+            assert_eq!(
+                holds(condition, &content),
+                expected,
+                "{condition} in {root}"
+            );
+        }
+        assert_eq!(holds("xml:/r/@a", "<r/>"), Ok(false));
     }
 
     #[test]

@@ -23,7 +23,7 @@ use crate::idempotency::{
         key::{IdempotencyKey, KeyError},
         key_lookup::{KeyLookup, find_key},
     },
-    message::ExtractError,
+    message::{ExtractError, request::is_same_name},
     policy::{
         InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass,
         response_conditions::ResponseFields, slash_redirect::is_slash_redirect,
@@ -95,7 +95,7 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
     }
     // Headers listed in `Connection` are not forwarded. Check this first, so that the code below
     // never relies on a header that the upstream will not receive.
-    if connection_lists(headers, |name| is_essential_header(policy, name)) {
+    if connection_may_list(headers, |name| is_essential_header(policy, name)) {
         return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
     }
     let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
@@ -171,8 +171,27 @@ pub(crate) fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> 
     })
 }
 
-/// Returns whether the header `name` affects the key, caller, fingerprint, routing or framing. A
-/// client must not be able to strip such a header by declaring it hop-by-hop.
+/// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
+/// Routing searches it for every route that could match, and anyone can send it.
+pub(crate) fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+    const MAX_BYTES: usize = 256;
+
+    let mut length = 0;
+    for line in headers.get_all(header::CONNECTION) {
+        length += line.len();
+        if length > MAX_BYTES {
+            return true;
+        }
+        // Joining the lines would add a comma.
+        length += 1;
+    }
+
+    length != 0 && connection_lists(headers, predicate)
+}
+
+/// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
+/// fingerprint, routing or framing. A client must not be able to strip such a header by declaring
+/// it hop-by-hop.
 fn is_essential_header(policy: &Policy, name: &str) -> bool {
     const ALWAYS: [&str; 5] = [
         "host",
@@ -181,22 +200,22 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
         "content-type",
         "content-encoding",
     ];
-    policy.key.headers().any(|header| header.as_str() == name)
-        || ALWAYS.contains(&name)
+    let is_named = |essential: &str| is_same_name(essential, name);
+
+    let mut configured = policy.key.headers().chain(&policy.fingerprint.headers);
+    let is_in_scope = |source: &ScopeSource| match source {
+        ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => {
+            is_named(header.as_str())
+        }
+        ScopeSource::Cookie(_) => is_named("cookie"),
+        ScopeSource::Jwt(_) => is_named("authorization"),
+        ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
+    };
+
+    ALWAYS.into_iter().any(is_named)
         || selects_operation(name)
-        || policy
-            .fingerprint
-            .headers
-            .iter()
-            .any(|listed| listed.as_str() == name)
-        || policy.scope.sources.iter().any(|source| match source {
-            ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => {
-                header.as_str() == name
-            }
-            ScopeSource::Cookie(_) => name == "cookie",
-            ScopeSource::Jwt(_) => name == "authorization",
-            ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
-        })
+        || configured.any(|header| is_named(header.as_str()))
+        || policy.scope.sources.iter().any(is_in_scope)
 }
 
 /// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the

@@ -81,7 +81,7 @@ pub enum TokenRejection {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InvalidRequest {
     /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing
-    /// header or a fingerprinted header.
+    /// header, a fingerprinted header or one that `when` reads, or is too long to be searched.
     HopByHopAbuse,
     /// A header or cookie listed in `scope` appears more than once.
     DuplicateCredential,

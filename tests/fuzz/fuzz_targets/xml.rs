@@ -50,14 +50,14 @@ fuzz_target!(|data: &[u8]| {
     if text.starts_with("<?xml") || text.starts_with('\u{feff}') {
         return;
     }
-    assert_eq!(
-        read(
-            &format!("/w{path}"),
-            "text/xml",
-            format!("<w>{text}</w>").as_bytes()
-        ),
-        Some(value.clone())
-    );
+
+    // A `DOCTYPE` is allowed only before the root.
+    if !text.contains("<!DOCTYPE") {
+        let enclosed = format!("<w>{text}</w>");
+        let enclosed_value = read(&format!("/w{path}"), "text/xml", enclosed.as_bytes());
+        assert_eq!(enclosed_value, Some(value.clone()));
+    }
+
     if let Ok(latin_1) = text
         .chars()
         .map(u8::try_from)

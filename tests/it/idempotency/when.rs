@@ -1,11 +1,17 @@
 //! The `when` setting, which tells apart the operations of an API that has one URL.
 
-use std::fs;
+use std::{
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
 
 use serde_json::{Value, json};
 
 use crate::{
-    all_stores::shadow::shadow_stats,
+    all_stores::shadow::{send_and_count, shadow_stats},
     support::{
         client::Req,
         metrics::Scrape,
@@ -312,6 +318,129 @@ fn header_in_when_must_not_change_or_be_hidden() {
         .send(&request.header("X-Op", "pay").header("Connection", "X-Op"))
         .expect(400, "request-invalid", "not-executed");
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn header_that_the_upstream_would_read_differently_does_not_bypass_a_required_key() {
+    let upstream = Upstream::payments();
+    let pay = ("pay", "'header:X-Op=pay'", "key.required = true");
+    let list = ("list", "'header:X-Op=list'", "mode = 'off'");
+    let list_by_form = ("list", "'form:op=list'", "mode = 'off'");
+    let rest = ("rest", "", "key.required = true");
+
+    let listing = || call("{}").header("X-Op", "list");
+    let by_header = vec![
+        listing().header("Connection", "X-Op"),
+        listing().header("Connection", "keep-alive, x_op"),
+        listing().header("Connection", &"a,".repeat(200)),
+        listing().header("X_Op", "pay"),
+        call("{}").header("X_Op", "pay"),
+    ];
+    let by_form = vec![form("op=list").header("Connection", "Content-Type")];
+
+    for (routes, requests) in [
+        (&[pay][..], &by_header),
+        (&[list, rest], &by_header),
+        (&[list_by_form, rest], &by_form),
+    ] {
+        let proxy = with_routes(&upstream, routes).start();
+        for request in requests {
+            proxy
+                .send(request)
+                .expect(400, "request-invalid", "not-executed");
+        }
+        assert_eq!(upstream.executions_total(), 0);
+    }
+
+    let proxy = with_routes(&upstream, &[list, rest]).start();
+    let harmless = listing().header("Connection", "X-Other");
+    proxy.send(&harmless).expect(201, "", "");
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn array_does_not_bypass_a_route_that_requires_a_key_or_reads_it_from_the_body() {
+    let upstream = Upstream::payments();
+    for lines in [
+        "key.required = true",
+        "key.sources = ['json:/id']",
+        "key.sources = ['request-hash']",
+    ] {
+        let proxy = with_routes(&upstream, &[("pay", "'json:/call/m=pay'", lines)]).start();
+        for body in [
+            r#"[{"call": {"m": "pay"}, "id": 1}]"#,
+            r#"{"call": [{"m": "pay"}], "id": 1}"#,
+        ] {
+            for request in [call(body), call(body).key("k")] {
+                proxy
+                    .send(&request)
+                    .expect(400, "request-invalid", "not-executed");
+            }
+        }
+    }
+    assert_eq!(upstream.executions_total(), 0);
+}
+
+#[test]
+fn other_arrays_go_on_to_the_next_route() {
+    for (when, lines) in [
+        ("'json:/op=pay'", ""),
+        ("'json:/op=pay'", "mode = 'off'\nkey.required = true"),
+        ("'json:/op=pay', 'query:v=2'", "key.required = true"),
+        ("'json:/1/op=pay'", "key.required = true"),
+    ] {
+        let upstream = Upstream::payments();
+        let proxy = with_routes(&upstream, &[("pay", when, lines)]).start();
+        let batch = call(format!("[{PAY}]"));
+
+        for status in ["executed", "replayed"] {
+            proxy.send(&batch.clone().key("k")).expect(201, "", status);
+        }
+        proxy.send(&batch).expect(201, "", "");
+
+        wait_for_requests(&proxy, "_defaults", "executed", 1);
+        assert_eq!(upstream.executions_total(), 2);
+    }
+}
+
+#[test]
+fn each_of_many_routes_gets_its_own_operation() {
+    const ROUTES: usize = 30;
+
+    let upstream = Upstream::payments();
+    let mut config = Proxy::builder(&upstream);
+    for number in 0..ROUTES {
+        for (format, prefix) in [
+            ("xml", "/Envelope/Body/"),
+            ("json", "/params/"),
+            ("form", ""),
+        ] {
+            config = config.route(&format!(
+                "name = '{format}{number}'\npath = '/api'\nwhen = ['{format}:{prefix}Op{number}']"
+            ));
+        }
+    }
+    let proxy = config.start();
+
+    for number in [0, 7, ROUTES - 1] {
+        let xml = format!("<Envelope><Body><Other/><Op{number}/></Body></Envelope>");
+        let json = format!(r#"{{"params": {{"Other": 1, "Op{number}": 1}}}}"#);
+        let fields = format!("Other=1&Op{number}=1");
+
+        for (format, request) in [
+            ("xml", call(xml)),
+            ("json", call(json)),
+            ("form", form(&fields)),
+        ] {
+            let route = format!("{format}{number}");
+            let request = request.key(&route);
+            proxy.send(&request).expect(201, "", "executed");
+            proxy.send(&request).expect(201, "", "replayed");
+
+            wait_for_requests(&proxy, &route, "executed", 1);
+            assert_eq!(upstream.executions(&route), 1);
+        }
+    }
 }
 
 #[test]

@@ -87,7 +87,7 @@ fn key_that_cannot_be_read_is_rejected() {
             valid.replace("<s:Body>", "<s:Body/><s:Body>"),
             "request-invalid",
         ),
-        (format!("<!DOCTYPE x>{valid}"), "request-invalid"),
+        (format!("<!DOCTYPE x []>{valid}"), "request-invalid"),
         (
             format!("<?xml version='1.0' encoding='Shift_JIS'?>{valid}"),
             "request-invalid",
@@ -97,6 +97,89 @@ fn key_that_cannot_be_read_is_rejected() {
         proxy.send(&call(body)).expect(400, problem, "not-executed");
     }
     assert_eq!(upstream.requests().len(), 0);
+}
+
+const DOCTYPE: &str = r#"<!DOCTYPE o SYSTEM "o.dtd">"#;
+const ORDERS: &str = "name = 'order'\npath = '/soap'\nscope = []\nkey.sources = ['xml:/o/@id']";
+
+#[test]
+fn doctype_without_an_internal_subset_is_skipped_and_never_fetched() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(ORDERS).start();
+
+    let order = call(format!(r#"{DOCTYPE}<o id="1"/>"#));
+    proxy.send(&order).expect(201, "", "executed");
+    proxy.send(&order).expect(201, "", "replayed");
+
+    // This has the same key, and names a DTD that a fetch would reach.
+    let url = upstream.url();
+    let public = format!("<!DOCTYPE o PUBLIC '-//A//B' '{url}/o.dtd'><o id='1'/>");
+    proxy
+        .send(&call(public))
+        .expect(422, "key-reused", "mismatch");
+
+    for body in [
+        "<!DOCTYPE o SYSTEM 'o.dtd' [<!ATTLIST o id CDATA '1'>]><o/>".to_owned(),
+        "<!DOCTYPE o []><o id='2'/>".to_owned(),
+        format!("{DOCTYPE}<o id='&one;'/>"),
+        format!("{DOCTYPE}<o id='2'>&more;</o>"),
+        format!("{DOCTYPE}<o id='2  3'/>"),
+    ] {
+        proxy
+            .send(&call(body))
+            .expect(400, "key-invalid", "not-executed");
+    }
+    assert_eq!(upstream.requests().len(), 1);
+    assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn attribute_that_the_dtd_could_supply_does_not_select_another_route() {
+    let upstream = Upstream::payments();
+    let route = format!("{ORDERS}\nwhen = ['xml:/o/@type=new order']");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    let order = |attributes: &str| call(format!("{DOCTYPE}<o id='1' {attributes}/>"));
+
+    for attributes in ["", "p:type='other'", "type='new  order'"] {
+        proxy
+            .send(&order(attributes))
+            .expect(400, "request-invalid", "not-executed");
+    }
+    assert_eq!(upstream.executions_total(), 0);
+
+    for status in ["executed", "replayed"] {
+        proxy
+            .send(&order("type='new order'"))
+            .expect(201, "", status);
+    }
+    assert_eq!(upstream.executions_total(), 1);
+
+    for other in [
+        order("type='other'"),
+        call("<o/>"),
+        call(format!("{DOCTYPE}<x/>")),
+    ] {
+        proxy.send(&other).expect(201, "", "");
+    }
+    assert_eq!(upstream.executions_total(), 4);
+}
+
+#[test]
+fn response_with_a_doctype_can_release_the_key() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        let refusal = format!("{DOCTYPE}<o><error code='2'/></o>");
+        exchange.respond(200, &[], refusal.as_bytes());
+    }));
+    let route = format!("{ORDERS}\noutcome.release_if = ['xml:/o/error/@code=2']");
+    let proxy = Proxy::builder(&upstream).route(&route).start();
+    let order = call(format!("{DOCTYPE}<o id='1'/>"));
+
+    assert_eq!(proxy.send(&order).status, 200);
+
+    upstream.set_script(Script::pay());
+    proxy.send(&order).expect(201, "", "executed");
+    proxy.send(&order).expect(201, "", "replayed");
+    assert_eq!(upstream.executions_total(), 1);
 }
 
 #[test]
@@ -115,7 +198,7 @@ fn request_hash_needs_a_body_that_can_be_normalized() {
         .expect(201, "", "replayed");
     for request in [
         call(&valid[1..]),
-        call(format!("<!DOCTYPE x>{valid}")),
+        call(format!("<!DOCTYPE x []>{valid}")),
         call(valid.replace("<Nonce>", "<Nonce/><Nonce>")),
         call(valid.clone()).header("Content-Encoding", "gzip"),
         call(valid + &" ".repeat(1 << 20)),

@@ -361,6 +361,14 @@ fn connection_listing_essential_header_is_rejected() {
         (&[b"x-http-method"], true),
         (&[b"x-method-override"], true),
         (&[b"X_HTTP_Method-Override"], true),
+        (&[b"Idempotency_Key"], true),
+        (&[b"x_api_key"], true),
+        (&[b"content_type"], true),
+        // The joined lines may have 256 bytes.
+        (&[&[b'x'; 256]], false),
+        (&[&[b'x'; 257]], true),
+        (&[&[b'x'; 200], &[b'x'; 55]], false),
+        (&[&[b'x'; 200], &[b'x'; 56]], true),
         (&[b"x-http-methods"], false),
         (&[b"content-language"], false),
         // A non-ASCII byte in an earlier name or header does not hide later names.

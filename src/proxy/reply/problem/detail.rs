@@ -174,7 +174,7 @@ pub(super) fn invalid_request(reason: InvalidRequest) -> &'static str {
     match reason {
         InvalidRequest::HopByHopAbuse => {
             "Connection must not list an end-to-end header such as Host, Content-Type, credentials \
-             or the key"
+             or the key, or exceed 256 bytes"
         }
         InvalidRequest::DuplicateCredential => {
             "a credential that identifies the caller appears more than once or is not text"

@@ -1,0 +1,182 @@
+//! Follows several JSON Pointers (RFC 6901) at once.
+//!
+//! Each object or array on the way is parsed once, however many pointers lead through it.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    ops::RangeInclusive,
+};
+
+use serde::de::{Deserializer as _, MapAccess, SeqAccess, Visitor};
+use serde_json::value::RawValue;
+
+use super::{ExtractError, by_name::ByName};
+
+/// Where a pointer leads.
+#[derive(Clone, Copy)]
+pub(super) enum Target<'a> {
+    Value(&'a RawValue),
+    Absent,
+    /// The pointer names a member of a value that is an array, such as a batch of operations.
+    MemberOfArray,
+}
+
+impl<'a> Target<'a> {
+    pub(super) fn value(self) -> Option<&'a RawValue> {
+        match self {
+            Self::Value(value) => Some(value),
+            Self::Absent | Self::MemberOfArray => None,
+        }
+    }
+}
+
+impl<'a> From<Option<&'a RawValue>> for Target<'a> {
+    fn from(value: Option<&'a RawValue>) -> Self {
+        value.map_or(Self::Absent, Self::Value)
+    }
+}
+
+type Selected<'a> = Result<Target<'a>, ExtractError>;
+
+/// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
+/// not depend on the other pointers.
+pub(super) fn select_all<'a>(document: &'a RawValue, pointers: &[&[String]]) -> Vec<Selected<'a>> {
+    let cursors = pointers
+        .iter()
+        .enumerate()
+        .map(|(index, &segments)| Cursor { index, segments })
+        .collect();
+
+    let mut results = vec![Ok(Target::Absent); pointers.len()];
+    descend(document, cursors, &mut results);
+    results
+}
+
+/// The part of a pointer that has not been followed yet.
+struct Cursor<'p> {
+    /// The position of the pointer's result.
+    index: usize,
+    segments: &'p [String],
+}
+
+/// Follows `cursors` from `value`. The recursion is only as deep as the longest pointer.
+fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
+    let mut by_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
+    for Cursor { index, segments } in cursors {
+        match segments.split_first() {
+            None => results[index] = Ok(Target::Value(value)),
+            Some((next, segments)) => {
+                let cursor = Cursor { index, segments };
+                by_segment.entry(next).or_default().push(cursor);
+            }
+        }
+    }
+    if by_segment.is_empty() || !value.get().starts_with(['{', '[']) {
+        return;
+    }
+
+    let segments: Vec<&str> = by_segment.keys().copied().collect();
+    let children = serde_json::Deserializer::from_str(value.get())
+        .deserialize_any(Children(&segments))
+        .unwrap_or_else(|_| vec![Err(ExtractError::Malformed); segments.len()]);
+
+    for (cursors, child) in by_segment.into_values().zip(children) {
+        if let Ok(Target::Value(child)) = child {
+            descend(child, cursors, results);
+        } else {
+            for cursor in cursors {
+                results[cursor.index] = child;
+            }
+        }
+    }
+}
+
+/// Selects the member or element that each of these distinct segments names.
+struct Children<'s>(&'s [&'s str]);
+
+impl<'de> Visitor<'de> for Children<'_> {
+    type Value = Vec<Selected<'de>>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("an object or array")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
+        let Self(segments) = self;
+        let max_lengths = segments.iter().map(|name| *quoted_lengths(name).end());
+        let max_length = max_lengths.max().unwrap_or(0);
+
+        let mut found = ByName::new(segments);
+        let mut undecodable_lengths = BTreeSet::new();
+        while let Some((quoted, value)) = members.next_entry::<&'de RawValue, &'de RawValue>()? {
+            // Decoding may copy, so skip the names that are too long to match.
+            let length = quoted.get().len();
+            if length > max_length {
+                continue;
+            }
+            if let Some(name) = decode_name(quoted) {
+                found.add(&name, value);
+            } else {
+                undecodable_lengths.insert(length);
+            }
+        }
+
+        let select = |segment: &&str| {
+            // A lenient parser could read a name with an unpaired surrogate as this segment.
+            let mut similar = undecodable_lengths.range(quoted_lengths(segment));
+            if similar.next().is_some() {
+                return Err(ExtractError::Malformed);
+            }
+            found.get(segment).map(Target::from)
+        };
+        Ok(segments.iter().map(select).collect())
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
+        let Self(segments) = self;
+        let wanted: BTreeSet<usize> = segments.iter().copied().filter_map(array_index).collect();
+        let mut wanted = wanted.into_iter();
+
+        let mut found = BTreeMap::new();
+        let mut next_wanted = wanted.next();
+        let mut index = 0;
+        while let Some(value) = elements.next_element::<&'de RawValue>()? {
+            if next_wanted == Some(index) {
+                found.insert(index, value);
+                next_wanted = wanted.next();
+            }
+            index += 1;
+        }
+
+        let select = |segment: &&str| match array_index(segment) {
+            Some(index) => Ok(Target::from(found.get(&index).copied())),
+            None => Ok(Target::MemberOfArray),
+        };
+        Ok(segments.iter().map(select).collect())
+    }
+}
+
+/// Returns the lengths, in bytes, that `name` can have in JSON. Quotes add two bytes, and an escape
+/// turns one into six.
+fn quoted_lengths(name: &str) -> RangeInclusive<usize> {
+    name.len() + 2..=6 * name.len() + 2
+}
+
+/// Returns the text of a member's name, or `None` if it has an invalid escape.
+fn decode_name(quoted: &RawValue) -> Option<Cow<'_, str>> {
+    let quoted = quoted.get();
+    if quoted.contains('\\') {
+        return serde_json::from_str(quoted).ok().map(Cow::Owned);
+    }
+
+    let name = quoted.strip_prefix('"')?.strip_suffix('"')?;
+    Some(Cow::Borrowed(name))
+}
+
+/// Parses an array index, which has no sign or leading zeros (RFC 6901 §4).
+fn array_index(segment: &str) -> Option<usize> {
+    let index: usize = segment.parse().ok()?;
+    (index.to_string() == segment).then_some(index)
+}
