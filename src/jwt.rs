@@ -147,16 +147,19 @@ impl Verifier {
     /// refresh.
     ///
     /// # Errors
-    /// Fails if the token is invalid under the cached keys, or no keys are cached.
+    /// Fails if the token is invalid. If its signing key is not cached, its validity is unknown,
+    /// and the error is [`VerifyError::KeysUnavailable`].
     pub fn verify_cached(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
         let cached = self.cache.cached().ok_or(VerifyError::KeysUnavailable)?;
-        self.verify_with(token, &cached).map_err(|rejection| {
-            if rejection.needs_key_refresh() {
+
+        match self.verify_with(token, &cached) {
+            Err(rejection) if rejection.needs_key_refresh() => {
                 // Dropping the handle detaches the refresh task.
                 drop(self.cache.refresh_on_demand(&cached));
+                Err(VerifyError::KeysUnavailable)
             }
-            VerifyError::Rejected(rejection)
-        })
+            result => result.map_err(VerifyError::Rejected),
+        }
     }
 
     fn verify_with(&self, token: &[u8], cached: &CachedKeys) -> Result<VerifiedToken, TokenError> {

@@ -54,6 +54,9 @@ use crate::{
     upstream::{self, Upstream},
 };
 
+/// The budget for routing unprotected requests is `limits.body_memory` divided by this.
+const ROUTING_MEMORY_DIVISOR: u64 = 4;
+
 /// Settings for serving clients, mostly from `[server]` and `[limits]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
@@ -233,6 +236,9 @@ pub struct Proxy {
     abandoned: limits::AbandonedLimiter,
     new_keys: limits::NewKeyLimiter,
     pub(crate) memory: MemoryBudget,
+    /// The budget for bodies that are read only to route an unprotected request. It is separate,
+    /// so that such requests cannot take memory from protected requests or from shadow mode.
+    routing_memory: MemoryBudget,
     shadow: shadow::ShadowState,
     /// Running requests and tunnels. Shutdown waits for them until the grace period expires.
     pub(crate) requests: TaskTracker,
@@ -255,6 +261,8 @@ impl Proxy {
         memory: MemoryBudget,
     ) -> Arc<Self> {
         memory.resize(config.settings.body_memory);
+        let routing_memory =
+            MemoryBudget::new(config.settings.body_memory / ROUTING_MEMORY_DIVISOR);
         let shadow = shadow::ShadowState::new(config.settings.body_memory);
         Arc::new(Self {
             config: ArcSwap::from_pointee(config),
@@ -273,6 +281,7 @@ impl Proxy {
             abandoned: limits::AbandonedLimiter::default(),
             new_keys: limits::NewKeyLimiter::default(),
             memory,
+            routing_memory,
             shadow,
             requests: TaskTracker::new(),
             outcome_tasks: TaskTracker::new(),
@@ -285,6 +294,8 @@ impl Proxy {
         config.keep_evidence(&self.config.load());
 
         self.memory.resize(config.settings.body_memory);
+        self.routing_memory
+            .resize(config.settings.body_memory / ROUTING_MEMORY_DIVISOR);
         self.shadow.resize(config.settings.body_memory);
         self.config.store(Arc::new(config));
     }

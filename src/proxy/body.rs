@@ -23,7 +23,7 @@ use tokio::time::{Instant, timeout_at};
 use self::buffer::RequestBuffer;
 pub(super) use self::{
     buffer::ResponseBuffer,
-    peek::{Resumed, peek},
+    peek::{Peeked, Resumed, peek},
 };
 pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};

@@ -61,10 +61,9 @@ const STORE_ATTEMPTS: u32 = 3;
 pub(super) struct ShadowState {
     pub(super) report: ShadowRegistry,
     permits: Arc<Semaphore>,
-    /// The memory budget for bodies that must be buffered to compute their fingerprint, or to route
-    /// an unprotected request. It is separate from the main budget so that enforcing routes are
-    /// unaffected.
-    pub(super) memory: MemoryBudget,
+    /// The memory budget for bodies that must be buffered to compute their fingerprint. It is
+    /// separate from the main budget so that enforcing routes are unaffected.
+    memory: MemoryBudget,
 }
 
 impl ShadowState {
@@ -264,6 +263,9 @@ impl Observer {
             followed,
         } = match claim {
             Ok(built) => built,
+            Err(NoClaim::Rejected(Rejection::IdentityUnavailable | Rejection::Overloaded(_))) => {
+                return self.report_skipped("the caller's identity could not be looked up");
+            }
             Err(NoClaim::Rejected(rejection)) => {
                 return self.report_rejected(&rejection, forwarded).await;
             }

@@ -534,6 +534,7 @@ fn passthrough_reason(reason: PassthroughReason, policy: &Policy) -> String {
         PassthroughReason::Method => format!("the method is not one of {}", list(&policy.methods)),
         PassthroughReason::Preflight => "CORS preflight requests are always forwarded".to_owned(),
         PassthroughReason::Grpc => "gRPC is never protected".to_owned(),
+        PassthroughReason::NotObserved => "shadow mode did not wait for the body".to_owned(),
         PassthroughReason::NoKey | PassthroughReason::Undecided => {
             let noun = if policy.key.headers().count() == policy.key.sources.len() {
                 "header"

@@ -81,6 +81,7 @@ impl CancelHeader {
             Admission::Reject(Rejection::KeyMissing) => CancelRefusal::NoKey,
             Admission::Passthrough(reason) => match reason {
                 PassthroughReason::Off => CancelRefusal::Off,
+                PassthroughReason::NotObserved => CancelRefusal::Shadow,
                 PassthroughReason::Method | PassthroughReason::Preflight => CancelRefusal::Method,
                 PassthroughReason::Grpc => CancelRefusal::Grpc,
                 PassthroughReason::NoKey | PassthroughReason::Undecided => CancelRefusal::NoKey,

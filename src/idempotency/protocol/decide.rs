@@ -66,6 +66,8 @@ pub enum PassthroughReason {
     NoKey,
     /// Like `NoKey`, but the route is not known, because a field in `when` cannot be read.
     Undecided,
+    /// A shadow route might apply, but the proxy stopped waiting for the body that `when` needs.
+    NotObserved,
 }
 
 /// Decides whether a request is protected. `body` is `None` if the body has not been read yet.

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until};
 
 use super::{MemoryBudget, Upload};
 use crate::{
@@ -17,9 +17,22 @@ use crate::{
     idempotency::{InvalidRequest, Rejection},
 };
 
-/// Reads `upload` until it ends, exceeds `limit` or the budget, or `timeout` has passed. Discards
-/// its trailers. Unlike [`buffer_request`](super::buffer_request), this never loses data, so the
-/// request can be forwarded in any case.
+/// How long an unfinished upload may keep its memory while more than half of the budget is in use.
+const GRACE_PERIOD: Duration = Duration::from_secs(1);
+
+/// The bytes that [`peek`] has read, by its reason for stopping.
+pub(in crate::proxy) enum Peeked {
+    /// The body has ended.
+    Whole(Bytes),
+    /// The body exceeds the limit.
+    TooLarge(Bytes),
+    /// Time or memory ran out, which shows nothing about the body.
+    Interrupted(Bytes),
+}
+
+/// Reads `upload` until it ends, exceeds `limit` bytes, has taken `timeout`, or must give up its
+/// share of `memory`. Discards its trailers. Unlike [`buffer_request`](super::buffer_request), this
+/// never loses data, so the request can be forwarded in any case.
 ///
 /// # Errors
 /// Fails if the body is truncated.
@@ -28,24 +41,43 @@ pub(in crate::proxy) async fn peek(
     limit: u64,
     timeout: Duration,
     memory: &MemoryBudget,
-) -> Result<Bytes, Rejection> {
-    let (mut bytes, mut reservation, deadline) =
-        (Vec::new(), memory.reserve(), Instant::now() + timeout);
-    while upload
-        .size_hint()
-        .lower()
-        .saturating_add(bytes.len() as u64)
-        <= limit
-        && let Ok(Some(frame)) = timeout_at(deadline, upload.frame()).await
-    {
+) -> Result<Peeked, Rejection> {
+    let started = Instant::now();
+    let mut bytes = Vec::new();
+    let mut reservation = memory.reserve();
+
+    let peeked: fn(Bytes) -> Peeked = loop {
+        let remaining = upload.size_hint().lower();
+        if remaining.saturating_add(bytes.len() as u64) > limit {
+            break Peeked::TooLarge;
+        }
+
+        // Slow uploads make room, so that they cannot keep other requests from being routed.
+        let memory_is_needed = async {
+            sleep_until(started + GRACE_PERIOD).await;
+            memory.pressure().await;
+        };
+        let next = tokio::select! {
+            biased;
+            next = upload.frame() => next,
+            () = sleep_until(started + timeout) => break Peeked::Interrupted,
+            () = memory_is_needed, if !bytes.is_empty() => break Peeked::Interrupted,
+        };
+        let Some(frame) = next else {
+            break Peeked::Whole;
+        };
+
         let frame = frame.map_err(|_| Rejection::RequestInvalid(InvalidRequest::BodyBroken))?;
         let data = frame.into_data().unwrap_or_default();
         bytes.extend_from_slice(&data);
-        if !reservation.grow(data.len()) {
-            break;
+
+        // The last chunk is in memory already, so stopping at it would save nothing.
+        let fits = reservation.grow(data.len());
+        if !fits && !upload.is_end_stream() {
+            break Peeked::Interrupted;
         }
-    }
-    Ok(reservation.attach_to(bytes.into()))
+    };
+    Ok(peeked(reservation.attach_to(bytes.into())))
 }
 
 /// An upload from which `start` has already been read.

@@ -141,6 +141,13 @@ fn count_unprotected(
             }
         }
         PassthroughReason::Grpc => evidence.record_arrival(|arrivals| arrivals.grpc += 1),
+        PassthroughReason::NotObserved => {
+            evidence.record_arrival(|arrivals| arrivals.candidates += 1);
+
+            let cause = "the body that `when` needs was not read to its end";
+            let shadow_counts = &context.proxy.shadow.report;
+            shadow_counts.record_not_observed(&route.name, cause);
+        }
         PassthroughReason::Off | PassthroughReason::Preflight => {}
     }
     None
@@ -195,7 +202,9 @@ fn count_ignored_key(context: &RequestContext, route: &Route, reason: Passthroug
             "its route does not read that header; check `key.sources`"
         }
         PassthroughReason::Grpc => "gRPC is not supported",
-        PassthroughReason::Off | PassthroughReason::Preflight => return,
+        PassthroughReason::Off | PassthroughReason::Preflight | PassthroughReason::NotObserved => {
+            return;
+        }
     };
 
     if let Some(method) = context.proxy.metrics.record_ignored_key(&parts.method) {

@@ -6,10 +6,13 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::{
-    idempotency::{Admission, CancelHeader, Rejection, policy::Mode, protocol::decide::is_grpc},
+    idempotency::{
+        Admission, CancelHeader, PassthroughReason, Rejection, policy::Mode,
+        protocol::decide::is_grpc,
+    },
     proxy::{
         access_log::AccessLog,
-        body::{self, Upload},
+        body::{self, Peeked, Upload},
         protect::operation,
         request::{RequestContext, request_head},
     },
@@ -31,6 +34,27 @@ impl Admitted {
             admission: Admission::Reject(rejection),
             buffered: None,
             ..self
+        }
+    }
+
+    /// Returns the result for a request that is forwarded before its `when` has been evaluated.
+    /// Its body may be valid, so it must not be reported as unreadable.
+    fn without_evaluation(self, buffered: Option<Bytes>) -> Self {
+        let admission = match self.admission {
+            Admission::Shadow(_) | Admission::NeedsBody => {
+                Admission::Passthrough(PassthroughReason::NotObserved)
+            }
+            Admission::Passthrough(PassthroughReason::Undecided) => {
+                Admission::Passthrough(PassthroughReason::NoKey)
+            }
+            other @ (Admission::Passthrough(_) | Admission::Protect(_) | Admission::Reject(_)) => {
+                other
+            }
+        };
+        Self {
+            route: self.route,
+            admission,
+            buffered,
         }
     }
 }
@@ -108,15 +132,16 @@ async fn read_and_admit(
 
     // A gRPC client may wait for a response before it ends its request.
     if is_grpc(&context.inbound.parts.headers) {
-        return by_head;
+        return by_head.without_evaluation(None);
     }
 
     // No route would protect this request, so no limit may reject it.
     let timeout = context.config.settings.body_timeout;
-    let peeked = body::peek(upload, limit, timeout, &context.proxy.shadow.memory).await;
+    let peeked = body::peek(upload, limit, timeout, &context.proxy.routing_memory).await;
     match peeked {
-        Ok(body) if upload.is_fully_read() => admit_with_body(context, by_head, body, access).await,
-        Ok(start) => Admitted {
+        Ok(Peeked::Whole(body)) => admit_with_body(context, by_head, body, access).await,
+        Ok(Peeked::Interrupted(start)) => by_head.without_evaluation(Some(start)),
+        Ok(Peeked::TooLarge(start)) => Admitted {
             buffered: Some(start),
             ..by_head
         },

@@ -443,6 +443,96 @@ fn each_of_many_routes_gets_its_own_operation() {
     }
 }
 
+/// Starts a payment API that also counts the request heads that it has received.
+fn upstream_counting_heads() -> (Upstream, impl Fn() -> usize) {
+    let heads = Arc::new(AtomicUsize::new(0));
+    let counter = Arc::clone(&heads);
+    let upstream = Upstream::start(Script::on_head(move |exchange| {
+        counter.fetch_add(1, Ordering::SeqCst);
+        exchange.read_body();
+        exchange.pay();
+    }));
+    (upstream, move || heads.load(Ordering::SeqCst))
+}
+
+#[test]
+fn stalled_uploads_do_not_hide_duplicates_from_shadow_mode() {
+    const UPLOADS: usize = 49;
+    // This many uploads fill a quarter of `body_memory` exactly.
+    const FITTING: usize = 32;
+    const SENT_BYTES: usize = 8 << 10;
+
+    let (upstream, heads) = upstream_counting_heads();
+    let lines = "mode = 'shadow'\nfingerprint.body = 'json'";
+    let proxy = pay_route(&upstream, lines)
+        .defaults("mode = 'off'")
+        .set("limits", "body_memory = '1MiB'")
+        .start();
+
+    let upload = call(" ".repeat(SENT_BYTES + 1)).bytes();
+    let (start, last_byte) = upload.split_at(upload.len() - 1);
+    let stalled: Vec<_> = (0..UPLOADS).map(|_| proxy.send_raw(start)).collect();
+    proxy.wait_until("full memory", || heads() >= UPLOADS - FITTING);
+
+    let payment = call(PAY).key("k");
+    for count in 0..=10 {
+        proxy.send(&payment).expect(201, "", "");
+        proxy.wait_until("a prediction", || {
+            let stats = shadow_stats(&proxy);
+            stats["would_execute"] == 1 && stats["would_replay"] == count
+        });
+    }
+
+    // The uploads soon give up half of the memory, which leaves room for a body in several parts.
+    proxy.wait_until("free memory", || heads() >= 11 + UPLOADS - FITTING / 2);
+    proxy.send(&payment.chunked()).expect(201, "", "");
+    proxy.wait_until("a duplicate", || shadow_stats(&proxy)["would_replay"] == 11);
+
+    for mut client in stalled {
+        client.send(last_byte);
+        client.response().expect(201, "", "");
+    }
+    assert_eq!(shadow_stats(&proxy)["would_reject"], json!({}));
+    assert_eq!(upstream.executions("k"), 12);
+    assert_eq!(upstream.executions_total(), 12 + UPLOADS);
+}
+
+#[test]
+fn body_that_shadow_mode_did_not_wait_for_is_not_called_rejected() {
+    for (section, limit) in [
+        ("server", "body_timeout = '100ms'"),
+        ("limits", "body_memory = '4KiB'"),
+    ] {
+        let (upstream, heads) = upstream_counting_heads();
+        let proxy = pay_route(&upstream, "mode = 'shadow'\nmax_request_body = '3KiB'")
+            .defaults("mode = 'off'")
+            .set(section, limit)
+            .start();
+        let padded = |length: usize| call(format!("{PAY}{}", " ".repeat(length)));
+
+        for (index, request) in [padded(2000).key("k"), padded(2000)].iter().enumerate() {
+            let bytes = request.bytes();
+            let (start, last_byte) = bytes.split_at(bytes.len() - 1);
+            let mut client = proxy.send_raw(start);
+            proxy.wait_until("the forwarded head", || heads() > index);
+            client.send(last_byte);
+            client.response().expect(201, "", "");
+        }
+
+        let stats = shadow_stats(&proxy);
+        assert_eq!(stats["not_observed"], 1, "{limit}");
+        assert_eq!(stats["without_key"], 1, "{limit}");
+        assert_eq!(stats["would_reject"], json!({}), "{limit}");
+        let scrape = Scrape::fetch(&proxy);
+        assert_eq!(scrape.sum("oncegate_undecided_requests_total"), 0.0);
+
+        // Enforcement would certainly reject a body that exceeds the route's limit.
+        let (_, stats) = send_and_count(&proxy, &padded(4000).key("large"));
+        assert_eq!(stats["would_reject"], json!({"request-invalid": 1}));
+        assert_eq!(upstream.executions_total(), 3);
+    }
+}
+
 #[test]
 fn encoded_slash_and_method_override_do_not_bypass_a_required_key() {
     let upstream = Upstream::payments();

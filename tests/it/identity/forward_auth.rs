@@ -201,6 +201,23 @@ fn shadow_mode_recognizes_a_refreshed_token() {
 }
 
 #[test]
+fn shadow_mode_does_not_call_a_failed_lookup_a_rejection() {
+    let upstream = Upstream::start(Script::on_request(|exchange| {
+        if exchange.request.method == "POST" {
+            exchange.pay();
+        } else {
+            exchange.respond(500, &[], b"");
+        }
+    }));
+    let proxy = proxy_builder(&upstream, JSON_ID).route(PAY).start();
+
+    let (_, stats) = send_and_count(&proxy, &Req::pay("k1").auth("alice1"));
+
+    assert_eq!(stats["not_observed"], 1);
+    assert_eq!(upstream.executions("k1"), 1);
+}
+
+#[test]
 fn commands_take_the_identity_as_an_argument() {
     let upstream = Upstream::start(api());
     let proxy = proxy_builder(&upstream, JSON_ID).start();
