@@ -32,7 +32,8 @@ impl Runner<'_> {
     pub(crate) fn count(&self, workload: Workload, requests: u32) -> Result<u64> {
         let upstream = Upstream::start()?;
         let file = self.directory.join("oncegate.toml");
-        fs::write(&file, self.configuration(workload.store, &upstream))?;
+        let configuration = self.configuration(workload.store, &upstream) + &workload.routes();
+        fs::write(&file, configuration)?;
         let profile = match self.profiles {
             Some(directory) => directory.join(format!(
                 "{}.{requests}.callgrind",

@@ -12,6 +12,7 @@ mod client;
 mod idle;
 mod proxy;
 mod redis;
+mod routing;
 mod upstream;
 mod workload;
 
@@ -25,6 +26,7 @@ use std::{
 
 use crate::{
     baseline::{Comparison, InstructionCounts},
+    routing::Format,
     workload::Workload,
 };
 
@@ -88,17 +90,19 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
     let baseline = fs::read_to_string(BASELINE_PATH)
         .map_err(Into::into)
         .and_then(|text| InstructionCounts::parse(&text));
+    let runner = callgrind::Runner {
+        directory: directory.path(),
+        redis: redis.socket(),
+        profiles: profiles.as_deref(),
+    };
+    let is_selected = |name: &str| filters.iter().all(|filter| name.contains(filter.as_str()));
+
     let mut measured = InstructionCounts::default();
     for workload in Workload::all() {
         let name = workload.name();
-        if !filters.is_empty() && !filters.iter().all(|filter| name.contains(filter.as_str())) {
+        if !is_selected(&name) {
             continue;
         }
-        let runner = callgrind::Runner {
-            directory: directory.path(),
-            redis: redis.socket(),
-            profiles: profiles.as_deref(),
-        };
         let (mut short, mut long, mut per_request) = (u64::MAX, u64::MAX, 0);
         for _ in 0..MAX_ATTEMPTS {
             // Periodic background work only adds instructions, so the minimum is the best estimate.
@@ -128,6 +132,18 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
     }
     let (text, comparison) = baseline::compare(&baseline?, &measured, filters.is_empty());
     println!("{text}");
+
+    // Ratios need no baseline, so they are enforced on every architecture.
+    let mut are_ratios_acceptable = true;
+    for format in Format::ALL {
+        if is_selected(format.name()) {
+            are_ratios_acceptable &= routing::compare(&runner, format)?;
+        }
+    }
+    if !are_ratios_acceptable {
+        return Ok(ExitCode::FAILURE);
+    }
+
     if !cfg!(target_arch = "x86_64") {
         println!("The baseline is for x86-64, so it is not enforced on this architecture.");
         return Ok(ExitCode::SUCCESS);

@@ -2,7 +2,7 @@
 
 use std::{fmt::Write as _, thread, time::Duration};
 
-use crate::{Result, client::Client, idle::IdleWaiter, upstream::Upstream};
+use crate::{Result, client::Client, idle::IdleWaiter, routing::Format, upstream::Upstream};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Store {
@@ -20,6 +20,8 @@ pub(crate) enum RequestKind {
     Replay,
     /// A key whose first request is still in progress.
     Conflict,
+    /// No key, and a large body that this many routes read with `when`.
+    Routed { format: Format, routes: usize },
 }
 
 #[derive(Clone, Copy)]
@@ -38,6 +40,7 @@ const HELD_PATH: &str = "/held";
 const WARM_UP: Duration = Duration::from_secs(2);
 
 impl Workload {
+    /// Returns the workloads that have a baseline.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let unprotected = Self {
             store: Store::Memory,
@@ -55,9 +58,28 @@ impl Workload {
         std::iter::once(unprotected).chain(protected)
     }
 
+    pub(crate) fn routed(format: Format, routes: usize) -> Self {
+        Self {
+            store: Store::Memory,
+            kind: RequestKind::Routed { format, routes },
+        }
+    }
+
+    /// Returns the `[[route]]` sections that the workload needs.
+    pub(crate) fn routes(self) -> String {
+        if let RequestKind::Routed { format, routes } = self.kind {
+            format.routes(routes)
+        } else {
+            String::new()
+        }
+    }
+
     pub(crate) fn name(self) -> String {
         let kind = match self.kind {
             RequestKind::Unprotected => return "unprotected".to_owned(),
+            RequestKind::Routed { format, routes } => {
+                return format!("{}, {routes}", format.name());
+            }
             RequestKind::FirstExecution => "first execution",
             RequestKind::Replay => "replay",
             RequestKind::Conflict => "conflict",
@@ -85,7 +107,7 @@ impl Workload {
         let caller = upstream.address.port();
         let request = |path, key| request(caller, path, key);
         match self.kind {
-            RequestKind::Unprotected | RequestKind::FirstExecution => {
+            RequestKind::Unprotected | RequestKind::FirstExecution | RequestKind::Routed { .. } => {
                 client.expect(&request("/payments", None), 200, None)?;
                 idle_waiter.wait();
                 thread::sleep(WARM_UP);
@@ -111,10 +133,15 @@ impl Workload {
                 RequestKind::Conflict => {
                     client.expect(&request(HELD_PATH, Some(0)), 409, Some("in-progress"))?
                 }
+                RequestKind::Routed { format, .. } => {
+                    client.expect(&format.request(), 200, None)?
+                }
             }
         }
         let expected = match self.kind {
-            RequestKind::Unprotected | RequestKind::FirstExecution => requests,
+            RequestKind::Unprotected | RequestKind::FirstExecution | RequestKind::Routed { .. } => {
+                requests
+            }
             RequestKind::Replay | RequestKind::Conflict => 0,
         };
         let received = upstream.request_count() - after_setup;
