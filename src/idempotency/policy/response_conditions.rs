@@ -7,7 +7,9 @@ use http::{HeaderMap, StatusCode, header};
 use serde::de::IgnoredAny;
 
 use super::{Policy, StatusClass, condition::Condition};
-use crate::idempotency::message::{ExtractError, FieldSource, Message, xml::XmlPath};
+use crate::idempotency::message::{
+    ExtractError, FieldSource, Message, fields::Fields, xml::XmlPath,
+};
 
 /// The parts of a response that conditions read.
 #[derive(Clone, Copy)]
@@ -58,7 +60,9 @@ impl Policy {
         // A condition without a value is less specific than `release_if`, so it cannot override it.
         let is_certainly_harmless = unknown_if
             .filter(|condition| condition.value.is_some())
-            .all(|condition| response.test(condition) == Truth::False);
+            .all(|condition| {
+                response.test(condition) == Truth::False && !response.has_array_for(condition)
+            });
         if is_certainly_harmless {
             Some(StatusClass::Release)
         } else {
@@ -140,6 +144,20 @@ impl ResponseFields<'_> {
             Err(ExtractError::OtherFormat) if is_json_or_xml(&message) => Truth::False,
             Err(_) => Truth::Unreadable,
         }
+    }
+
+    /// Returns whether a JSON array is where the pointer of `condition` needs an object. An API may
+    /// send one error as an object and several as an array, like a repeated XML element.
+    fn has_array_for(self, condition: &Condition) -> bool {
+        let headers = HeaderMap::new();
+        let message = Message {
+            headers: &headers,
+            query: "",
+            body: self.content.unwrap_or_default(),
+        };
+
+        let fields = Fields::read(&message, [&condition.field]);
+        fields.get(&condition.field).is_member_of_array
     }
 }
 
@@ -231,6 +249,8 @@ mod tests {
             ("header:busy=1", Some(r#"{"b": 1}"#), Some(Unknown)),
             ("header:busy=1", Some(r#"{"b": 2, "b": 2}"#), Some(Unknown)),
             ("header:busy=1", None, Some(Unknown)),
+            ("header:busy=1", Some(r#"[{"b": 1}]"#), Some(Unknown)),
+            ("header:busy=2", Some(r#"[{"b": 1}]"#), None),
             ("header:busy=2", Some(r#"{"errors": 1}"#), Some(Unknown)),
             ("header:busy=2", Some(r#"{"b": 1}"#), Some(Unknown)),
             ("header:busy=2", Some("{}"), None),

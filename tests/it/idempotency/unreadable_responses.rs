@@ -114,6 +114,24 @@ fn repeated_element_leaves_the_outcome_unknown() {
 }
 
 #[test]
+fn array_of_errors_leaves_the_outcome_unknown() {
+    let upstream = Upstream::start(execute_and(|exchange| {
+        let body = r#"{"ack": "Failure", "error": [{"code": "Invalid"}, {"code": "Internal"}]}"#;
+        exchange.respond(200, &[], body.as_bytes());
+    }));
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome.release_if = ['json:/ack=Failure']")
+        .defaults("outcome.unknown_if = ['json:/error/code=Internal']")
+        .start();
+
+    proxy.send(&Req::pay("k")).expect(200, "", "unknown");
+
+    let retry = proxy.send(&Req::pay("k"));
+    retry.expect(409, "outcome-unknown", "unknown");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn header_releases_only_with_a_readable_body() {
     let upstream = Upstream::payments();
     let proxy = Proxy::builder(&upstream)
