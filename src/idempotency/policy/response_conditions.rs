@@ -161,8 +161,14 @@ impl ResponseFields<'_> {
     }
 }
 
-/// Returns whether the body is a well-formed JSON or XML document.
+/// Returns whether the body is a well-formed JSON or XML document, other than an HTML page.
 fn is_json_or_xml(message: &Message<'_>) -> bool {
+    // The error page of a server in front of the API is often well-formed.
+    let html_root = "xml:/html".parse::<Condition>();
+    if html_root.is_ok_and(|root| root.holds(message) == Ok(true)) {
+        return false;
+    }
+
     // The default path selects nothing, but checks the whole document.
     let any_xml = FieldSource::Xml(XmlPath::default());
 
@@ -215,6 +221,7 @@ mod tests {
             ("json:/a=1", Some(r#"{"a": 2, "a": 3}"#), Truth::Unreadable),
             ("json:/a=1", Some("data: {\"a\": 1}\n\n"), Truth::Unreadable),
             ("json:/a=1", Some("<p>Sorry<br></p>"), Truth::Unreadable),
+            ("json:/a", Some("<!DOCTYPE html><html/>"), Truth::Unreadable),
             ("header:busy=1", None, Truth::True),
             ("header:busy=2", None, Truth::False),
             ("header:twice=3", None, Truth::Unreadable),
