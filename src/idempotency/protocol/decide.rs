@@ -423,10 +423,11 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
             response,
         } => (status, headers, content, response),
     };
+    let fields = ResponseFields { headers, content };
     let class = match policy.outcome.class(status, headers) {
         StatusClass::Store => policy
-            .class_by_conditions(ResponseFields { headers, content })
-            .or_else(|| may_hide_webhook_failure(policy, content).then_some(StatusClass::Unknown))
+            .class_by_conditions(fields)
+            .or_else(|| may_hide_webhook_failure(policy, fields).then_some(StatusClass::Unknown))
             .or_else(|| {
                 is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
             })
@@ -443,14 +444,22 @@ pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'
     }
 }
 
-/// Returns whether a webhook handler reports failures in its body, and this body is unavailable.
+/// Returns whether a webhook handler reports failures in its body, and this body cannot be read.
 ///
 /// Storing such a response could lose the event without a trace, because the sender would only be
 /// refused until it gives up. An unknown outcome is shown to an operator.
-fn may_hide_webhook_failure(policy: &Policy, content: Option<&[u8]>) -> bool {
+fn may_hide_webhook_failure(policy: &Policy, response: ResponseFields<'_>) -> bool {
     // Shadow mode never reads the body, and ignores the conditions on it.
-    let reads_body = policy.mode == Mode::Enforce && policy.outcome_reads_body();
-    policy.outcome.is_webhook() && reads_body && content.is_none()
+    if !policy.outcome.is_webhook() || policy.mode != Mode::Enforce {
+        return false;
+    }
+
+    // Many handlers acknowledge with a word such as `OK`, which cannot hide a JSON or XML field.
+    let is_plain_text = response
+        .content
+        .is_some_and(|content| !content.contains(&b'{') && !content.contains(&b'<'));
+
+    !is_plain_text && policy.rule_out_failure(response).is_err()
 }
 
 /// A store failure, classified by its effect on a claim attempt.

@@ -655,6 +655,33 @@ fn body_that_could_hide_a_failure_is_an_unknown_outcome() {
 }
 
 #[test]
+fn unreadable_xml_is_an_unknown_outcome_but_plain_text_is_stored() {
+    const GBK: &[(&str, &str)] = &[("Content-Type", "text/xml; charset=GBK")];
+
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).route(&recipe("wechat")).start();
+
+    let malformed = answer(&[], "<xml><return_code>FAIL</return_code>a & b</xml>");
+    let in_gbk = answer(
+        GBK,
+        b"<xml><return_code>FAIL</return_code>\xB7\xF1</xml>".to_vec(),
+    );
+
+    for (id, script, status) in [
+        (1, malformed, "unknown"),
+        (2, in_gbk, "unknown"),
+        (3, acknowledge("OK"), "executed"),
+    ] {
+        upstream.set_script(script);
+        let event = Req::new("POST", "/webhooks/wechat-pay")
+            .header("Content-Type", "text/xml")
+            .body(format!("<xml><transaction_id>{id}</transaction_id></xml>"));
+
+        proxy.send(&event).expect(200, "", status);
+    }
+}
+
+#[test]
 fn check_refuses_body_outside_the_conditions_on_a_response() {
     let upstream = Upstream::payments();
     for (setting, remedy) in [
