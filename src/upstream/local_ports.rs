@@ -44,7 +44,7 @@ pub(super) async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let recent_port = RECENT_PORTS.lock().next(Instant::now());
     if let Some(port) = recent_port {
         match connect_from(port, address).await {
-            Err(error) if is_port_in_use(&error) => {}
+            Err(error) if is_port_refused(&error) => {}
             result => return result,
         }
     }
@@ -75,11 +75,14 @@ fn new_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     Ok(socket)
 }
 
-/// Returns whether the kernel has refused the port. It has then sent nothing.
-fn is_port_in_use(error: &io::Error) -> bool {
+/// Returns whether the kernel has refused the port, because it is in use or a security policy
+/// forbids `bind`, as systemd's `SocketBindDeny` does. It has then sent nothing.
+fn is_port_refused(error: &io::Error) -> bool {
     matches!(
         error.kind(),
-        io::ErrorKind::AddrInUse | io::ErrorKind::AddrNotAvailable
+        io::ErrorKind::AddrInUse
+            | io::ErrorKind::AddrNotAvailable
+            | io::ErrorKind::PermissionDenied
     )
 }
 
@@ -170,7 +173,13 @@ mod tests {
 
         for port in [open.local_addr().unwrap().port(), address.port()] {
             let error = connect_from(port, address).await.unwrap_err();
-            assert!(is_port_in_use(&error), "{error}");
+            assert!(is_port_refused(&error), "{error}");
         }
+    }
+
+    #[test]
+    fn forbidden_port_is_refused_but_a_refused_connection_is_final() {
+        assert!(is_port_refused(&io::ErrorKind::PermissionDenied.into()));
+        assert!(!is_port_refused(&io::ErrorKind::ConnectionRefused.into()));
     }
 }
