@@ -328,20 +328,32 @@ fn parse_with_layers(
             .diagnostics
             .retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
     }
+
+    // The parser's spans do not count a byte order mark.
+    let parsed_text = text.strip_prefix('\u{FEFF}').unwrap_or(text);
     for error in &syntax_errors {
-        let (message, hint) = describe_syntax_error(error.message());
+        let marked_text = error.span().and_then(|span| parsed_text.get(span));
+        let (message, hint) = describe_syntax_error(error.message(), marked_text);
         report.error(error.span(), message).hint = hint.map(str::to_owned);
     }
     Err(Diagnostics(report.finish()))
 }
 
-/// Converts a TOML parser message into a diagnostic message and an optional hint.
-fn describe_syntax_error(message: &str) -> (String, Option<&'static str>) {
+/// Converts a TOML parser message into a diagnostic message and an optional hint. `marked_text`
+/// is the part of the file that the error points to.
+fn describe_syntax_error(
+    message: &str,
+    marked_text: Option<&str>,
+) -> (String, Option<&'static str>) {
     // The parser appends this unhelpful suffix to errors about extra input.
     let message = message
         .strip_suffix(", expected nothing")
         .unwrap_or(message);
-    let hint = if message.starts_with("string values must be quoted")
+
+    let is_redefinition = message == "duplicate key" || message.starts_with("cannot extend");
+    let hint = if is_redefinition && marked_text == Some("outcome") {
+        Some(types::outcome::COMBINATION_HINT)
+    } else if message.starts_with("string values must be quoted")
         || message.starts_with("invalid float")
     {
         Some("quote strings, durations, sizes and addresses: \"60s\"")

@@ -10,7 +10,9 @@ use super::{
     file::ConfigFile,
     report::Report,
     suggest::{closest_match, quoted_list},
+    types::outcome::COMBINATION_HINT,
 };
+use crate::idempotency::policy::Preset;
 
 /// The schema as derived from [`ConfigFile`], without `$ref`. The `title` of a value completes
 /// "expected …".
@@ -200,9 +202,23 @@ pub(super) fn check_structure(
 /// Suggests a fix for the unknown key `name` in a table with the given schema.
 fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
     let known: Vec<_> = keys(table).map(|(name, _)| name).collect();
+
+    let is_outcome_table = known.contains(&"release_if");
+    let names_preset = name == "preset" || name.parse::<Preset>().is_ok();
+    if is_outcome_table && names_preset {
+        return Some(COMBINATION_HINT.to_owned());
+    }
+
+    // The general hint names `[defaults.outcome]`, which a route with a preset would ignore.
+    let is_beside_outcome = known.contains(&"outcome");
+    if is_beside_outcome && matches!(name, "release_if" | "unknown_if") {
+        return Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"));
+    }
+
     if let Some(suggestion) = closest_match(name, known.iter().copied()) {
         return Some(format!("did you mean `{suggestion}`?"));
     }
+
     let declared_keys = all_keys();
     let tables_with = |name: &str| {
         let tables = declared_keys

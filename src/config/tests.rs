@@ -426,6 +426,23 @@ fn invalid_preset_with_conditions_gets_one_error() {
 }
 
 #[test]
+fn other_spellings_of_a_preset_with_conditions_show_the_list() {
+    for lines in [
+        "outcome = 'webhook'\noutcome.release_if = ['body=fail']",
+        "outcome.release_if = ['body=fail']\noutcome = 'webhook'",
+        "outcome = 'webhook'\n[defaults.outcome]\nrelease_if = ['body=fail']",
+        "outcome = 'webhook'\nrelease_if = ['body=fail']",
+        "outcome = { preset = 'webhook', release_if = ['body=fail'] }",
+        "outcome.webhook.release_if = ['body=fail']",
+    ] {
+        let text = with_upstream(&format!("[defaults]\n{lines}"));
+        let errors = messages(&text).join("\n");
+
+        assert!(errors.contains(r#"outcome = ["webhook", {"#), "{errors}");
+    }
+}
+
+#[test]
 fn conditions_cannot_extend_an_inherited_preset() {
     for inherited in ["'webhook'", "['webhook', {}]"] {
         let text = with_upstream(&format!(

@@ -45,6 +45,10 @@ pub(in crate::config) struct StatusLists {
     unknown_if: List<Condition>,
 }
 
+/// The hint for a preset and conditions that are written in another way.
+pub(in crate::config) const COMBINATION_HINT: &str = "set `outcome` once; to combine a preset with \
+     conditions, write `outcome = [\"webhook\", { release_if = [\"body=fail\"] }]`";
+
 /// The conditions that follow a preset.
 #[derive(Clone, Deserialize, JsonSchema)]
 #[serde(expecting = "a table of conditions after the preset")]
