@@ -1,6 +1,7 @@
 //! `Idempotency-Cancel`: who may cancel, and what a cancellation gets in each state of the record.
 //! `store_faults` tests cancellations whose writes fail.
 
+use rcgen::{DnType, ExtendedKeyUsagePurpose};
 use serde_json::json;
 
 use crate::{
@@ -20,6 +21,7 @@ use crate::{
         metrics::Scrape,
         proxy::{Proxy, ProxyBuilder, log_field, run_cli_in},
         sync::Latch,
+        tls::{TestCa, TlsClient, tls_proxy},
         upstream::{Script, Upstream},
     },
 };
@@ -287,6 +289,38 @@ fn refreshed_jwt_finds_the_record_and_an_invalid_one_gets_401() {
         .expect(401, "caller-unknown", "not-executed");
     assert_eq!(list_all(&proxy, "").len(), 2);
     assert_eq!(upstream.executions_total(), 1);
+}
+
+#[test]
+fn renewed_client_certificate_finds_the_record_and_a_missing_one_is_refused() {
+    let ca = TestCa::new();
+    let upstream = Upstream::payments();
+    let client_auth = ", client_ca = 'ca.crt', client_auth = 'optional'";
+    let proxy = tls_proxy(&ca, &upstream, client_auth)
+        .defaults("scope = ['client-cert']")
+        .defaults("anonymous = 'share'")
+        .start();
+
+    let with_new_certificate = |name: &str, request: Req| {
+        ca.issue_with(name, "client.test", |params| {
+            params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+            params.distinguished_name.push(DnType::CommonName, name);
+        });
+        TlsClient::with_client_cert(&ca, &ca, name).send(proxy.address(), &request)
+    };
+    let request = |key: &str| Req::post("/pay").key(key);
+
+    with_new_certificate("alice", request("k1")).expect(201, "", "executed");
+    with_new_certificate("alice", cancel(request("k1"))).expect(201, "", "replayed");
+
+    expect_cancelled(&with_new_certificate("alice", cancel(request("k2"))));
+    expect_cancelled(&with_new_certificate("alice", request("k2")));
+    with_new_certificate("bob", request("k2")).expect(201, "", "executed");
+
+    let stranger = TlsClient::trusting(&ca);
+    let refused = stranger.send(proxy.address(), &cancel(request("k3")));
+    expect_unsupported(&refused, "is not identified");
+    assert_eq!(upstream.executions_total(), 2);
 }
 
 #[test]

@@ -323,6 +323,19 @@ fn cancellation_holds_for_every_value() {
 }
 
 #[test]
+fn late_cancellation_gets_the_result_with_its_own_value() {
+    let upstream = responding(&[JSON], result("1"));
+    let proxy = with_verified_callers(with_echo(&upstream)).start();
+    let verified_call = |id| call(id).without("Authorization").header("X-User", "alice");
+
+    proxy.send(&verified_call("1")).expect(200, "", "executed");
+
+    let response = replay(&proxy, &cancel(verified_call("2")));
+    assert_eq!(response.text(), result("2"));
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn shadow_mode_predicts_a_replay_for_a_new_value() {
     let upstream = Upstream::payments();
     let route = format!("{PAY}\n{ECHO}\nfingerprint.body = 'raw'");
