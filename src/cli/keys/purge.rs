@@ -27,7 +27,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "NAME", group = "filter")]
     route: Option<String>,
 
-    /// Only records with one of these response statuses, such as 400, 411-415 or 4xx,5xx
+    /// Only records with one of these response statuses, such as 400, 411-415 or 4xx,5xx; never
+    /// cancellations
     #[arg(long, value_name = "STATUS", value_delimiter = ',', group = "filter")]
     status: Vec<String>,
 
