@@ -112,13 +112,7 @@ impl Side {
     /// Stores `new`, provided that the store still has [`Self::settings`]. Returns whether it did.
     pub(super) async fn replace_settings(&mut self, new: Bytes) -> Result<bool, MigrateError> {
         let expected = self.settings.as_deref();
-        let stored = match self.backend.swap_settings(expected, Some(&new)).await {
-            Ok(stored) => stored,
-            Err(
-                error @ (StoreError::Refused(_) | StoreError::Frozen(_) | StoreError::Suspended(_)),
-            ) => return Err(MigrateError::ReadOnly(self.role, with_sources(&error))),
-            Err(error) => return Err(self.failed(error)),
-        };
+        let stored = self.swap_settings(expected, Some(&new)).await?;
 
         let is_stored = stored.as_ref() == Some(&new);
         if is_stored {

@@ -59,6 +59,25 @@ fn encryption_key_that_decrypts_no_record_is_refused() {
 }
 
 #[test]
+fn server_that_refuses_the_mark_is_not_copied() {
+    let (upstream, _) = upstream();
+    let source = Backend::redis();
+    let old = source.proxy(&upstream);
+    seed(&old, &["small"]);
+    let new = Backend::Embedded.proxy(&upstream);
+
+    // This refusal ends when a replica returns, and an instance could then use the source again.
+    let Backend::Redis(server) = &source else {
+        unreachable!()
+    };
+    server.command(&["CONFIG", "SET", "min-replicas-to-write", "1"]);
+
+    let output = migrate(&source.url(), &new, &[]);
+    expect_failure(&output, 69, "NOREPLICAS");
+    assert_eq!(mark_of(&source, &old), None);
+}
+
+#[test]
 fn source_in_a_quarantine_is_refused() {
     let (upstream, _) = upstream();
     let source = Backend::redis();
