@@ -1,7 +1,7 @@
 //! A route is healthy only once traffic has shown that it protects something, and `oncegate report`
 //! names the cause if it has not.
 
-use std::time::Duration;
+use std::{collections::HashMap, sync::Mutex, time::Duration};
 
 use serde_json::{Value, json};
 
@@ -137,17 +137,25 @@ fn time_out_and_retry_with_new_key(proxy: &Proxy, id: &str) {
     proxy.send(&Req::pay(&format!("retry-{id}")));
 }
 
-/// Starts an API that executes every request. It answers a `slow` key only after a `retry` key.
+/// Starts an API that executes every request. It answers the key `slow-ID` only after `retry-ID`.
 fn api_with_slow_keys() -> Upstream {
-    let latch = Latch::new();
+    let latches = Mutex::new(HashMap::<String, Latch>::new());
+    let latch_of = move |id: &str| {
+        let mut latches = latches.lock().unwrap();
+        latches
+            .entry(id.to_owned())
+            .or_insert_with(Latch::new)
+            .clone()
+    };
+
     Upstream::start(Script::on_request(move |exchange| {
         exchange.execute();
 
         let key = exchange.request.operation();
-        if key.starts_with("slow") {
-            latch.wait();
-        } else if key.starts_with("retry") {
-            latch.release_one();
+        if let Some(id) = key.strip_prefix("slow-") {
+            latch_of(id).wait();
+        } else if let Some(id) = key.strip_prefix("retry-") {
+            latch_of(id).open();
         }
         exchange.respond(201, &[], b"");
     }))
