@@ -216,7 +216,7 @@ impl<'a> Migration<'a> {
     }
 
     /// Marks the source, and waits until no instance can use a new claim. Only warns if the source
-    /// is a file that cannot be opened for writing.
+    /// is read-only.
     async fn mark_source(&self, source: Side) -> Result<Side, MigrateError> {
         // An earlier run has succeeded, so this one only confirms its result.
         if source.identity().moved.is_some_and(|mark| mark.is_final()) {
@@ -232,12 +232,14 @@ impl<'a> Migration<'a> {
             }
         };
 
-        // A server that refuses the mark may accept claims again a moment later, so that is an
-        // error.
-        mark::set(&mut source, &encode_first(self.own)).await?;
+        match mark::set(&mut source, &encode_first(self.own)).await {
+            Ok(()) => {}
+            Err(error @ MigrateError::ReadOnly(..)) => self.warn_unmarked(&error),
+            Err(error) => return Err(error),
+        }
 
         // The mark of an earlier run may have been set only a moment ago, so this always waits.
-        if !source.is_locked {
+        if source.has_own_mark && !source.is_locked {
             let seconds = NOTICE_TIME.as_secs();
             (self.messages.progress)(&format!(
                 "waiting {seconds} seconds for the instances to stop using the source"

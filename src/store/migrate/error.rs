@@ -9,6 +9,9 @@ pub(crate) enum MigrateError {
     File(Role, String),
     #[error("cannot use the {0}: {1}")]
     Unavailable(Role, String),
+    /// The database has been made read-only, so it has not applied a write of its ID settings.
+    #[error("cannot write to the {0}: {1}")]
+    ReadOnly(Role, String),
     #[error(
         "the {0} is in use: {1}. Stop every instance, wait until their leases have ended, and run \
          this again"

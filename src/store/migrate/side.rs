@@ -20,6 +20,10 @@ use crate::{
     telemetry::log::with_sources,
 };
 
+/// Part of PostgreSQL's error 25006, which shows that an operator has made the database read-only.
+/// Any other refusal may end by itself, as when a replica returns, and is therefore a failure.
+const READ_ONLY_DATABASE: &str = "read-only transaction";
+
 /// Which of the two stores is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
@@ -112,7 +116,13 @@ impl Side {
     /// Stores `new`, provided that the store still has [`Self::settings`]. Returns whether it did.
     pub(super) async fn replace_settings(&mut self, new: Bytes) -> Result<bool, MigrateError> {
         let expected = self.settings.as_deref();
-        let stored = self.swap_settings(expected, Some(&new)).await?;
+        let stored = match self.backend.swap_settings(expected, Some(&new)).await {
+            Ok(stored) => stored,
+            Err(StoreError::Refused(cause)) if cause.contains(READ_ONLY_DATABASE) => {
+                return Err(MigrateError::ReadOnly(self.role, cause));
+            }
+            Err(error) => return Err(self.failed(error)),
+        };
 
         let is_stored = stored.as_ref() == Some(&new);
         if is_stored {
