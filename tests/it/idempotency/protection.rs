@@ -142,10 +142,7 @@ fn api_with_slow_keys() -> Upstream {
     let latches = Mutex::new(HashMap::<String, Latch>::new());
     let latch_of = move |id: &str| {
         let mut latches = latches.lock().unwrap();
-        latches
-            .entry(id.to_owned())
-            .or_insert_with(Latch::new)
-            .clone()
+        latches.entry(id.to_owned()).or_default().clone()
     };
 
     Upstream::start(Script::on_request(move |exchange| {
