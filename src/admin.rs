@@ -43,7 +43,8 @@ use self::{
 };
 use crate::{
     jwt::Verifier,
-    routes::{RouteTable, report::Report},
+    report::Report,
+    routes::RouteTable,
     runtime::shutdown::{Phase, Shutdown},
     store::{self, Store},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},

@@ -41,6 +41,7 @@ mod failpoint;
 mod http_client;
 mod jwt;
 mod proxy;
+mod report;
 mod runtime;
 mod server;
 mod store;

@@ -14,7 +14,6 @@ mod host;
 pub(crate) mod id_settings;
 pub(crate) mod near_miss;
 mod path;
-pub(crate) mod report;
 mod when;
 
 use std::{cell::OnceCell, sync::Arc};

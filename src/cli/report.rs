@@ -24,7 +24,7 @@ use crate::{
         policy::Mode,
         shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
     },
-    routes::report::{
+    report::{
         Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET, Report, RouteReport,
         SUSPECTED_LOG_TARGET, Shown, rejections, requests,
     },

@@ -20,10 +20,8 @@ use crate::{
         new_key_retries::Cases,
         policy::{Mode, OnUnknown, response_conditions::ReleaseCause, risk::Risk},
     },
-    routes::{
-        Route,
-        report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
-    },
+    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
+    routes::Route,
     runtime::boot_time::BootTime,
     telemetry::{metrics::RouteEvent, timestamp},
 };

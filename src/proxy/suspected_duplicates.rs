@@ -21,10 +21,8 @@ use crate::{
         policy::{Mode, StatusClass},
         record::response::is_success,
     },
-    routes::{
-        Route,
-        report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
-    },
+    report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
+    routes::Route,
     telemetry::{LogLimiter, metrics::RouteEvent, timestamp},
 };
 

@@ -422,8 +422,7 @@ mod tests {
     use http::{Request, Response};
 
     use super::*;
-    use crate::upstream::Target;
-    use crate::upstream::{ForwardedStyle, tests::settings};
+    use crate::upstream::{ForwardedStyle, Target, tests::settings};
 
     const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
     const UPGRADING: RequestKind = RequestKind::Streamed { upgrade: true };

@@ -21,7 +21,7 @@ use crate::{
     idempotency::policy::{Mode, ScopeSource, risk::Risk},
     jwt,
     proxy::body::LARGE_REQUEST_BYTES,
-    routes::report::{ALL_OFF, ALL_OFF_REMEDY},
+    report::{ALL_OFF, ALL_OFF_REMEDY},
     store::{Location, RedisEndpoint},
     telemetry::timestamp::{self, format_unix},
     tls::{Client, ExpiryStatus, Validity, server::Server},

@@ -13,8 +13,8 @@ use http::{HeaderMap, HeaderName, Method, header};
 use self::content_type::ContentType;
 pub(crate) use self::content_type::has_json_type;
 use super::{digest::Digest, echo::Echo, keyring::HashKey};
-use crate::idempotency::RequestHead;
 use crate::idempotency::{
+    RequestHead,
     message::{
         Message, multipart,
         request::{has_content_encoding, is_same_name, normalize_authority, trim_ows},

@@ -5,12 +5,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use http::{HeaderName, Method, StatusCode};
 use parking_lot::Mutex;
 
-use crate::routes::{
-    Route,
+use crate::{
     report::{
         Arrivals, Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET,
         KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
     },
+    routes::Route,
 };
 
 /// The evidence for one route. Its size is bounded, and a route that has had a success records only

@@ -16,6 +16,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("tls", ""),
     ("http_client", "tls"),
     ("routes", "idempotency"),
+    ("report", "idempotency routes"),
     ("telemetry", "idempotency tls http_client"),
     ("jwt", "idempotency tls http_client telemetry"),
     (
@@ -25,7 +26,7 @@ const LAYERS: &[(&str, &str)] = &[
     ("upstream", "idempotency runtime failpoint tls telemetry"),
     (
         "proxy",
-        "idempotency runtime failpoint tls routes telemetry jwt store upstream",
+        "idempotency runtime failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "server",
@@ -33,20 +34,20 @@ const LAYERS: &[(&str, &str)] = &[
     ),
     (
         "admin",
-        "idempotency runtime failpoint tls routes telemetry jwt store upstream",
+        "idempotency runtime failpoint tls routes report telemetry jwt store upstream",
     ),
     (
         "config",
-        "idempotency tls routes telemetry jwt store upstream proxy server admin",
+        "idempotency tls routes report telemetry jwt store upstream proxy server admin",
     ),
     (
         "app",
-        "idempotency runtime failpoint tls routes telemetry jwt store upstream proxy server admin \
+        "idempotency runtime failpoint tls routes report telemetry jwt store upstream proxy server admin \
          config",
     ),
     (
         "cli",
-        "idempotency failpoint http_client routes jwt admin config app",
+        "idempotency failpoint http_client routes report jwt admin config app",
     ),
 ];
 
