@@ -336,7 +336,7 @@ mod tests {
         idempotency::record::codec::DecodeError,
         store::{
             StoreError,
-            suspension::SuspendReason,
+            checks::suspension::SuspendReason,
             tests::{Faults, stub},
         },
     };

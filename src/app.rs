@@ -45,7 +45,9 @@ use crate::{
     },
     server::{Server, listener::Listener},
     store::{
-        self, Location, OpenError, Store, id_settings::IdCheck, open::check_credentials, unresolved,
+        self, Location, OpenError, Store,
+        checks::{id_settings::IdCheck, unresolved},
+        open::check_credentials,
     },
     telemetry::{
         log::{Log, with_sources},
@@ -57,7 +59,7 @@ use crate::{
 };
 pub(crate) use crate::{
     runtime::workers,
-    store::{id_settings::ConfigChange, migrate},
+    store::{checks::id_settings::ConfigChange, migrate},
 };
 pub use crate::{runtime::workers::Workers, telemetry::log};
 

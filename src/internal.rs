@@ -69,13 +69,12 @@ pub mod store {
         Backend, ClusterAddress, Credentials, Cursor, Health, IndexProgress, ListedRecord,
         LoadError, Location, OpenError, Page, RedisAddress, RedisEndpoint, Rotation, Settings,
         Store, StoreError,
-        backend::{Change, Part, Row, RowPage, Selection, When, Written},
-        memory::MemoryBackend,
+        backend::{Change, Part, Row, RowPage, Selection, When, Written, memory::MemoryBackend},
+        checks::suspension::SuspendReason,
         open, open_with_budget,
-        suspension::SuspendReason,
     };
     pub mod unresolved {
-        pub use crate::store::unresolved::count;
+        pub use crate::store::checks::unresolved::count;
     }
 }
 

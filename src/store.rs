@@ -11,29 +11,14 @@
 //! has lost data. The suspension of a moved store allows only the writes of running executions.
 
 pub(crate) mod backend;
-mod compress;
+pub(crate) mod checks;
 mod credentials;
-pub(crate) mod embedded;
-mod encoder;
 mod error;
-#[cfg(any(test, feature = "failpoints"))]
-mod failpoints;
-pub(crate) mod finding;
-pub(crate) mod health;
-pub(crate) mod id_settings;
-mod identity;
-pub(crate) mod listing;
-pub(crate) mod memory;
 pub(crate) mod migrate;
 pub mod open;
-mod postgres;
-pub(crate) mod redis;
 pub(crate) mod retry;
 mod rows;
 mod settings;
-pub(crate) mod suspension;
-pub(crate) mod unresolved;
-pub(crate) mod usage;
 
 use std::{
     sync::{
@@ -47,22 +32,25 @@ use bytes::Bytes;
 use tokio::{sync::Notify, time::timeout};
 
 pub use self::{
-    backend::Backend,
+    backend::{
+        Backend,
+        listing::{Cursor, IndexProgress, ListedRecord, Page},
+    },
+    checks::health::Health,
     credentials::{Credentials, Rotation},
     error::{LoadError, OpenError, StoreError},
-    health::Health,
-    listing::{Cursor, IndexProgress, ListedRecord, Page},
     open::{open, open_with_budget},
     settings::{ClusterAddress, Location, RedisAddress, RedisEndpoint, Settings},
 };
 use self::{
-    backend::{Change, Part, Selection, When, Written},
-    health::HealthTracker,
-    identity::IdentityWatch,
-    listing::MAX_PAGE_SIZE,
+    backend::{Change, Part, Selection, When, Written, listing::MAX_PAGE_SIZE},
+    checks::{
+        health::HealthTracker,
+        identity::IdentityWatch,
+        suspension::{SuspendReason, Suspensions},
+        usage::{MIN_ESTIMATED_BYTES, Usage, UsageEstimate},
+    },
     rows::RowCodec,
-    suspension::{SuspendReason, Suspensions},
-    usage::{MIN_ESTIMATED_BYTES, Usage, UsageEstimate},
 };
 pub(crate) use self::{
     credentials::CredentialSource,
@@ -584,9 +572,8 @@ pub(crate) mod tests {
     use parking_lot::Mutex;
 
     use super::{
-        backend::{Row, RowPage},
-        health::LowCapacity,
-        memory::MemoryBackend,
+        backend::{Row, RowPage, memory::MemoryBackend},
+        checks::health::LowCapacity,
         *,
     };
     use crate::{

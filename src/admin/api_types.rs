@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use crate::store::listing::MAX_PAGE_SIZE;
+pub(crate) use crate::store::backend::listing::MAX_PAGE_SIZE;
 
 /// The response to `POST /reload`.
 #[derive(Debug, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ use super::error::ApiError;
 use crate::{
     jwt::{self, Verifier},
     runtime::shutdown::{Phase, Shutdown},
-    store::{Store, StoreError, suspension::SuspendReason},
+    store::{Store, StoreError, checks::suspension::SuspendReason},
     telemetry::log::with_sources,
 };
 

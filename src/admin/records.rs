@@ -65,7 +65,7 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::requested(peer, "reindex", "index rebuild requested");
-    // Only marks the index of unresolved records as incomplete. `store::unresolved` then rebuilds
+    // Only marks the index of unresolved records as incomplete. `store::checks::unresolved` then rebuilds
     // it.
     let restart = true;
     let rebuilding = admin.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;

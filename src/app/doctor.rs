@@ -5,13 +5,17 @@ use std::time::{Duration, Instant};
 
 use super::{certificates, fd_limit};
 pub(crate) use crate::store::{
-    finding::{CheckStatus, Finding},
-    unresolved::UnknownTotals,
+    backend::finding::{CheckStatus, Finding},
+    checks::unresolved::UnknownTotals,
 };
 use crate::{
     admin::token_file::{TokenFile, TokenFileError},
     config::Settings,
-    store::{self, Location, id_settings, open, unresolved},
+    store::{
+        self, Location,
+        checks::{id_settings, unresolved},
+        open,
+    },
     telemetry::timestamp,
     tls::{ExpiryStatus, Validity},
     upstream,

@@ -4,7 +4,7 @@ use std::io;
 
 use crate::{
     config::Diagnostics,
-    store::{OpenError, id_settings::Mismatch},
+    store::{OpenError, checks::id_settings::Mismatch},
 };
 
 /// A fatal error during startup or while running.

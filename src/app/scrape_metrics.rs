@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::{
     server::Server,
-    store::{Store, suspension::SuspendReason},
+    store::{Store, checks::suspension::SuspendReason},
     telemetry::metrics::{Metrics, Sample},
 };
 

@@ -7,16 +7,24 @@
 //! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a
 //! large response.
 
+pub(crate) mod embedded;
+#[cfg(any(test, feature = "failpoints"))]
+pub(super) mod failpoints;
+pub(crate) mod finding;
+pub(crate) mod listing;
+pub(crate) mod memory;
+pub(super) mod postgres;
+pub(crate) mod redis;
+
 use std::{collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 
+use self::listing::{Cursor, IndexProgress, Page};
 use super::{
+    checks::{health::Health, suspension::SuspendReason},
     error::StoreError,
-    health::Health,
-    listing::{Cursor, IndexProgress, Page},
-    suspension::SuspendReason,
 };
 use crate::idempotency::{
     ClaimToken, Record, RecordId, WriteKind,

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::suspension::SuspendReason;
+use super::checks::suspension::SuspendReason;
 use crate::{
     BoxError,
     idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError},

@@ -24,9 +24,11 @@ use self::{
 pub(crate) use self::{copy::Tally, error::MigrateError};
 use super::{
     Location, Settings,
-    encoder::RecordEncoder,
-    id_settings::{check_migration, encode_first},
-    identity::{Identity, Mark, NOTICE_TIME, random_id},
+    checks::{
+        id_settings::{check_migration, encode_first},
+        identity::{Identity, Mark, NOTICE_TIME, random_id},
+    },
+    rows::encoder::RecordEncoder,
 };
 use crate::{
     idempotency::{

@@ -7,11 +7,14 @@ use bytes::Bytes;
 use tokio::{runtime::Handle, task::spawn_blocking, time::sleep};
 
 use super::{
-    Backend, Location, OpenError, Rotation, Settings, Store, embedded,
-    finding::Finding,
-    memory::MemoryBackend,
-    postgres::{self, PostgresBackend},
-    redis::{self, RedisBackend},
+    Backend, Location, OpenError, Rotation, Settings, Store,
+    backend::{
+        embedded,
+        finding::Finding,
+        memory::MemoryBackend,
+        postgres::{self, PostgresBackend},
+        redis::{self, RedisBackend},
+    },
 };
 use crate::{BoxError, runtime::memory_budget::MemoryBudget};
 
@@ -47,7 +50,7 @@ pub async fn open_backend(
         }
     };
     #[cfg(any(test, feature = "failpoints"))]
-    let backend = super::failpoints::wrap(backend);
+    let backend = super::backend::failpoints::wrap(backend);
     Ok(backend)
 }
 
@@ -182,7 +185,7 @@ pub async fn check_credentials(settings: Settings) -> Result<(), String> {
     }
 }
 
-/// Returns the encoded [ID settings](super::id_settings) that the store holds, without writing to
+/// Returns the encoded [ID settings](super::checks::id_settings) that the store holds, without writing to
 /// it or locking it.
 ///
 /// # Errors

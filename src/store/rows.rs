@@ -6,6 +6,9 @@
 //! `limits.body_memory` until the last reference to its body is dropped. For example, a replay
 //! holds one until it has been sent.
 
+mod compress;
+pub(super) mod encoder;
+
 use std::{
     collections::HashMap,
     sync::{Arc, Weak},
@@ -18,11 +21,10 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
+use self::encoder::RecordEncoder;
 use super::{
     LoadError,
     backend::{Backend, HEAD_LEN, NewRow, Part, Row},
-    compress,
-    encoder::RecordEncoder,
     error::StoreError,
     settings::Settings,
 };

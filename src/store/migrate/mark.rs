@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{MigrateError, side::Side};
 use crate::{
     idempotency::RecordId,
-    store::identity::{Identity, Mark, random_id},
+    store::checks::identity::{Identity, Mark, random_id},
 };
 
 /// Marks the source for this run, which replaces the mark of an earlier run. A source that has no

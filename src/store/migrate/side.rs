@@ -11,11 +11,9 @@ use crate::{
     runtime::boot_time::BootTime,
     store::{
         Backend, Cursor, Health, Location, OpenError, Settings, StoreError,
-        backend::{Part, Row, Selection},
-        identity::Identity,
-        listing::MAX_PAGE_SIZE,
+        backend::{Part, Row, Selection, listing::MAX_PAGE_SIZE},
+        checks::{identity::Identity, suspension::SuspendReason},
         open::{open_backend, open_read_only},
-        suspension::SuspendReason,
     },
     telemetry::log::with_sources,
 };

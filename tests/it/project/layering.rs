@@ -188,22 +188,22 @@ fn pure_modules_have_no_side_effects() {
 fn forbidden_imports_are_detected_in_any_syntax() {
     for (file, text, forbidden) in [
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "use crate::proxy::Settings;",
             "crate::proxy::Settings",
         ),
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "use crate::{idempotency::Record, proxy::{Settings}};",
             "crate::proxy::Settings",
         ),
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "fn f() { crate::admin::run() }",
             "crate::admin::run",
         ),
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "use super::super::proxy::Settings;",
             "super::super::proxy::Settings",
         ),
@@ -239,12 +239,12 @@ fn forbidden_imports_are_detected_in_any_syntax() {
     }
     for (file, text) in [
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "use crate::{idempotency::Record, store::Store, telemetry::log};",
         ),
-        ("src/store/redis.rs", "use super::proxy;"),
+        ("src/store/backend/redis.rs", "use super::proxy;"),
         (
-            "src/store/redis.rs",
+            "src/store/backend/redis.rs",
             "// crate::proxy\nlet x = \"crate::proxy\";",
         ),
         ("src/store.rs", "mod tests { use super::*; }"),

@@ -103,7 +103,7 @@ fn role_without_ddl_rights_works_with_the_documented_grants() {
     let (create, grants) = script.split_once("\\i schema.sql").unwrap();
     postgres.sql(&format!(
         "{create}{}",
-        read_repo_file("src/store/postgres/schema.sql")
+        read_repo_file("src/store/backend/postgres/schema.sql")
     ));
     expect_refusal(&config, "lacks privileges");
     postgres.sql(grants);
@@ -241,8 +241,8 @@ const PLANT_NAMESAKES: &str = r#"
 
 #[test]
 fn objects_in_the_search_path_are_never_used() {
-    let source = read_repo_file("src/store/postgres/schema.sql")
-        + &read_repo_file("src/store/postgres/server.rs");
+    let source = read_repo_file("src/store/backend/postgres/schema.sql")
+        + &read_repo_file("src/store/backend/postgres/server.rs");
     for use_pooler in [false, true] {
         let (postgres, upstream) = (PostgresServer::start(), Upstream::payments());
         postgres.sql(&PLANT_NAMESAKES.replace("$SOURCE", &source));

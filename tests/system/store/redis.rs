@@ -135,7 +135,7 @@ async fn claims_and_replays_run_no_script() {
 fn delayed_poll_does_not_decrease_the_rollback_counter() {
     let server = RedisServer::start_with(&[]);
     let poll = |expected: [&str; 2], count: &str| {
-        let script = include_str!("../../../src/store/redis/scripts/swap.lua");
+        let script = include_str!("../../../src/store/backend/redis/scripts/swap.lua");
         server.command(&[
             "EVAL",
             script,

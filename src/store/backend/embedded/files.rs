@@ -1,0 +1,442 @@
+//! The store's files: locking, checks of their location and of free space, and detection of a
+//! removed or replaced file.
+
+use std::{
+    fs::{self, File, Metadata, OpenOptions, TryLockError},
+    io,
+    os::unix::fs::{MetadataExt, OpenOptionsExt},
+    path::{Path, PathBuf},
+};
+
+use rusqlite::ErrorCode;
+use rustix::fs::{Access, access, statvfs};
+
+use crate::store::checks::{
+    health::LowCapacity,
+    suspension::SuspendReason,
+    usage::{Space, format_mib},
+};
+
+/// Why a store cannot be opened. Starting with an empty store instead would execute retries again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum FileError {
+    #[error("the file is locked by another process")]
+    InUse,
+    #[error("{0}")]
+    Location(&'static str),
+    #[error(
+        "the file is not a valid oncegate store; set store.url to another file, or delete it if \
+         its creation was interrupted"
+    )]
+    NotAStore,
+    #[error(
+        "the file has format version {0}, which this release of oncegate cannot use; run the one \
+         that wrote it"
+    )]
+    UnknownFormat(u8),
+    #[error(
+        "the store is damaged ({0}); restore it from a backup, or move it away to discard all keys"
+    )]
+    Damaged(String),
+    #[error(
+        "the store file is missing or empty, but its write-ahead log {0} exists; restore the store \
+         file, or delete the log to discard all keys"
+    )]
+    MissingDatabase(PathBuf),
+    #[error(
+        "the store was not closed cleanly and its write-ahead log {0} is missing or empty, so \
+         recent claims would be lost; restore the log (always move or copy both files together), \
+         or delete the store to discard all keys. If another SQLite program opened the store and \
+         merged the log, see docs/guarantee.md"
+    )]
+    MissingWal(PathBuf),
+    #[error(
+        "the write-ahead log {0} belongs to another store or a different backup of this one; \
+         restore both files from the same backup, or move the log away if that backup has none"
+    )]
+    WrongWal(PathBuf),
+    #[error("{}", with_hint(.0))]
+    Io(#[from] io::Error),
+    #[error(
+        "{0}; check the disk, its free space, and that this user can write to the store's directory"
+    )]
+    Sqlite(rusqlite::Error),
+}
+
+impl From<rusqlite::Error> for FileError {
+    fn from(error: rusqlite::Error) -> Self {
+        match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseBusy) => Self::InUse,
+            // An unknown or absent code means that a table or value is not as the schema defines
+            // it.
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase | ErrorCode::Unknown)
+            | None => Self::Damaged(error.to_string()),
+            Some(_) => Self::Sqlite(error),
+        }
+    }
+}
+
+/// The locked database file and its write-ahead log (WAL).
+///
+/// The lock is an `flock`. SQLite's own POSIX lock keeps other SQLite programs out, but is released
+/// when this process closes any descriptor of the file. `database` must therefore stay open for as
+/// long as the connection.
+pub(super) struct Files {
+    pub(super) path: PathBuf,
+    pub(super) wal_path: PathBuf,
+    pub(super) database: File,
+    /// Whether the database was opened without write access. It then has no WAL.
+    pub(super) is_read_only: bool,
+    database_metadata: Metadata,
+    wal_metadata: Option<Metadata>,
+}
+
+impl Files {
+    /// Opens and locks the database file, creating an empty one if there is no store at `path`.
+    pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
+        check_no_orphan_wal(path)?;
+        // The file holds stored responses. SQLite gives the WAL the same mode.
+        let database = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
+        Self::lock_open_file(path, database)
+    }
+
+    /// Like [`lock`](Self::lock) for an existing store that will only be read. It may be on a
+    /// read-only volume, unless it has a WAL, which SQLite cannot apply there.
+    pub(super) fn lock_for_reading(path: &Path) -> Result<Self, FileError> {
+        let wal_path = wal_path_for(path);
+        let can_write = |path: &Path| access(path, Access::WRITE_OK).is_ok();
+        let is_writable = can_write(path) && can_write(parent_directory(&wal_path)?);
+        if is_writable {
+            return Self::lock(path);
+        }
+
+        let mut files = Self::lock_open_file(path, File::open(path)?)?;
+        if !is_missing_or_empty(&wal_path)? {
+            drop(files);
+            return Self::lock(path);
+        }
+        files.is_read_only = true;
+        Ok(files)
+    }
+
+    fn lock_open_file(path: &Path, database: File) -> Result<Self, FileError> {
+        let database_metadata = database.metadata()?;
+        if !database_metadata.is_file() {
+            return Err(FileError::Location("the path is not a regular file"));
+        }
+        if let Some(risk) = check_file_system(&database)? {
+            tracing::warn!(file = %path.display(), "{risk}");
+        }
+        database.try_lock().map_err(|error| match error {
+            TryLockError::WouldBlock => FileError::InUse,
+            TryLockError::Error(error) => error.into(),
+        })?;
+        // If `path` was a dangling symlink, the location of the WAL is known only now.
+        check_no_orphan_wal(path)?;
+        Ok(Self {
+            path: path.to_owned(),
+            wal_path: wal_path_for(path),
+            database,
+            is_read_only: false,
+            database_metadata,
+            wal_metadata: None,
+        })
+    }
+
+    /// Records the identity of the WAL, after SQLite has created it.
+    pub(super) fn track_wal(&mut self) -> io::Result<()> {
+        // New files must survive a power loss. SQLite syncs the directory too, but ignores errors.
+        File::open(parent_directory(&self.wal_path)?)?.sync_all()?;
+        let wal = self.wal_metadata.insert(fs::metadata(&self.wal_path)?);
+        if wal.dev() != self.database_metadata.dev() {
+            tracing::warn!(
+                file = %self.wal_path.display(),
+                "the write-ahead log is on a different file system from the store and could be \
+                 lost separately; mount the store's directory instead of the single file"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns whether the open database is still at its path.
+    pub(super) fn has_database(&self) -> bool {
+        is_at(&self.database_metadata, &self.path)
+    }
+
+    /// Returns whether the open WAL is still at its path.
+    pub(super) fn has_wal(&self) -> bool {
+        self.wal_metadata
+            .as_ref()
+            .is_some_and(|wal| is_at(wal, &self.wal_path))
+    }
+}
+
+impl Drop for Files {
+    /// Closing the file would not release the lock while a newly forked child process shares the
+    /// descriptor.
+    fn drop(&mut self) {
+        let _ = self.database.unlock();
+    }
+}
+
+/// Returns whether `file` is still at `path`. An error other than "not found" proves nothing, so it
+/// counts as yes.
+fn is_at(file: &Metadata, path: &Path) -> bool {
+    match fs::metadata(path) {
+        Ok(found) => (found.dev(), found.ino()) == (file.dev(), file.ino()),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
+}
+
+/// Fails if the write-ahead log of `path` holds records that creating a new store would delete.
+pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
+    let wal = wal_path_for(path);
+    if !is_missing_or_empty(&wal)? && is_missing_or_empty(path)? {
+        return Err(FileError::MissingDatabase(wal));
+    }
+    Ok(())
+}
+
+pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
+    match fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
+        metadata => Ok(metadata?.len() == 0),
+    }
+}
+
+/// Returns the database path with symlinks resolved and `-wal` appended.
+pub(super) fn wal_path_for(path: &Path) -> PathBuf {
+    let mut name = path
+        .canonicalize()
+        .unwrap_or_else(|_| path.to_owned())
+        .into_os_string();
+    name.push("-wal");
+    name.into()
+}
+
+/// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate
+/// executions. Returns a warning for one that is not persistent or may not enforce locks between
+/// machines.
+pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
+    const NFS: u64 = 0x6969;
+    const SMB: [u64; 3] = [0x517B, 0xFF53_4D42, 0xFE53_4D42];
+    // virtiofs reports itself as FUSE.
+    const FUSE_AND_9P: [u64; 2] = [0x6573_5546, 0x0102_1997];
+    const TMPFS: [u64; 2] = [0x0102_1994, 0x8584_58F6];
+    const OVERLAYFS: u64 = 0x794C_7630;
+    match rustix::fs::fstatfs(file).map_err(io::Error::from)?.f_type as u64 & 0xFFFF_FFFF {
+        kind if kind == NFS || SMB.contains(&kind) => Err(FileError::Location(
+            "the store is on a network file system, where locks and syncs are unreliable; use a \
+             local disk or Redis (store.url = \"redis://…\")",
+        )),
+        kind if FUSE_AND_9P.contains(&kind) => Ok(Some(
+            "the store is on a shared file system that may not enforce locks between machines; \
+             make sure that no other instance uses this file",
+        )),
+        kind if TMPFS.contains(&kind) => Ok(Some(
+            "the store is on an in-memory file system, so a reboot loses all keys",
+        )),
+        OVERLAYFS => Ok(Some(
+            "the store is inside the container and will be deleted with it; put it on a volume",
+        )),
+        _ => Ok(None),
+    }
+}
+
+/// Adds a suggested fix to common I/O errors.
+pub(super) fn with_hint(error: &io::Error) -> String {
+    const HINTS: [(io::ErrorKind, &str); 4] = [
+        (
+            io::ErrorKind::NotFound,
+            "the directory does not exist; create it",
+        ),
+        (
+            io::ErrorKind::PermissionDenied,
+            "this user needs read and write access; change the owner of the directory",
+        ),
+        (
+            io::ErrorKind::ReadOnlyFilesystem,
+            "the file system is mounted read-only; put the store on a writable volume",
+        ),
+        (
+            io::ErrorKind::IsADirectory,
+            "the path is a directory; specify a file inside it",
+        ),
+    ];
+    match HINTS.iter().find(|(kind, _)| *kind == error.kind()) {
+        Some((_, hint)) => format!("{hint} ({error})"),
+        None => error.to_string(),
+    }
+}
+
+pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
+    match path.parent() {
+        Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),
+        Some(parent) => Ok(parent),
+        None => Err(io::ErrorKind::InvalidFilename.into()),
+    }
+}
+
+/// The disk's size divided by this, within the bounds below, is reserved for the responses of
+/// requests in flight.
+const RESERVE_DIVISOR: u64 = 20;
+const MIN_RESERVE: u64 = 16 << 20;
+const MAX_RESERVE: u64 = 256 << 20;
+
+/// Checks whether `store.max_size` and the free disk space allow new claims.
+///
+/// Usage is the size of the pages in use, not the file length, because the file reuses freed pages
+/// without shrinking.
+#[derive(Clone, Debug)]
+pub(super) struct SpaceLimits {
+    /// `store.max_size`
+    max_size: u64,
+    /// `None` until [`Self::refresh`] succeeds.
+    disk: Option<DiskStats>,
+}
+
+/// File system space in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct DiskStats {
+    free: u64,
+    size: u64,
+}
+
+impl DiskStats {
+    fn reserve(self) -> u64 {
+        (self.size / RESERVE_DIVISOR).clamp(MIN_RESERVE, MAX_RESERVE)
+    }
+}
+
+impl SpaceLimits {
+    pub(super) fn new(max_size: u64) -> Self {
+        Self {
+            max_size,
+            disk: None,
+        }
+    }
+
+    /// Updates the statistics of the file system at `path`, keeping the old values on error.
+    pub(super) fn refresh(&mut self, path: &Path) {
+        if let Ok(stats) = statvfs(path) {
+            self.disk = Some(DiskStats {
+                free: stats.f_bavail.saturating_mul(stats.f_frsize),
+                size: stats.f_blocks.saturating_mul(stats.f_frsize),
+            });
+        }
+    }
+
+    pub(super) fn disk_free(&self) -> Option<u64> {
+        self.disk.map(|disk| disk.free)
+    }
+
+    /// Returns `used` with the lower of two limits: `store.max_size`, and the size that the disk
+    /// allows.
+    pub(super) fn measure(&self, used: u64) -> Space {
+        let available = self
+            .disk
+            .map_or(u64::MAX, |disk| disk.free.saturating_sub(disk.reserve()));
+        Space {
+            used,
+            limit: self.max_size.min(used.saturating_add(available)),
+        }
+    }
+
+    /// Returns the reason to reject new claims, if space is low. `used` is the store's usage in
+    /// bytes.
+    pub(super) fn low_capacity(&self, used: u64) -> Option<LowCapacity> {
+        if let Some(disk) = self.disk.filter(|disk| disk.free < disk.reserve()) {
+            let (free, reserve) = (format_mib(disk.free), format_mib(disk.reserve()));
+            let message = format!(
+                "the store's disk has {free} free, less than the {reserve} reserved for requests \
+                 in flight; free disk space or move the store (store.url)"
+            );
+            return Some(LowCapacity {
+                reason: SuspendReason::LowDisk,
+                message,
+            });
+        }
+        (used >= self.max_size).then(|| LowCapacity {
+            reason: SuspendReason::Full,
+            message: format!(
+                "the store uses {} and its limit is {}; raise store.max_size or shorten \
+                 `retention`",
+                format_mib(used),
+                format_mib(self.max_size)
+            ),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    #[test]
+    fn claims_stop_at_max_size_and_resume_below_it() {
+        let space = SpaceLimits::new(10 * MIB);
+        assert_eq!(space.low_capacity(0), None);
+        let low_capacity = space
+            .low_capacity(10 * MIB)
+            .expect("the store should be full");
+        assert_eq!(low_capacity.reason, SuspendReason::Full);
+        assert!(
+            low_capacity.message.contains("store.max_size")
+                && low_capacity.message.contains("10.0 MiB"),
+            "{}",
+            low_capacity.message
+        );
+        assert_eq!(space.low_capacity(10 * MIB - 1), None);
+    }
+
+    #[test]
+    fn disk_reserve_scales_with_disk_size() {
+        let low_capacity_for = |free, size| {
+            SpaceLimits {
+                disk: Some(DiskStats { free, size }),
+                ..SpaceLimits::new(MIB)
+            }
+            .low_capacity(0)
+        };
+        for (size, reserve) in [
+            (100 * MIB, 16 * MIB),
+            (1000 * MIB, 50 * MIB),
+            (1 << 40, 256 * MIB),
+        ] {
+            assert_eq!(low_capacity_for(reserve, size), None, "{size}");
+            assert_eq!(
+                low_capacity_for(reserve - 1, size).map(|low_capacity| low_capacity.reason),
+                Some(SuspendReason::LowDisk),
+                "{size}"
+            );
+        }
+    }
+
+    #[test]
+    fn refresh_reads_disk_stats_and_ignores_errors() {
+        let mut space = SpaceLimits::new(MIB);
+        space.refresh(Path::new("/"));
+        let disk = space.disk.expect("statvfs should succeed on /");
+        assert!(disk.free <= disk.size && disk.size > 0, "{disk:?}");
+        space.refresh(Path::new("/nowhere/at/all"));
+        assert_eq!(space.disk, Some(disk));
+    }
+
+    #[test]
+    fn limit_is_the_lower_of_max_size_and_the_disk() {
+        let disk = Some(DiskStats {
+            free: 20 * MIB,
+            size: 100 * MIB,
+        });
+        let limit = |max_size| SpaceLimits { disk, max_size }.measure(MIB).limit;
+        assert_eq!((limit(2 * MIB), limit(50 * MIB)), (2 * MIB, 5 * MIB));
+    }
+}

@@ -1,0 +1,98 @@
+//! The fixed partitions of the store, and the names of their keys.
+//!
+//! All keys of a partition start with `NAMESPACE:{TAG}:`. In a cluster, the hash tag puts them in
+//! one slot, so they move, fail over and disappear together. The names are the same on every
+//! topology.
+//!
+//! | Rest of the name | Holds |
+//! |---|---|
+//! | `ID`, in hex | A record. |
+//! | `ID:tombstone`, `purged` | Evidence that a record was deleted and not lost. See [`record`](super::record). |
+//! | `epoch`, `quarantine`, `counter:INSTANCE` | What reveals a data loss. See [`monitor`](super::monitor). |
+//! | `unresolved`, `reindex` | The [`index`](super::index), and in the first partition the progress of its rebuild. |
+//! | `watermark` | A dummy value that is written before a wait for replicas. |
+//! | `test` | Nothing. Commands are tested on this key. |
+
+use crate::idempotency::RecordId;
+
+pub(super) const PARTITIONS: usize = 64;
+
+/// Tag `n` hashes to about the middle of slots `256n..256(n + 1)`, so equal ranges of slots hold
+/// equal shares. The tags are short because every record's name includes one. Changing them would
+/// hide all existing records.
+const TAGS: [&str; PARTITIONS] = [
+    "mm", "ry", "lb", "bu", "aa", "qt", "ap", "ax", "tb", "kv", "dn", "df", "wo", "wg", "gc", "xw",
+    "cs", "sf", "lc", "sw", "pc", "pk", "on", "pz", "ja", "zt", "ul", "jx", "fm", "yy", "va", "iu",
+    "si", "sa", "ce", "cm", "pd", "op", "pu", "oa", "jf", "ur", "zj", "zb", "ik", "ic", "yg", "fs",
+    "bk", "bc", "rg", "ms", "af", "an", "qj", "qb", "dx", "dp", "kh", "da", "xi", "xa", "he", "hm",
+];
+
+/// One range of record IDs.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Partition {
+    /// Below [`PARTITIONS`].
+    pub(super) number: usize,
+    /// The start of every key name.
+    pub(super) prefix: String,
+    /// Built in advance, like `index_key`, because every claim uses it.
+    pub(super) epoch_key: String,
+    pub(super) index_key: String,
+}
+
+impl Partition {
+    pub(super) fn new(namespace: &str, number: usize) -> Self {
+        let prefix = format!("{namespace}:{{{}}}:", TAGS[number]);
+        Self {
+            number,
+            epoch_key: format!("{prefix}epoch"),
+            index_key: format!("{prefix}unresolved"),
+            prefix,
+        }
+    }
+
+    /// Returns the number of a record's partition: the first six bits of its ID, so that partitions
+    /// are in ID order.
+    pub(super) fn number_of(id: &RecordId) -> usize {
+        usize::from(id.0[0] >> 2)
+    }
+
+    pub(super) fn key(&self, name: &str) -> String {
+        [&self.prefix, name].concat()
+    }
+
+    pub(super) fn record_key(&self, id: &RecordId) -> String {
+        let mut digits = [0; 64];
+        // Neither can fail: the buffer has the right length, and hex digits are ASCII.
+        let _ = hex::encode_to_slice(id.0, &mut digits);
+        self.key(str::from_utf8(&digits).unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::backend::redis::router::slots::slot;
+
+    #[test]
+    fn partitions_are_spread_evenly_over_the_slots() {
+        for number in 0..PARTITIONS {
+            let partition = Partition::new("payments", number);
+            assert!(
+                usize::from(slot(&partition.epoch_key)).abs_diff(number * 256 + 128) < 40,
+                "{partition:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn key_names_are_stable() {
+        for (byte, tag) in [(0x00, "mm"), (0x03, "mm"), (0x04, "ry"), (0xff, "hm")] {
+            let id = RecordId([byte; 32]);
+            let partition = Partition::new("oncegate", Partition::number_of(&id));
+            assert_eq!(
+                partition.record_key(&id),
+                format!("oncegate:{{{tag}}}:{id}")
+            );
+        }
+    }
+}

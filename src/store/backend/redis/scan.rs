@@ -1,0 +1,110 @@
+//! Lists records with `SCAN`.
+//!
+//! `SCAN` also visits unrelated keys, and the number of calls per page is bounded, so a page may be
+//! short or empty. Only listing and rebuilding the index need the `+scan` permission.
+
+use futures_util::future::try_join_all;
+use tokio::time::Instant;
+
+use super::{
+    record::RecordKey,
+    router::{Purpose, Route, Router},
+};
+use crate::{
+    idempotency::{RecordId, record::codec},
+    store::{
+        StoreError,
+        backend::{
+            Row, RowPage,
+            listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
+        },
+    },
+};
+
+const MAX_SCANS_PER_PAGE: usize = 16;
+/// How many records are read at once. They share a connection with claims.
+const READS_PER_STEP: usize = 100;
+
+/// Returns up to `limit` records from `cursor` on, or `None` if the cursor is not from this store.
+pub(super) async fn page(
+    router: &Router,
+    cursor: &Cursor,
+    limit: usize,
+) -> Result<Option<RowPage>, StoreError> {
+    let (mut next, mut ids) = match cursor {
+        Cursor::Start => (Some(ScanPosition::default()), Vec::new()),
+        Cursor::Scan { next, pending } => (*next, pending.clone()),
+        Cursor::After(_) => return Ok(None),
+    };
+    let deadline = Instant::now() + router.settings.timeout / 2;
+    for _ in 0..MAX_SCANS_PER_PAGE {
+        let Some(position) = next.filter(|_| ids.len() < limit && Instant::now() < deadline) else {
+            break;
+        };
+        let Some((keys, following)) = router
+            .scan(position, limit - ids.len())
+            .await
+            .map_err(explain)?
+        else {
+            return Ok(None);
+        };
+        ids.extend(keys.iter().filter_map(|key| record_id(router, key)));
+        next = following;
+    }
+    // `SCAN` can return a key more than once.
+    ids.sort_unstable();
+    ids.dedup();
+    // It can also return more keys than it was asked for. The cursor holds the surplus, or as much
+    // of it as fits.
+    let surplus = ids.len().saturating_sub(limit).min(MAX_PENDING_IDS);
+    let pending = ids.split_off(ids.len() - surplus);
+    let next = (next.is_some() || surplus > 0).then_some(Cursor::Scan { next, pending });
+    Ok(Some(Page {
+        records: read_summaries(router, &ids).await?,
+        next,
+        is_complete: true,
+    }))
+}
+
+/// Returns the ID of the record at `key`, or `None` for any other key.
+fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
+    let key = str::from_utf8(key).ok()?;
+    let id = key.rsplit(':').next()?.parse().ok()?;
+    (router.partition_of(&id).record_key(&id) == key).then_some(id)
+}
+
+fn explain(error: StoreError) -> StoreError {
+    if matches!(&error, StoreError::Refused(text) if text.starts_with("NOPERM:")) {
+        let text =
+            "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
+        return StoreError::Refused(text.to_owned());
+    }
+    error
+}
+
+/// Reads the first bytes of each record, skipping those that no longer exist.
+pub(super) async fn read_summaries(
+    router: &Router,
+    ids: &[RecordId],
+) -> Result<Vec<(RecordId, Row)>, StoreError> {
+    let mut records = Vec::with_capacity(ids.len());
+    for ids in ids.chunks(READS_PER_STEP) {
+        let rows = try_join_all(ids.iter().map(|id| async move {
+            let key = RecordKey::new(router, id);
+            key.read(
+                Route {
+                    purpose: Purpose::Listing,
+                    ..key.route()
+                },
+                codec::SUMMARY_LEN,
+            )
+            .await
+        }));
+        records.extend(
+            ids.iter()
+                .zip(rows.await?)
+                .filter_map(|(id, row)| Some((*id, row?))),
+        );
+    }
+    Ok(records)
+}

@@ -1,0 +1,74 @@
+//! The reports of the periodic store check, and the suspensions that follow from them.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::{
+    suspension::{SuspendReason, Suspensions},
+    usage::Space,
+};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The result of [`Backend::health`](crate::store::Backend::health).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Health {
+    /// Time until claims may start on a store that was found empty, or zero.
+    pub grace_period: Duration,
+    /// Set while the store has too little space for new claims, unless the backend refuses them
+    /// itself.
+    pub low_capacity: Option<LowCapacity>,
+    /// The usage and size limit, or `None` if the store has no limit or frees space by eviction.
+    pub space: Option<Space>,
+    /// How many data losses this instance has detected, or learned of from other instances.
+    pub data_losses: u64,
+}
+
+/// A report that the store is nearly out of space.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LowCapacity {
+    /// [`SuspendReason::Full`] or [`SuspendReason::LowDisk`].
+    pub reason: SuspendReason,
+    /// The current usage and remedy, for the log.
+    pub message: String,
+}
+
+/// Suspends and resumes claims according to a series of [`Health`] reports.
+#[derive(Debug, Default)]
+pub(in crate::store) struct HealthTracker {
+    /// When claims may start on a store that was found empty.
+    grace_until: Option<Instant>,
+}
+
+impl HealthTracker {
+    /// Returns the time until the next check, which is early if the grace period ends before the
+    /// regular one.
+    pub(in crate::store) fn next_check(&self) -> Duration {
+        let now = Instant::now();
+        self.grace_until
+            .filter(|end| *end > now)
+            .map_or(CHECK_INTERVAL, |end| CHECK_INTERVAL.min(end - now))
+    }
+
+    pub(in crate::store) fn apply(&mut self, health: &Health, suspensions: &Suspensions) {
+        let now = Instant::now();
+        for reason in [SuspendReason::Full, SuspendReason::LowDisk] {
+            match &health.low_capacity {
+                Some(low) if low.reason == reason => suspensions.suspend(reason, &low.message),
+                Some(_) | None => suspensions.resume(reason),
+            }
+        }
+
+        // `DataUnverified` is set at startup. Lift it last, so that no claim starts before the
+        // other reasons are set.
+        self.grace_until = self.grace_until.max(Some(now + health.grace_period));
+        if self.grace_until.is_some_and(|end| end > now) {
+            let message =
+                "the store is empty; waiting for other instances to report whether it had records";
+            suspensions.suspend(SuspendReason::DataUnverified, message);
+        } else {
+            suspensions.resume(SuspendReason::DataUnverified);
+        }
+    }
+}

@@ -1,0 +1,478 @@
+//! The check that this instance derives record IDs like the instances that used the store before
+//! it.
+//!
+//! The store remembers the accepted [`IdSettings`] and the ones before those. No key is claimed or
+//! replayed until the check at startup has passed. Afterwards an instance compares again only when
+//! it reloads its own file, so a deploy of other instances cannot disturb it.
+//!
+//! The stored settings also cover routes that do not enforce keys now, so that such a route is
+//! checked when it does. They hold the store's [`Identity`] too, and no route starts to enforce on
+//! a store that is marked as moved.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    identity::{Identity, Mark, random_id},
+    suspension::SuspendReason,
+};
+use crate::{
+    BoxError,
+    routes::id_settings::IdSettings,
+    store::{Store, StoreError, backend::finding::Finding},
+    telemetry::log::with_sources,
+};
+
+/// How often a check that failed is repeated.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How many times one check starts over because another instance wrote first.
+const MAX_ATTEMPTS: usize = 8;
+
+const FORMAT_VERSION: u32 = 1;
+
+const CONSEQUENCE: &str = "A retry of an earlier request whose record ID changes can execute again";
+const NEEDLESS_FLAG: &str =
+    "the store already has these settings; omit --accept-config-change on the next deploy";
+const NEW_STORE: &str =
+    "new namespace: the store is new, so retries of requests that used another one execute again";
+const NEW_STORE_REMEDY: &str = "unless this is a first deployment, check `store.url` and \
+     `store.namespace`, or copy the old store's records with `oncegate migrate --from URL`";
+
+/// Whether an instance may use settings that differ from the accepted ones. [`decide`] has all
+/// cases.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConfigChange {
+    /// Not at all.
+    Refused,
+    /// Only if they are the previous settings.
+    RollbackOnly,
+    /// Yes, and they become the accepted settings (`--accept-config-change`).
+    Accepted,
+}
+
+/// Why this instance's settings cannot be used with those in the store.
+#[derive(Debug, thiserror::Error)]
+pub enum Mismatch {
+    /// They differ as the text describes.
+    #[error("the configuration changes record IDs: {0}. {CONSEQUENCE}")]
+    Changed(String),
+    /// The stored settings have this minimum reader. `--accept-config-change` does not replace
+    /// them, because this release may derive other record IDs from the same configuration.
+    #[error(
+        "the store's settings need a newer release of oncegate: minimum reader {0}, but this is \
+         {FORMAT_VERSION}"
+    )]
+    NewerRelease(u32),
+    /// The store has a mark that is not final.
+    #[error("the store is marked as moved by an `oncegate migrate` that has not succeeded yet")]
+    Moving,
+    /// The store has a final mark.
+    #[error(
+        "the store was moved by `oncegate migrate`, and lacks the records written since, so their \
+         retries would execute again"
+    )]
+    Moved,
+}
+
+impl Mismatch {
+    /// Returns what an operator can do about the mismatch.
+    pub fn remedy(&self) -> &'static str {
+        match self {
+            Self::Changed(_) => {
+                "restore these settings, or start once with `oncegate run --accept-config-change`"
+            }
+            Self::NewerRelease(_) => "run the release that last used this store",
+            Self::Moving => {
+                "finish the move and use the new store, or run `oncegate migrate --abort --from \
+                 URL`"
+            }
+            Self::Moved => "set store.url to the new store",
+        }
+    }
+
+    fn of_mark(mark: &Mark) -> Self {
+        if mark.is_final() {
+            Self::Moved
+        } else {
+            Self::Moving
+        }
+    }
+}
+
+/// The only member of [`Stored`] that every later format has.
+#[derive(Deserialize)]
+struct Version {
+    minimum_reader: u32,
+}
+
+/// The value in the store, encoded as JSON.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    /// The oldest [`FORMAT_VERSION`] that can read the value, and that derives the same record IDs
+    /// from it.
+    minimum_reader: u32,
+    accepted: IdSettings,
+    previous: Option<IdSettings>,
+    #[serde(flatten)]
+    identity: Identity,
+    /// The members that a later release added. They are written back unchanged.
+    #[serde(flatten)]
+    later_fields: serde_json::Map<String, serde_json::Value>,
+}
+
+/// How an instance's settings relate to the stored ones.
+enum Verdict {
+    /// The store has no settings yet.
+    New,
+    /// They derive the same record IDs as the accepted settings.
+    Same,
+    /// They are the previous settings.
+    Rollback(Mismatch),
+    Changed(Mismatch),
+}
+
+/// Returns whether an instance may use its settings, with the warning to log if it does.
+fn decide(verdict: Verdict, change: ConfigChange) -> Result<Option<String>, Mismatch> {
+    use ConfigChange::{Accepted, Refused, RollbackOnly};
+    Ok(Some(match (verdict, change) {
+        (Verdict::New, _) => format!("initialising a {NEW_STORE}; {NEW_STORE_REMEDY}"),
+        (Verdict::Same, Refused | RollbackOnly) => return Ok(None),
+        (Verdict::Same, Accepted) => NEEDLESS_FLAG.to_owned(),
+        (Verdict::Rollback(mismatch), Refused) => return Err(mismatch),
+        (Verdict::Rollback(mismatch), _) => {
+            format!("returning to the previous settings: {mismatch}")
+        }
+        (Verdict::Changed(mismatch), Refused | RollbackOnly) => return Err(mismatch),
+        (Verdict::Changed(mismatch @ Mismatch::NewerRelease(_)), Accepted) => return Err(mismatch),
+        (Verdict::Changed(mismatch), Accepted) => {
+            format!("accepted by --accept-config-change: {mismatch}")
+        }
+    }))
+}
+
+impl Stored {
+    /// Returns the value for a store that has no usable one.
+    fn first(own: &IdSettings) -> Self {
+        Self {
+            minimum_reader: FORMAT_VERSION,
+            accepted: own.clone(),
+            previous: None,
+            identity: Identity::default(),
+            later_fields: Default::default(),
+        }
+    }
+
+    fn encode(&self) -> Bytes {
+        let encoded = serde_json::to_vec(self).expect("invariant: all map keys are strings");
+        encoded.into()
+    }
+
+    fn decode(value: &[u8]) -> Result<Self, Mismatch> {
+        match (serde_json::from_slice(value), serde_json::from_slice(value)) {
+            (Ok(Version { minimum_reader }), _) if minimum_reader > FORMAT_VERSION => {
+                Err(Mismatch::NewerRelease(minimum_reader))
+            }
+            (
+                _,
+                Ok(
+                    stored @ Self {
+                        minimum_reader: FORMAT_VERSION,
+                        ..
+                    },
+                ),
+            ) => Ok(stored),
+            _ => Err(Mismatch::Changed(
+                "the settings in the store are damaged".to_owned(),
+            )),
+        }
+    }
+
+    fn verdict(&self, own: &IdSettings) -> Verdict {
+        let changes = own.changes_from(&self.accepted);
+        let is_previous = self
+            .previous
+            .as_ref()
+            .is_some_and(|previous| own.changes_from(previous).is_empty());
+        if changes.is_empty() {
+            Verdict::Same
+        // A missing secret looks like a return to the settings before encryption, which may be
+        // months old.
+        } else if is_previous && !own.drops_hash_key(&self.accepted) {
+            Verdict::Rollback(Mismatch::Changed(changes.join("; ")))
+        } else {
+            Verdict::Changed(Mismatch::Changed(changes.join("; ")))
+        }
+    }
+
+    /// Returns the value in which `own` are the accepted settings.
+    ///
+    /// A rollback exchanges the accepted and previous settings. Old and new instances can therefore
+    /// both restart during a deploy, and every start that switches between the two logs a warning.
+    fn accept(self, own: &IdSettings) -> Self {
+        // This keeps the accepted settings of routes that `own` no longer enforces, whose records
+        // still exist.
+        let (accepted, before) = (own.replacing(&self.accepted), self.accepted.enforced());
+        // Keep the rollback target unless the settings of enforced routes change.
+        let previous = if accepted.enforced() == before {
+            self.previous
+        } else {
+            Some(before)
+        };
+        Self {
+            accepted,
+            previous,
+            ..self
+        }
+    }
+}
+
+/// Compares `own` with the `stored` value, and returns the value to store if the instance goes on
+/// to use `own`.
+fn compare(own: &IdSettings, stored: Option<&[u8]>) -> (Verdict, Stored) {
+    match stored.map(Stored::decode) {
+        None => (Verdict::New, Stored::first(own)),
+        Some(Ok(stored)) => (stored.verdict(own), stored.accept(own)),
+        Some(Err(mismatch)) => (Verdict::Changed(mismatch), Stored::first(own)),
+    }
+}
+
+/// Returns the value for a store that has none, without an [`Identity`].
+pub(in crate::store) fn encode_first(own: &IdSettings) -> Bytes {
+    Stored::first(own).encode()
+}
+
+/// Reports what a start with `own` would do, and the store's ID if it has one, given the result of
+/// reading the `stored` value.
+pub(crate) fn diagnose(own: &IdSettings, stored: Result<Option<Bytes>, BoxError>) -> Vec<Finding> {
+    let value = stored.as_ref().ok().and_then(Option::as_deref);
+    let identity = Identity::of(value).unwrap_or_default();
+
+    let verdict = match &identity.moved {
+        Some(mark) => Ok(Verdict::Changed(Mismatch::of_mark(mark))),
+        None => stored.map(|stored| compare(own, stored.as_deref()).0),
+    };
+    let mut findings = vec![describe_verdict(own, verdict)];
+
+    if let Some(id) = identity.store_id {
+        let message = format!("{id}; all instances of this API must show the same");
+        findings.push(Finding::ok("store ID", message));
+    }
+    findings
+}
+
+fn describe_verdict(own: &IdSettings, verdict: Result<Verdict, BoxError>) -> Finding {
+    let check = "store configuration";
+    match verdict {
+        _ if !own.is_enforcing() => {
+            Finding::ok(check, "not compared, because no route enforces idempotency")
+        }
+        Ok(Verdict::New) => Finding::warning(check, NEW_STORE, NEW_STORE_REMEDY),
+        Ok(Verdict::Same) => Finding::ok(check, "this file derives the same record IDs"),
+        Ok(Verdict::Rollback(mismatch)) => {
+            let remedy =
+                "none is needed for a rollback: the previous settings start without a flag";
+            Finding::warning(check, mismatch.to_string(), remedy)
+        }
+        Ok(Verdict::Changed(mismatch)) => {
+            Finding::error(check, mismatch.to_string(), mismatch.remedy())
+        }
+        Err(error) => {
+            let remedy = "fix any other problems with the store, and run this command again";
+            Finding::warning(check, format!("cannot be read: {error}"), remedy)
+        }
+    }
+}
+
+/// Checks that `own`, and the values in the `source` and the `destination` of a migration, derive
+/// the same record IDs.
+pub(in crate::store) fn check_migration(
+    own: &IdSettings,
+    source: Option<&[u8]>,
+    destination: Option<&[u8]>,
+) -> Result<(), String> {
+    let check = |settings, stored, names: &str| match compare(settings, stored).0 {
+        Verdict::New | Verdict::Same => Ok(()),
+        Verdict::Rollback(mismatch) | Verdict::Changed(mismatch) => Err(format!(
+            "the ID settings of {names} differ: {mismatch}. Move with the source's settings into \
+             an unused namespace or one that has them, and change them afterwards"
+        )),
+    };
+    check(own, source, "the source and the configuration")?;
+    // `own` may not enforce every route that the source remembers.
+    let copied = source.and_then(|value| serde_json::from_slice::<Stored>(value).ok());
+    check(
+        copied.as_ref().map_or(own, |copied| &copied.accepted),
+        destination,
+        "the destination and the source",
+    )
+}
+
+/// Why a check did not pass.
+enum CheckError {
+    Mismatch(Mismatch),
+    Store(StoreError),
+}
+
+/// One instance's check. The owner must keep polling [`watch`](Self::watch).
+pub(crate) struct IdCheck {
+    store: Arc<Store>,
+    own: IdSettings,
+    /// Set until the check at startup has passed.
+    pending: Option<ConfigChange>,
+}
+
+impl IdCheck {
+    /// Runs the check, and starts the periodic read of the store's [`Identity`]. If the store is
+    /// unavailable, claims stay suspended until [`watch`](Self::watch) completes the check.
+    ///
+    /// # Errors
+    /// Fails if `own` differs from the accepted and the previous settings, unless `change` accepts
+    /// that, if the stored settings need a newer release, or if the store is marked as moved.
+    pub(crate) async fn start(
+        store: Arc<Store>,
+        own: IdSettings,
+        change: ConfigChange,
+    ) -> Result<Self, Mismatch> {
+        let mut check = Self {
+            store,
+            own,
+            pending: Some(change),
+        };
+        check.check_pending().await?;
+
+        check.store.watch_identity();
+        Ok(check)
+    }
+
+    /// Completes the check at startup, and returns only if that finds a mismatch. Cancel-safe.
+    pub(crate) async fn watch(&mut self) -> Mismatch {
+        while self.pending.is_some() {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            if let Err(mismatch) = self.check_pending().await {
+                return mismatch;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// Adopts the settings of a reloaded file. A route that starts to enforce is checked against
+    /// the store first. `after_restart` is `new` plus the changes in the file that only a restart
+    /// applies.
+    ///
+    /// # Errors
+    /// Returns the reason if either changes record IDs, or if that cannot be ruled out.
+    pub(crate) async fn reload(
+        &mut self,
+        new: IdSettings,
+        after_restart: &IdSettings,
+    ) -> Result<(), String> {
+        let refuse = |mismatch| match mismatch {
+            Mismatch::Changed(_) => {
+                format!("{mismatch}. To apply the change, restart with --accept-config-change")
+            }
+            Mismatch::NewerRelease(_) | Mismatch::Moving | Mismatch::Moved => {
+                format!("{mismatch}. To apply the change, {}", mismatch.remedy())
+            }
+        };
+        let changes = [
+            new.changes_from(&self.own),
+            after_restart.changes_from(&new),
+        ]
+        .concat();
+        if !changes.is_empty() {
+            return Err(refuse(Mismatch::Changed(changes.join("; "))));
+        }
+        // An instance that has the previous settings may keep them, but a route must not return to
+        // them through shadow mode without a restart.
+        let change = if new.enforces_more_than(&self.own) {
+            ConfigChange::Refused
+        } else {
+            ConfigChange::RollbackOnly
+        };
+        // Save every change, so that a new shadow route can later start to enforce without
+        // --accept-config-change.
+        let checked = if new == self.own {
+            Ok(())
+        } else {
+            self.check(&new, change).await
+        };
+        match checked {
+            Err(CheckError::Mismatch(mismatch)) => return Err(refuse(mismatch)),
+            Err(CheckError::Store(error)) if new.enforces_more_than(&self.own) => {
+                let error = with_sources(&error);
+                return Err(format!(
+                    "cannot compare the settings for record IDs with the store's: {error}"
+                ));
+            }
+            // Protection can be reduced while the store is down.
+            Ok(()) | Err(CheckError::Store(_)) => {}
+        }
+        self.own = new;
+        Ok(())
+    }
+
+    async fn check_pending(&mut self) -> Result<(), Mismatch> {
+        let Some(change) = self.pending else {
+            return Ok(());
+        };
+        match self.check(&self.own, change).await {
+            Ok(()) => {
+                self.pending = None;
+                self.store
+                    .suspensions()
+                    .resume(SuspendReason::ConfigUnverified);
+            }
+            Err(CheckError::Mismatch(mismatch)) => return Err(mismatch),
+            Err(CheckError::Store(error)) => {
+                let message = format!(
+                    "cannot verify the configuration against the store: {}",
+                    with_sources(&error)
+                );
+                self.store
+                    .suspensions()
+                    .suspend(SuspendReason::ConfigUnverified, &message);
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares `own` with the store, and saves it there if it passes.
+    async fn check(&self, own: &IdSettings, change: ConfigChange) -> Result<(), CheckError> {
+        if !own.is_enforcing() {
+            return Ok(());
+        }
+
+        let store = &self.store;
+        let read = store.read_or_restore_settings().await;
+        let mut stored = read.map_err(CheckError::Store)?;
+        for _ in 0..MAX_ATTEMPTS {
+            // This precedes every write, so no flag or reload changes a value that has a mark.
+            let identity = Identity::of(stored.as_deref()).unwrap_or_default();
+            if let Some(mark) = identity.moved.or_else(|| store.mark()) {
+                return Err(CheckError::Mismatch(Mismatch::of_mark(&mark)));
+            }
+
+            let (verdict, mut next) = compare(own, stored.as_deref());
+            let warning = decide(verdict, change).map_err(CheckError::Mismatch)?;
+            if next.identity.store_id.is_none() {
+                next.identity.store_id = Some(store.id().unwrap_or_else(random_id));
+            }
+
+            let next = next.encode();
+            if stored.as_ref() != Some(&next) {
+                let swap = store.swap_and_observe_settings(stored.as_deref(), Some(&next));
+                stored = swap.await.map_err(CheckError::Store)?;
+            }
+            if stored == Some(next) {
+                if let Some(warning) = warning {
+                    tracing::warn!("{warning}");
+                }
+                return Ok(());
+            }
+        }
+        Err(CheckError::Store(StoreError::Busy))
+    }
+}

@@ -1,0 +1,172 @@
+//! The reasons for which new claims are suspended.
+//!
+//! During a suspension, new keys are rejected, as are takeovers (new claims on keys whose outcome
+//! is unknown). Running executions still renew and complete, and existing records are still
+//! returned unless record IDs may be wrong or the store has been moved.
+//!
+//! The `health`, `id_settings` and `identity` modules decide when to call [`Suspensions::suspend`]
+//! and [`Suspensions::resume`]. The Redis backend suspends its partitions itself.
+
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use parking_lot::Mutex;
+
+use crate::telemetry::LogLimiter;
+
+/// Why new claims are suspended, ordered from most to least restrictive.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, strum::IntoStaticStr, thiserror::Error,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum SuspendReason {
+    /// `oncegate migrate` is moving the records to another store, or has done so.
+    #[error("the store has been moved")]
+    Moved,
+    /// The settings that determine record IDs have not been compared with the store's yet.
+    #[error("configuration not verified yet")]
+    ConfigUnverified,
+    /// The store lost records. Claims wait until clients have stopped retrying the lost keys.
+    #[error("data loss detected")]
+    DataLoss,
+    /// Data loss is not ruled out yet: the store has not been checked, or it was found empty and
+    /// the instances that used it earlier need time to notice.
+    #[error("data not verified yet")]
+    DataUnverified,
+    /// The store is nearly full. The remaining space is reserved for running executions.
+    #[error("the store is full")]
+    Full,
+    /// The embedded store's disk is nearly full.
+    #[error("low disk space")]
+    LowDisk,
+}
+
+impl SuspendReason {
+    /// All variants.
+    pub const ALL: [Self; 6] = [
+        Self::Moved,
+        Self::ConfigUnverified,
+        Self::DataLoss,
+        Self::DataUnverified,
+        Self::Full,
+        Self::LowDisk,
+    ];
+
+    /// Returns the metric label value.
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns the fixed text used in `/readyz` and in the `reason` field of logs.
+    pub fn description(self) -> &'static str {
+        match self {
+            Self::Moved => "store: moved",
+            Self::ConfigUnverified => "store: configuration not verified yet",
+            Self::DataUnverified => "store: data not verified yet",
+            Self::DataLoss => "store: data loss detected, new keys suspended",
+            Self::Full => "store: full",
+            Self::LowDisk => "store: low disk space",
+        }
+    }
+
+    /// Returns whether existing records may be used. Returns `false` if this instance may derive
+    /// the wrong record IDs, or the records may be out of date.
+    pub(in crate::store) fn allows_replay(self) -> bool {
+        match self {
+            Self::Moved | Self::ConfigUnverified => false,
+            Self::DataUnverified | Self::DataLoss | Self::Full | Self::LowDisk => true,
+        }
+    }
+
+    /// Returns whether a record may be lost, in another store or under another ID, so that its
+    /// absence proves nothing.
+    pub(in crate::store) fn may_hide_records(self) -> bool {
+        match self {
+            Self::Moved | Self::ConfigUnverified | Self::DataUnverified | Self::DataLoss => true,
+            Self::Full | Self::LowDisk => false,
+        }
+    }
+
+    /// Returns whether the suspension is logged as an error rather than a warning.
+    fn is_error(self) -> bool {
+        match self {
+            Self::Moved | Self::DataLoss | Self::Full | Self::LowDisk => true,
+            Self::ConfigUnverified | Self::DataUnverified => false,
+        }
+    }
+}
+
+/// The set of active suspensions. New claims are admitted while it is empty.
+#[derive(Debug, Default)]
+pub struct Suspensions {
+    /// Whether `reasons` is non-empty. Lets claims skip the lock.
+    suspended: AtomicBool,
+    /// The log interval is longer than the default `store.quarantine`, so that each data loss is
+    /// logged only once.
+    reasons: Mutex<BTreeMap<SuspendReason, LogLimiter<90>>>,
+}
+
+impl Suspensions {
+    /// Suspends claims for `reason`. Logs `message` on the first call and periodically on repeated
+    /// calls.
+    pub fn suspend(&self, reason: SuspendReason, message: &str) {
+        let mut reasons = self.reasons.lock();
+        let should_log = reasons.entry(reason).or_default().allow();
+        self.suspended.store(true, Ordering::SeqCst);
+        drop(reasons);
+        if !should_log {
+            return;
+        }
+        if reason.is_error() {
+            tracing::error!(
+                reason = reason.description(),
+                "new claims suspended: {message}"
+            );
+        } else {
+            tracing::warn!(
+                reason = reason.description(),
+                "new claims suspended: {message}"
+            );
+        }
+    }
+
+    /// Suspends claims without logging. The next health check logs the details.
+    pub(in crate::store) fn suspend_silently(&self, reason: SuspendReason) {
+        let mut reasons = self.reasons.lock();
+        reasons.entry(reason).or_default();
+        self.suspended.store(true, Ordering::SeqCst);
+    }
+
+    /// Clears the suspension for `reason`. Claims resume if no other reason is active.
+    pub fn resume(&self, reason: SuspendReason) {
+        let mut reasons = self.reasons.lock();
+        let was_logged = reasons
+            .remove(&reason)
+            .is_some_and(|log| log.reset().is_some());
+        let accepting_claims = reasons.is_empty();
+        self.suspended.store(!accepting_claims, Ordering::SeqCst);
+        drop(reasons);
+        if was_logged {
+            tracing::info!(
+                reason = reason.description(),
+                accepting_claims,
+                "claim suspension cleared"
+            );
+        }
+    }
+
+    /// Returns the most restrictive active reason, or `None` if claims are admitted.
+    pub fn reason(&self) -> Option<SuspendReason> {
+        if !self.suspended.load(Ordering::SeqCst) {
+            return None;
+        }
+        self.reasons.lock().keys().next().copied()
+    }
+
+    /// Returns whether `reason` is among the active reasons.
+    pub fn is_suspended_for(&self, reason: SuspendReason) -> bool {
+        self.reasons.lock().contains_key(&reason)
+    }
+}

@@ -1,0 +1,163 @@
+//! Estimates how full the store is between two capacity checks.
+//!
+//! A flood of large responses can fill a store within one check interval. The estimate therefore
+//! adds this instance's writes to the last measurement, and asks for an early check when they reach
+//! 1% of the limit. That check also reveals what other instances wrote.
+
+use parking_lot::Mutex;
+
+/// Smaller responses cannot fill a store between two checks, so the estimate ignores them.
+pub(in crate::store) const MIN_ESTIMATED_BYTES: usize = 1 << 10;
+
+/// A measurement of a store that has a size limit. In a cluster, it describes the fullest primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Space {
+    /// Bytes in use.
+    pub used: u64,
+    /// The limit in bytes.
+    pub limit: u64,
+}
+
+impl Space {
+    pub(in crate::store) fn ratio(self) -> f64 {
+        self.used as f64 / self.limit.max(1) as f64
+    }
+}
+
+pub(in crate::store) fn format_mib(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
+}
+
+/// The result of [`Store::usage`](crate::store::Store::usage).
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Usage {
+    /// The estimated fraction of the size limit that is in use, or 0 if there is no limit.
+    pub ratio: f64,
+    /// Whether all new claims are suspended, for any reason.
+    pub is_suspended: bool,
+}
+
+/// The last measurement, and the writes that it does not include.
+#[derive(Debug, Default)]
+pub(crate) struct UsageEstimate(Mutex<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    measured: Option<Space>,
+    /// Bytes of the writes that have not finished.
+    writing: u64,
+    /// Bytes written since the start of the last successful check.
+    written: u64,
+    /// The part of `written` from before the start of the latest check.
+    written_before_check: u64,
+}
+
+/// Counts a write as unfinished until it is dropped.
+pub(in crate::store) struct PendingWrite<'a> {
+    estimate: &'a UsageEstimate,
+    bytes: u64,
+}
+
+impl UsageEstimate {
+    pub(in crate::store) fn ratio(&self) -> f64 {
+        let Counts {
+            measured,
+            writing,
+            written,
+            ..
+        } = *self.0.lock();
+        measured.map_or(0.0, |space| {
+            Space {
+                used: space.used.saturating_add(writing + written),
+                ..space
+            }
+            .ratio()
+        })
+    }
+
+    /// Returns the ratio at the last check, or `None` if the store has no known limit.
+    pub(crate) fn measured_ratio(&self) -> Option<f64> {
+        self.0.lock().measured.map(Space::ratio)
+    }
+
+    pub(in crate::store) fn begin_write(&self, bytes: u64) -> PendingWrite<'_> {
+        self.0.lock().writing += bytes;
+        PendingWrite {
+            estimate: self,
+            bytes,
+        }
+    }
+
+    pub(in crate::store) fn is_check_due(&self) -> bool {
+        let Counts {
+            measured,
+            written,
+            written_before_check,
+            ..
+        } = *self.0.lock();
+        measured.is_some_and(|space| written - written_before_check > space.limit / 100)
+    }
+
+    pub(in crate::store) fn begin_check(&self) {
+        let mut counts = self.0.lock();
+        counts.written_before_check = counts.written;
+    }
+
+    /// Stores a measurement. Writes that finished during the check may be missing from it, so they
+    /// still count.
+    pub(in crate::store) fn finish_check(&self, measured: Option<Space>) {
+        let counts = &mut *self.0.lock();
+        counts.written -= std::mem::take(&mut counts.written_before_check);
+        counts.measured = measured;
+    }
+}
+
+impl Drop for PendingWrite<'_> {
+    fn drop(&mut self) {
+        let mut counts = self.estimate.0.lock();
+        counts.writing -= self.bytes;
+        counts.written += self.bytes;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn write_counts_until_a_check_starts_after_it() {
+        let estimate = UsageEstimate::default();
+        let space = |used| Some(Space { used, limit: 1000 });
+        estimate.finish_check(space(100));
+        let write = estimate.begin_write(400);
+        assert_eq!((estimate.ratio(), estimate.is_check_due()), (0.5, false));
+        estimate.begin_check();
+        drop(write);
+        estimate.finish_check(space(100));
+        assert_eq!(
+            (
+                estimate.ratio(),
+                estimate.measured_ratio(),
+                estimate.is_check_due()
+            ),
+            (0.5, Some(0.1), true)
+        );
+        estimate.begin_check();
+        estimate.finish_check(space(250));
+        assert_eq!((estimate.ratio(), estimate.is_check_due()), (0.25, false));
+    }
+
+    #[test]
+    fn store_without_a_limit_is_never_full() {
+        let estimate = UsageEstimate::default();
+        drop(estimate.begin_write(1 << 40));
+        assert_eq!(
+            (
+                estimate.ratio(),
+                estimate.measured_ratio(),
+                estimate.is_check_due()
+            ),
+            (0.0, None, false)
+        );
+    }
+}
