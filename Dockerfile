@@ -25,7 +25,7 @@ ARG ONCEGATE_COMMIT=unknown
 COPY Cargo.toml Cargo.lock ./
 # Not compiled, but Cargo loads every member of the workspace.
 COPY benches/compare/tools benches/compare/tools
-COPY tests/support/Cargo.toml tests/support/Cargo.toml
+COPY tests/shared/support/Cargo.toml tests/shared/support/Cargo.toml
 COPY src src
 COPY docker/layout docker/layout
 RUN cargo build --release --locked --features otlp \

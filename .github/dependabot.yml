@@ -22,7 +22,7 @@ updates:
 
   # The SDKs of the compatibility tier.
   - package-ecosystem: pip
-    directory: /tests/compat
+    directory: /tests/tiers/compat
     schedule:
       interval: monthly
     groups:
@@ -30,7 +30,7 @@ updates:
         patterns: ["*"]
 
   - package-ecosystem: npm
-    directory: /tests/compat
+    directory: /tests/tiers/compat
     schedule:
       interval: monthly
     groups:

@@ -18,7 +18,7 @@ jobs:
         command:
           - benches/count
           - tests/run --install apps
-          - tests/run --install soak && tests/soak/run
+          - tests/run --install soak && tests/tiers/soak/run
           - tests/run --install docker --full
     runs-on: ubuntu-24.04
     timeout-minutes: 120

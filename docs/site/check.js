@@ -6,7 +6,7 @@
 const fs = require("node:fs");
 const path = require("node:path");
 const { pathToFileURL } = require("node:url");
-const { launch } = require("../../tests/compat/browser.js");
+const { launch } = require("../../tests/tiers/compat/browser.js");
 
 const BOOK = process.argv[2];
 const WIDTHS = [1280, 768, 360];

@@ -2,7 +2,7 @@
 //!
 //! A backend moves opaque bytes and evaluates one predicate. [`Store`](super::Store) does the rest:
 //! it chooses the predicate, encodes, encrypts, charges the memory budget, retries, records metrics
-//! and suspends claims. `tests/conformance` checks the contract.
+//! and suspends claims. `tests/shared/conformance` checks the contract.
 //!
 //! A *row* is an encoded record. Its *head* is its first bytes: enough for everything except a
 //! large response.

@@ -533,7 +533,7 @@ fn outcome_unknown(started_at: WallMillis) -> Step {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for the acquisition state machine. `tests/model` checks its behaviour under
+    //! Tests for the acquisition state machine. `tests/tiers/model` checks its behaviour under
     //! concurrency.
 
     use http::StatusCode;

@@ -174,7 +174,7 @@ fn eq_ignore_case(text: &[u8], name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for finding signers. `tests/it/identity/changing_credentials.rs` covers each scheme.
+    //! Tests for finding signers. `tests/tiers/it/identity/changing_credentials.rs` covers each scheme.
 
     use proptest::prelude::*;
 

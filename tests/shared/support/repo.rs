@@ -1,0 +1,76 @@
+//! Helpers for tests that compare files in the repository with the binary.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use super::proxy::run_cli;
+
+/// Returns the repository root.
+pub fn repo_root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+        .ancestors()
+        .nth(3)
+        .unwrap()
+        .to_owned()
+}
+
+/// Reads a file relative to the repository root.
+pub fn read_repo_file(path: &str) -> String {
+    fs::read_to_string(repo_root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+/// Returns the subcommands listed by `oncegate --help`.
+pub fn subcommands() -> Vec<String> {
+    let help = run_cli(&["--help"]).stdout;
+    let list = help
+        .split("Commands:")
+        .nth(1)
+        .unwrap()
+        .split("Options:")
+        .next()
+        .unwrap();
+    list.lines()
+        .filter_map(|line| {
+            line.strip_prefix("  ")
+                .filter(|line| !line.starts_with(' '))?
+                .split_whitespace()
+                .next()
+        })
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Lists the files under `dir` with the given extension, relative to the repository root. Panics if
+/// there are none.
+pub fn list_files(dir: &str, extension: &str) -> Vec<String> {
+    let mut pending = vec![repo_root().join(dir)];
+    let mut files = Vec::new();
+    while let Some(path) = pending.pop() {
+        if path.is_dir() {
+            pending.extend(path.read_dir().unwrap().map(|entry| entry.unwrap().path()));
+        } else if path.extension().is_some_and(|found| found == extension) {
+            files.push(
+                path.strip_prefix(repo_root())
+                    .unwrap()
+                    .to_str()
+                    .unwrap()
+                    .to_owned(),
+            );
+        }
+    }
+    assert!(!files.is_empty(), "no .{extension} files in {dir}");
+    files.sort();
+    files
+}
+
+/// Returns the contents of a Markdown page's fenced code blocks in the given language.
+pub fn code_blocks(page: &str, language: &str) -> Vec<String> {
+    let text = read_repo_file(page);
+    let blocks = text.split("```").skip(1).step_by(2);
+    blocks
+        .filter_map(|block| block.strip_prefix(language)?.strip_prefix('\n'))
+        .map(str::to_owned)
+        .collect()
+}

@@ -1,0 +1,495 @@
+//! `oncegate openapi` adds idempotency parameters and responses to a document and preserves all
+//! other values.
+
+use std::{os::unix::fs::symlink, path::Path};
+
+use serde_json::{Value, json};
+
+use crate::support::{proxy::run_cli_in, repo::read_repo_file};
+
+const CONFIG: &str = include_str!("../../../fixtures/openapi/oncegate.toml");
+
+/// A temporary directory with a configuration and an OpenAPI document.
+struct Workspace(tempfile::TempDir);
+
+impl Workspace {
+    fn new(config: &str, name: &str, document: &str) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("c.toml"), config).unwrap();
+        std::fs::write(dir.path().join(name), document).unwrap();
+        Self(dir)
+    }
+
+    fn path(&self) -> &Path {
+        self.0.path()
+    }
+
+    /// Runs `oncegate openapi` and returns its stdout and stderr.
+    fn run(&self, name: &str, extra_args: &[&str]) -> (String, String) {
+        let mut args = vec!["openapi", "--config", "c.toml", name];
+        args.extend(extra_args);
+        let output = run_cli_in(self.path(), &args);
+        assert_eq!(output.code, 0, "{output:?}");
+        (output.stdout, output.stderr)
+    }
+}
+
+fn fixture(name: &str) -> String {
+    read_repo_file(&format!("tests/fixtures/openapi/{name}"))
+}
+
+fn yaml(text: &str) -> Value {
+    serde_saphyr::from_str(text).unwrap_or_else(|error| panic!("{error}\n{text}"))
+}
+
+/// Removes all members and items that are not in `before`.
+fn without_additions(mut document: Value, before: &Value) -> Value {
+    fn prune(value: &mut Value, before: &Value) {
+        match (value, before) {
+            (Value::Object(map), Value::Object(old)) => {
+                map.retain(|key, _| old.contains_key(key));
+                for (key, value) in map {
+                    prune(value, &old[key]);
+                }
+            }
+            (Value::Array(items), Value::Array(old)) => {
+                items.truncate(old.len());
+                for (value, old) in items.iter_mut().zip(old) {
+                    prune(value, old);
+                }
+            }
+            _ => {}
+        }
+    }
+    prune(&mut document, before);
+    document
+}
+
+fn parameter(document: &Value, path: &str, method: &str) -> Value {
+    let list = document["paths"][path][method]["parameters"]
+        .as_array()
+        .cloned()
+        .unwrap_or_default();
+    let mut matching = list
+        .into_iter()
+        .filter(|parameter| parameter["name"] == "Idempotency-Key");
+    let first = matching.next().unwrap_or(Value::Null);
+    assert!(matching.next().is_none(), "{path} {method}: twice");
+    first
+}
+
+fn statuses(document: &Value, path: &str, method: &str) -> Vec<String> {
+    let responses = document["paths"][path][method]["responses"]
+        .as_object()
+        .cloned()
+        .unwrap_or_default();
+    let mut statuses: Vec<String> = responses.keys().cloned().collect();
+    statuses.sort();
+    statuses
+}
+
+#[test]
+fn yaml_document_is_annotated_and_otherwise_preserved() {
+    let before = fixture("petstore.yaml");
+    let workspace = Workspace::new(CONFIG, "api.yaml", &before);
+    let (after, messages) = workspace.run("api.yaml", &[]);
+    let (old, new) = (yaml(&before), yaml(&after));
+    assert_eq!(
+        without_additions(new.clone(), &old).to_string(),
+        old.to_string()
+    );
+
+    let create = parameter(&new, "/pets", "post");
+    assert_eq!(create["required"], true);
+    assert_eq!(create["in"], "header");
+    assert_eq!(create["schema"]["maxLength"], 36);
+    assert_eq!(create["schema"]["pattern"], "^(?:[0-9a-f-]{36})$");
+    assert!(
+        create["description"].as_str().unwrap().contains("3 days"),
+        "{create}"
+    );
+    assert_eq!(
+        statuses(&new, "/pets", "post"),
+        [
+            "201", "400", "409", "413", "422", "502", "503", "504", "default"
+        ]
+    );
+    // The existing 409 response is preserved.
+    assert_eq!(
+        new["paths"]["/pets"]["post"]["responses"]["409"]["description"],
+        "There is a pet of this name already"
+    );
+    let problem =
+        &new["paths"]["/pets"]["post"]["responses"]["422"]["content"]["application/problem+json"];
+    assert_eq!(
+        problem["schema"]["$ref"],
+        "#/components/schemas/IdempotencyProblem"
+    );
+    assert_eq!(
+        new["components"]["schemas"]["IdempotencyProblem"]["type"],
+        "object"
+    );
+    // This route sets `mismatch_status = 409`, so 422 is not added.
+    assert_eq!(
+        statuses(&new, "/pets/{petId}/orders", "post"),
+        ["201", "400", "409", "413", "502", "503", "504"]
+    );
+    assert_eq!(
+        statuses(&new, "/pets/{petId}/orders", "patch"),
+        ["200", "400", "409", "413", "502", "503", "504"]
+    );
+    assert_eq!(
+        parameter(&new, "/pets/{petId}/orders", "patch")["required"],
+        false
+    );
+    // An existing key parameter that conflicts with the configuration is preserved and reported.
+    assert_eq!(
+        parameter(&new, "/pets/{petId}/orders", "post")["schema"]["maxLength"],
+        64
+    );
+    assert!(
+        messages.contains("POST /pets/{petId}/orders") && messages.contains("key.required"),
+        "{messages}"
+    );
+    // Operations with an unprotected method or route are unchanged.
+    for (path, method) in [("/pets", "get"), ("/hooks", "post")] {
+        assert_eq!(new["paths"][path][method], old["paths"][path][method]);
+    }
+    assert!(
+        messages.contains("6 operations, 4 protected, 4 changed"),
+        "{messages}"
+    );
+}
+
+#[test]
+fn json_document_is_annotated_and_keeps_its_numbers() {
+    let before = fixture("ledger.json");
+    let config = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[[route]]\nname = \"close\"\n\
+         path = \"/api/v2/accounts/{id}/close\"\nkey = { header = \"X-Once\" }\n";
+    let workspace = Workspace::new(config, "api.json", &before);
+    let (after, messages) = workspace.run("api.json", &[]);
+    for preserved in [
+        "\"x-rate\": 1.10,",
+        "\"x-big\": 12345678901234567890.000\n",
+        "💸 / once",
+    ] {
+        assert!(after.contains(preserved), "{preserved} in {after}");
+    }
+    let (old, new): (Value, Value) = (
+        serde_json::from_str(&before).unwrap(),
+        serde_json::from_str(&after).unwrap(),
+    );
+    assert_eq!(
+        without_additions(new.clone(), &old).to_string(),
+        old.to_string()
+    );
+    assert_eq!(
+        statuses(&new, "/transfers", "post"),
+        ["201", "400", "409", "413", "422", "502", "503", "504"]
+    );
+    assert_eq!(
+        statuses(&new, "/transfers", "patch"),
+        ["400", "409", "413", "422", "502", "503", "504"]
+    );
+    assert_eq!(
+        parameter(&new, "/transfers", "post")["schema"]["maxLength"],
+        255
+    );
+    let close = &new["paths"]["/accounts/{account}/close"]["post"];
+    assert_eq!(close["parameters"][0]["name"], "X-Once");
+    assert_eq!(new["webhooks"], old["webhooks"]);
+    assert!(
+        messages.contains("3 operations, 3 protected, 3 changed"),
+        "{messages}"
+    );
+}
+
+#[test]
+fn inherited_and_referenced_parameters_are_not_duplicated() {
+    let before = fixture("references.yaml");
+    let workspace = Workspace::new(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+        "api.yaml",
+        &before,
+    );
+    let (after, messages) = workspace.run("api.yaml", &[]);
+    let new = yaml(&after);
+    // A referenced path item is edited where it is defined.
+    assert!(new["paths"]["/one"].as_object().unwrap().len() == 1);
+    let one = &new["components"]["pathItems"]["One"]["post"];
+    assert_eq!(one["parameters"][0]["name"], "Idempotency-Key");
+    assert!(one["responses"]["409"].is_object());
+    // `/two` inherits the key from its path. `/four` refers to an external file, which may declare
+    // it.
+    assert_eq!(parameter(&new, "/two", "post"), Value::Null);
+    // A shared response is copied before it is extended.
+    assert_eq!(
+        new["paths"]["/two"]["post"]["responses"]["400"]["description"],
+        "Bad"
+    );
+    assert_eq!(
+        new["components"]["responses"],
+        yaml(&before)["components"]["responses"]
+    );
+    assert_eq!(
+        new["paths"]["/four"]["post"]["parameters"]
+            .as_array()
+            .unwrap()
+            .len(),
+        1
+    );
+    // Additions go next to existing parameters and YAML merge keys.
+    assert_eq!(
+        new["paths"]["/three"]["post"]["parameters"][1]["name"],
+        "Idempotency-Key"
+    );
+    assert_eq!(after.matches("\"503\":").count(), 4, "{after}");
+    assert!(
+        messages.contains("4 operations, 4 protected, 4 changed"),
+        "{messages}"
+    );
+}
+
+#[test]
+fn second_run_changes_nothing() {
+    for (name, config) in [
+        ("petstore.yaml", CONFIG),
+        ("ledger.json", CONFIG),
+        ("references.yaml", CONFIG),
+    ] {
+        // `[defaults]` protects operations that match no route.
+        let workspace = Workspace::new(config, name, &fixture(name));
+        let (once, _) = workspace.run(name, &["--out", "-"]);
+        assert_eq!(workspace.run(name, &["--out", "once"]).0, "");
+        assert_eq!(
+            std::fs::read_to_string(workspace.path().join("once")).unwrap(),
+            once
+        );
+        let (twice, messages) = workspace.run("once", &[]);
+        assert_eq!(twice, once, "{name}");
+        assert!(messages.contains(" 0 changed"), "{name}: {messages}");
+    }
+}
+
+#[test]
+fn crlf_bom_and_missing_final_newline_are_accepted() {
+    let before = "\u{FEFF}openapi: 3.0.0\r\ninfo: {title: x, version: '1'}\r\npaths:\r\n  \
+         /a:\r\n    post:\r\n      responses:\r\n        '200':\r\n          description: ok";
+    let workspace = Workspace::new(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+        "api.yaml",
+        before,
+    );
+    let (after, _) = workspace.run("api.yaml", &[]);
+    let new = yaml(&after);
+    assert_eq!(
+        statuses(&new, "/a", "post"),
+        ["200", "400", "409", "413", "422", "502", "503", "504"]
+    );
+}
+
+#[test]
+fn routes_are_matched_by_host_and_base_path() {
+    let config = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[defaults]\nmode = \"off\"\n\
+         [[route]]\nname = \"api\"\npath = \"/v1/accounts/{account}/transfers\"\n\
+         host = \"api.test\"\nmode = \"enforce\"\n[[route]]\nname = \"self\"\n\
+         path = \"/v1/accounts/me/close\"\nmode = \"enforce\"\n";
+    let document = |server: &str| {
+        format!(
+            "openapi: 3.0.0\ninfo: {{title: x, version: '1'}}\nservers:\n  - url: {server}\n\
+             paths:\n  /accounts/{{id}}/transfers:\n    post:\n      responses: {{}}\n  \
+             /accounts/{{id}}/close:\n    post:\n      responses: {{}}\n"
+        )
+    };
+    for (server, extra_args, protected) in [
+        ("https://api.test/v1", &[][..], 1),
+        ("https://api.test:8443/v1/", &[], 1),
+        ("https://other.test/v1", &[], 0),
+        ("/v1", &[], 0),
+        ("/v1", &["--server", "https://api.test/v1"], 1),
+        ("https://api.test", &[], 0),
+    ] {
+        let workspace = Workspace::new(config, "api.yaml", &document(server));
+        let (after, messages) = workspace.run("api.yaml", extra_args);
+        // The template `{id}` does not match the literal segment `me`.
+        assert!(
+            messages.contains(&format!("2 operations, {protected} protected")),
+            "{server}: {messages}"
+        );
+        assert_eq!(
+            after.contains("Idempotency-Key"),
+            protected == 1,
+            "{server}"
+        );
+    }
+}
+
+#[test]
+fn unsupported_construct_is_reported_with_its_location() {
+    let head = "openapi: 3.0.0\ninfo: {title: x, version: '1'}\n";
+    for (rest, location) in [
+        (
+            "paths:\n  /a:\n    post:\n      parameters: none\n      responses: {}\n",
+            "api.yaml#/paths/~1a/post",
+        ),
+        (
+            "paths:\n  /a:\n    post:\n      responses: {'400': [a]}\n",
+            "api.yaml#/paths/~1a/post",
+        ),
+        (
+            "components: []\npaths:\n  /a:\n    post: {}\n",
+            "api.yaml#/components",
+        ),
+        (
+            "paths:\n  /a:\n    $ref: 'a.yaml#/a'\n",
+            "api.yaml#/paths/~1a",
+        ),
+    ] {
+        let document = format!("{head}{rest}");
+        let workspace = Workspace::new(
+            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+            "api.yaml",
+            &document,
+        );
+        let output = run_cli_in(
+            workspace.path(),
+            &[
+                "openapi", "--config", "c.toml", "api.yaml", "--out", "new.yaml",
+            ],
+        );
+        assert_eq!(output.code, 1, "{document}{output:?}");
+        assert!(
+            output.stderr.contains(location) && output.stderr.contains("hint:"),
+            "{document}{output:?}"
+        );
+        assert!(!workspace.path().join("new.yaml").exists());
+    }
+    let workspace = Workspace::new(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+        "old.json",
+        "{\"swagger\": \"2.0\"}",
+    );
+    let output = run_cli_in(
+        workspace.path(),
+        &["openapi", "--config", "c.toml", "old.json"],
+    );
+    assert_eq!(output.code, 1, "{output:?}");
+    assert!(
+        output.stderr.contains("Swagger 2.0") && output.stderr.contains("old.json#/swagger"),
+        "{output:?}"
+    );
+}
+
+#[test]
+fn invalid_document_is_reported_with_its_location() {
+    for (name, text, location) in [
+        ("new.yaml", "openapi: 4.0.0\n", "new.yaml#/openapi"),
+        ("none.yaml", "info:\n  title: x\n", "none.yaml#/openapi"),
+        ("torn.yaml", "openapi: 3.0.0\npaths: [\n", "torn.yaml:"),
+        (
+            "torn.json",
+            "{\"openapi\": \"3.0.0\",\n  \"paths\": {",
+            "torn.json:2:",
+        ),
+        ("empty.yaml", "", "empty.yaml:1:1"),
+    ] {
+        let workspace = Workspace::new(CONFIG, name, text);
+        for (name, location) in [(name, location), ("missing.yaml", "missing.yaml")] {
+            let output = run_cli_in(workspace.path(), &["openapi", "--config", "c.toml", name]);
+            assert!(
+                output.code == 1 && output.stderr.contains(location),
+                "{name}: {output:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn input_is_never_overwritten() {
+    let document = fixture("petstore.yaml");
+    let workspace = Workspace::new(CONFIG, "api.yaml", &document);
+    let file = workspace.path().join("api.yaml");
+    symlink(&file, workspace.path().join("soft.yaml")).unwrap();
+    std::fs::hard_link(&file, workspace.path().join("hard.yaml")).unwrap();
+    for out in ["api.yaml", "./api.yaml", "soft.yaml", "hard.yaml"] {
+        let output = run_cli_in(
+            workspace.path(),
+            &["openapi", "--config", "c.toml", "api.yaml", "--out", out],
+        );
+        assert!(
+            output.code == 2 && output.stderr.contains("comments would be lost"),
+            "{output:?}"
+        );
+        assert_eq!(std::fs::read_to_string(&file).unwrap(), document);
+    }
+}
+
+#[test]
+fn existing_responses_gain_the_problem_type_and_status_header() {
+    let document = "openapi: 3.0.0\npaths:\n  /a:\n    post:\n      responses: &all\n        201: \
+         {description: ok}\n        400: {description: a, content: {application/json: {schema: \
+         {type: object}}}}\n        422: {description: b, content: {application/problem+json: \
+         {schema: {type: object}}}}\n    get:\n      responses: *all\n";
+    let workspace = Workspace::new(
+        "[upstream]\nurl = \"http://127.0.0.1:9000\"\n",
+        "api.yaml",
+        document,
+    );
+    let new = yaml(&workspace.run("api.yaml", &[]).0);
+    let responses = &new["paths"]["/a"]["post"]["responses"];
+    let (own, problem) = (
+        json!({ "type": "object" }),
+        json!({ "$ref": "#/components/schemas/IdempotencyProblem" }),
+    );
+    let both = json!({ "application/json": { "schema": own }, "application/problem+json": { "schema": problem } });
+    assert_eq!(responses["400"]["content"], both);
+    assert_eq!(
+        responses["422"]["content"]["application/problem+json"]["schema"],
+        json!({ "anyOf": [own, problem] })
+    );
+    for response in responses.as_object().unwrap().values() {
+        let header = response["headers"]["Idempotency-Status"]["$ref"]
+            .as_str()
+            .unwrap();
+        assert_eq!(
+            new.pointer(&header[1..]).unwrap()["schema"]["type"],
+            "string"
+        );
+    }
+    assert_eq!(
+        new["paths"]["/a"]["get"],
+        yaml(document)["paths"]["/a"]["get"]
+    );
+}
+
+#[test]
+fn cancellation_is_documented_on_routes_that_allow_it() {
+    let config = "[upstream]\nurl = 'http://127.0.0.1:9000'\n\
+        [[route]]\nname = 'verified'\npath = '/verified'\nscope = ['forward-auth']\n\
+        forward_auth = { request = 'GET /me', identity = 'json:/id' }\n";
+    let operation = json!({ "post": { "responses": { "201": { "description": "Created" } } } });
+    let document = json!({
+        "openapi": "3.1.0",
+        "info": { "title": "Payments", "version": "1" },
+        "paths": { "/verified": operation, "/other": operation },
+    });
+
+    let (output, _) = Workspace::new(config, "a.json", &document.to_string()).run("a.json", &[]);
+    let paths = &yaml(&output)["paths"];
+
+    let verified = &paths["/verified"]["post"];
+    assert_eq!(verified["parameters"][1]["name"], "Idempotency-Cancel");
+    assert!(verified["responses"]["410"]["content"].is_object());
+    assert!(
+        verified["responses"]["400"]
+            .to_string()
+            .contains("cancel-unsupported")
+    );
+
+    let other = paths["/other"].to_string();
+    assert!(other.contains("Idempotency-Key"));
+    assert!(!other.to_lowercase().contains("cancel"), "{other}");
+
+    let (again, _) = Workspace::new(config, "a.json", &output).run("a.json", &[]);
+    assert_eq!(again, output);
+}
