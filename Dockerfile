@@ -26,6 +26,8 @@ COPY Cargo.toml Cargo.lock ./
 # Not compiled, but Cargo loads every member of the workspace.
 COPY benches/compare/tools benches/compare/tools
 COPY tests/shared/support/Cargo.toml tests/shared/support/Cargo.toml
+COPY tests/tiers/model/Cargo.toml tests/tiers/model/Cargo.toml
+COPY core core
 COPY src src
 COPY docker/layout docker/layout
 RUN cargo build --release --locked --features otlp \

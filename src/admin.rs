@@ -27,6 +27,7 @@ use axum::{
     routing::{get, post},
 };
 use http::{HeaderMap, StatusCode, header};
+use oncegate_core::routes::RouteTable;
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
@@ -44,7 +45,6 @@ use self::{
 use crate::{
     jwt::Verifier,
     report::Report,
-    routes::RouteTable,
     runtime::shutdown::{Phase, Shutdown},
     store::{self, Store},
     telemetry::{log::with_sources, metrics::Metrics, timestamp},
@@ -326,19 +326,17 @@ mod tests {
     use http::{Method, Request};
     use hyper::service::Service;
     use hyper_util::service::TowerToHyperService;
+    use oncegate_core::idempotency::record::codec::DecodeError;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpStream,
     };
 
     use super::*;
-    use crate::{
-        idempotency::record::codec::DecodeError,
-        store::{
-            StoreError,
-            checks::suspension::SuspendReason,
-            tests::{Faults, stub},
-        },
+    use crate::store::{
+        StoreError,
+        checks::suspension::SuspendReason,
+        tests::{Faults, stub},
     };
 
     struct Fixture {

@@ -19,6 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use oncegate_core::routes::id_settings::IdSettings;
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -38,7 +39,6 @@ use crate::{
     failpoint,
     jwt::Verifier,
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
-    routes::id_settings::IdSettings,
     runtime::{
         memory_budget::MemoryBudget,
         shutdown::{Phase, Shutdown},

@@ -36,6 +36,7 @@ mod value;
 
 use std::{path::Path, sync::Arc};
 
+use oncegate_core::routes::{RouteTable, id_settings::IdSettings};
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
@@ -59,9 +60,7 @@ pub use self::{
     schema::schema,
 };
 use crate::{
-    admin, jwt, proxy,
-    routes::{RouteTable, id_settings::IdSettings},
-    store,
+    admin, jwt, proxy, store,
     telemetry::{log, otlp},
     upstream,
 };

@@ -33,7 +33,7 @@ pub(crate) enum Point {
     /// A stage of a write to any store backend.
     #[cfg(any(test, feature = "failpoints"))]
     #[strum(disabled)]
-    Store(crate::idempotency::WriteKind, Stage),
+    Store(oncegate_core::idempotency::WriteKind, Stage),
 }
 
 #[cfg(any(test, feature = "failpoints"))]

@@ -15,40 +15,6 @@ pub mod failpoint {
     pub use crate::failpoint::{Defect, names};
 }
 
-pub mod idempotency {
-    pub use crate::idempotency::{
-        CallerTag, Claim, ClaimRequest, ClaimToken, Decision, Disposition, Expect, Fingerprint,
-        HashKey, IdempotencyKey, Intent, Keyring, NotStored, Outcome, Policy, ProbePlan, Record,
-        RecordId, RecordSlot, RecordSummary, Rejection, RequestHead, RouteName, State, StateKind,
-        StoreFailure, StoreKey, StoreTime, StoredBody, StoredRecord, StoredResponse, SwapResult,
-        UnknownReason, WallMillis, Write,
-        identity::stamp::{Insertion, Stamp},
-        message::{FieldSource, Message},
-        policy::{
-            BodyFormat, FingerprintRules, InFlight, KeyRules, OnUnknown, probe_plan::ProbePath,
-        },
-        probe::verdict::{ProbeResponse, Verdict},
-        protocol::swap::WriteKind,
-        record::{
-            UnknownReasonKind,
-            response::{TRACE_LINK_HEADER, is_replayable},
-        },
-    };
-    pub mod acquire {
-        pub use crate::idempotency::protocol::acquire::{
-            Acquire, Conditions, Event, ProbeOutcome, Step,
-        };
-    }
-    pub mod codec {
-        pub use crate::idempotency::record::codec::{
-            DecodeError, HEADER_LEN, decode, encode, response_offset,
-        };
-    }
-    pub mod decide {
-        pub use crate::idempotency::protocol::decide::{LocalExecution, on_existing, on_outcome};
-    }
-}
-
 pub mod proxy {
     pub use crate::proxy::{ConfigSnapshot, IdempotencyStatus, ListenAddress, Proxy};
 }

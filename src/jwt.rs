@@ -2,7 +2,7 @@
 //!
 //! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period.
 //! `key_set` parses the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token
-//! against them. [`crate::idempotency::identity::caller`] derives the caller from the verified
+//! against them. [`oncegate_core::idempotency::identity::caller`] derives the caller from the verified
 //! claims.
 //!
 //! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate
@@ -14,16 +14,15 @@ mod verify;
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
+use oncegate_core::idempotency::identity::caller::{CertificateName, VerifiedToken};
+
 use self::refresh::{CachedKeys, KeyCache};
 pub(crate) use self::{
     key_set::KeySet,
     refresh::{FETCH_TIMEOUT, NO_KEYS},
     verify::{ClaimRules, TokenError, unverified_claims, verify},
 };
-use crate::{
-    idempotency::identity::caller::{CertificateName, VerifiedToken},
-    tls,
-};
+use crate::tls;
 
 /// Returns the URI or subject that identifies the caller in the first certificate of `pem`, or
 /// `None` if it has neither. Does not verify the certificate.

@@ -10,8 +10,8 @@
 //!
 //! # Where to start
 //!
-//! - [`idempotency`] defines records, their state transitions, and all decisions about them. It
-//!   performs no I/O.
+//! - The crate [`oncegate_core`] defines records, their state transitions, and all decisions about
+//!   them. It performs no I/O.
 //! - [`store`] holds the records. Every change to a record is a compare-and-swap,
 //!   [`store::Store::swap`].
 //! - [`server`] accepts connections, [`proxy`] handles each request, and [`upstream`] sends it to
@@ -25,13 +25,6 @@
     rustdoc::private_intra_doc_links,
     reason = "the documentation is built with the private items"
 )]
-
-// `idempotency` and `routes` are pure: the lints forbid clocks, randomness and I/O in them.
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-mod idempotency;
-
-#[deny(clippy::disallowed_methods, clippy::disallowed_types)]
-mod routes;
 
 mod admin;
 mod app;

@@ -37,13 +37,15 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use oncegate_core::{
+    idempotency::{HashKey, RouteName},
+    routes::{Route, RouteTable},
+};
 use tokio_util::task::TaskTracker;
 
 pub use self::reply::IdempotencyStatus;
 use crate::{
-    idempotency::{HashKey, RouteName},
     jwt::Verifier,
-    routes::{Route, RouteTable},
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
     store::Store,
     telemetry::{

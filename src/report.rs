@@ -10,6 +10,7 @@ mod protection;
 
 use std::collections::BTreeMap;
 
+use oncegate_core::idempotency::{Rejection, shadow::ShadowStats};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use self::{
@@ -17,7 +18,6 @@ pub(crate) use self::{
     examples::Examples,
     protection::{Protection, Shown},
 };
-use crate::idempotency::{Rejection, shadow::ShadowStats};
 
 /// The log target of the warning about a suspected duplicate, which `oncegate report --log` filters
 /// on.

@@ -1,7 +1,7 @@
 //! Record storage: one [`Store`] over a memory, embedded, PostgreSQL or Redis [`Backend`].
 //!
 //! A store provides compare-and-swap on records with expiry. It contains no policy:
-//! [`crate::idempotency`] decides what to write and how to respond when the store fails.
+//! [`oncegate_core::idempotency`] decides what to write and how to respond when the store fails.
 //!
 //! Only a claim that fails with [`StoreError::Unreachable`] lets `store_down = "bypass"` forward a
 //! request unprotected. [`Store::swap`] does not report that error during a quarantine, for a
@@ -29,6 +29,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{
+    ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
+    protocol::swap::{Condition, Transition},
+};
 use tokio::{sync::Notify, time::timeout};
 
 pub use self::{
@@ -58,11 +62,6 @@ pub(crate) use self::{
     settings::{PostgresAddress, QUARANTINE, SentinelAddress, SslMode},
 };
 use crate::{
-    idempotency::{
-        ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write,
-        WriteKind,
-        protocol::swap::{Condition, Transition},
-    },
     runtime::memory_budget::MemoryBudget,
     telemetry::metrics::{StoreMetrics, StoreOp},
 };
@@ -569,6 +568,10 @@ pub(crate) mod tests {
     use std::{collections::VecDeque, time::Duration};
 
     use async_trait::async_trait;
+    use oncegate_core::idempotency::{
+        Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason,
+        samples,
+    };
     use parking_lot::Mutex;
 
     use super::{
@@ -576,13 +579,7 @@ pub(crate) mod tests {
         checks::health::LowCapacity,
         *,
     };
-    use crate::{
-        idempotency::{
-            Disposition, HashKey, Keyring, StoreFailure, StoredBody, StoredResponse, UnknownReason,
-            samples,
-        },
-        telemetry::metrics::Metrics,
-    };
+    use crate::telemetry::metrics::Metrics;
 
     pub(crate) fn settings() -> Settings {
         Settings {
@@ -712,8 +709,8 @@ pub(crate) mod tests {
         StoreError::Unreachable("connection refused".into())
     }
 
-    fn claim(id: u8, token: u8) -> crate::idempotency::Claim {
-        crate::idempotency::Claim {
+    fn claim(id: u8, token: u8) -> oncegate_core::idempotency::Claim {
+        oncegate_core::idempotency::Claim {
             id: RecordId([id; 32]),
             ..samples::claim(token, &samples::policy())
         }

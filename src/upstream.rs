@@ -30,6 +30,7 @@ use std::{
 use bytes::Bytes;
 use http::{Request, Response, header};
 use http_body_util::combinators::UnsyncBoxBody;
+use oncegate_core::idempotency::RouteName;
 use tokio::time::{timeout, timeout_at};
 
 pub(crate) use self::{
@@ -45,7 +46,7 @@ use self::{
     http2::Http2Stream,
     permits::Permits,
 };
-use crate::{BoxError, idempotency::RouteName, tls};
+use crate::{BoxError, tls};
 
 /// The body of an upstream request. Its `size_hint` and `is_end_stream` determine the framing
 /// headers.

@@ -9,12 +9,10 @@ use std::{
 };
 
 use http::StatusCode;
+use oncegate_core::idempotency::RecordId;
 
 use super::api_types::PurgeRequest;
-use crate::{
-    idempotency::RecordId,
-    telemetry::{LogLimiter, log::AUDIT_TARGET},
-};
+use crate::telemetry::{LogLimiter, log::AUDIT_TARGET};
 
 const MAX_LOGGED_PATH_BYTES: usize = 200;
 

@@ -9,10 +9,10 @@ use axum::{
     extract::{Request, State},
 };
 use http::{HeaderMap, StatusCode, header};
+use oncegate_core::idempotency::identity::caller::bearer_token;
 use sha2::{Digest, Sha256};
 
 use super::{audit::RejectionLog, error::ApiError};
-use crate::idempotency::identity::caller::bearer_token;
 
 /// Checks requests against the current value of `admin.token`.
 #[derive(Default)]

@@ -5,12 +5,10 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use http::{StatusCode, header};
+use oncegate_core::idempotency::protocol::{operator::ActionError, rejection::SdkError};
 use serde_json::json;
 
-use crate::{
-    idempotency::protocol::{operator::ActionError, rejection::SdkError},
-    store::StoreError,
-};
+use crate::store::StoreError;
 
 /// An error response. Its problem type is `about:blank` and its title is the reason phrase of
 /// `status`.

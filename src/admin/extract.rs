@@ -6,10 +6,10 @@ use axum::{
 };
 use bytes::Bytes;
 use http::{StatusCode, header, request::Parts};
+use oncegate_core::idempotency::RecordId;
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::error::ApiError;
-use crate::idempotency::RecordId;
 
 /// A JSON request or response body.
 ///

@@ -18,6 +18,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
+use oncegate_core::idempotency::protocol::operator::ActionError;
 
 use self::resolve_release::Change;
 use super::{
@@ -30,7 +31,6 @@ use super::{
     extract::{Json, RecordPath},
 };
 use crate::{
-    idempotency::protocol::operator::ActionError,
     store::{IndexProgress, StoreError},
     telemetry::timestamp,
 };
@@ -118,13 +118,13 @@ mod tests {
     use axum::extract::{FromRequest, Request};
     use futures_util::FutureExt;
     use http::StatusCode;
-    use serde::de::DeserializeOwned;
-
-    use super::*;
-    use crate::idempotency::{
+    use oncegate_core::idempotency::{
         StoredBody,
         protocol::operator::{OperatorAction, Resolution},
     };
+    use serde::de::DeserializeOwned;
+
+    use super::*;
 
     fn parse_query(text: &str) -> Result<(), ApiError> {
         let Query(query) = Query::try_from_uri(&format!("/records?{text}").parse().unwrap())?;

@@ -4,17 +4,19 @@
 use std::collections::HashMap;
 
 use http::Request;
-
-use crate::{
-    config::{Settings, is_credential_name},
+use oncegate_core::{
     idempotency::{
         FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
         policy::probe_plan::{Placeholder, escape},
         protocol::acquire::ProbeOutcome,
         record::FirstAttempt,
     },
-    proxy::protect::probe::{Subject, run_for_operator},
     routes::Route,
+};
+
+use crate::{
+    config::{Settings, is_credential_name},
+    proxy::protect::probe::{Subject, run_for_operator},
     telemetry::timestamp,
 };
 

@@ -7,6 +7,7 @@ use std::{
 
 use bytes::Bytes;
 use http::{HeaderValue, Method, Request, StatusCode, header, uri::Authority};
+use oncegate_core::idempotency::RecordId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -18,7 +19,6 @@ use crate::{
     },
     config::{Diagnostics, Flags, Severity},
     http_client::{HttpClient, Limits, RequestError},
-    idempotency::RecordId,
 };
 
 const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate admin API?";

@@ -4,16 +4,13 @@
 use std::path::Path;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
+use oncegate_core::idempotency::{
+    Caller, IdempotencyKey, Policy, RecordId,
+    identity::caller::{CallerError, CertificateName, VerifiedIdentity},
+};
 
 use super::error::CliError;
-use crate::{
-    config::Settings,
-    idempotency::{
-        Caller, IdempotencyKey, Policy, RecordId,
-        identity::caller::{CallerError, CertificateName, VerifiedIdentity},
-    },
-    jwt,
-};
+use crate::{config::Settings, jwt};
 
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
 /// because its text may contain a credential.

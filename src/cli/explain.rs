@@ -6,6 +6,11 @@ mod report;
 use std::path::PathBuf;
 
 use http::{HeaderMap, Method, Uri, header};
+use oncegate_core::idempotency::{
+    CancelHeader, RequestHead, WallMillis,
+    identity::caller::{UpstreamIdentity, VerifiedIdentity},
+    probe::verdict,
+};
 
 use self::report::Protected;
 use super::{
@@ -14,15 +19,7 @@ use super::{
     error::CliError,
     output,
 };
-use crate::{
-    app::trial_probe::TrialProbe,
-    config::Settings,
-    idempotency::{
-        CancelHeader, RequestHead, WallMillis,
-        identity::caller::{UpstreamIdentity, VerifiedIdentity},
-        probe::verdict,
-    },
-};
+use crate::{app::trial_probe::TrialProbe, config::Settings};
 
 /// Show how oncegate would handle a request
 ///

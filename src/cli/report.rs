@@ -9,6 +9,11 @@ use std::{
     path::PathBuf,
 };
 
+use oncegate_core::idempotency::{
+    RouteName,
+    policy::Mode,
+    shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
+};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -18,16 +23,9 @@ use super::{
     error::CliError,
     output::{self, Format},
 };
-use crate::{
-    idempotency::{
-        RouteName,
-        policy::Mode,
-        shadow::{LOG_TARGET, ShadowStats, UnmatchedPaths},
-    },
-    report::{
-        Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET, Report, RouteReport,
-        SUSPECTED_LOG_TARGET, Shown, rejections, requests,
-    },
+use crate::report::{
+    Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET, Report, RouteReport,
+    SUSPECTED_LOG_TARGET, Shown, rejections, requests,
 };
 
 /// Show what each route guarantees, and its problems

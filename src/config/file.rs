@@ -9,6 +9,7 @@
 use std::path::PathBuf;
 
 use ipnet::IpNet;
+use oncegate_core::idempotency::policy::ScopeSource;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -27,7 +28,6 @@ use super::{
     value::{List, Located},
 };
 use crate::{
-    idempotency::policy::ScopeSource,
     proxy::ListenAddress,
     store::{Credentials, Location},
     telemetry::log::Format,

@@ -6,6 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use http::Uri;
+use oncegate_core::idempotency::policy::ScopeSource;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -14,7 +15,6 @@ use super::{
     value::{FromText, List, Located, ParseError},
 };
 use crate::{
-    idempotency::policy::ScopeSource,
     jwt::{self, KeySet},
     tls,
 };

@@ -12,6 +12,7 @@ use std::{
 };
 
 use http::Method;
+use oncegate_core::routes::PathTemplate;
 use regex::Regex;
 use toml::{
     Spanned,
@@ -26,7 +27,6 @@ use super::{
     suggest::closest_match,
     value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
 };
-use crate::routes::PathTemplate;
 
 /// The variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
@@ -553,10 +553,11 @@ impl FromText for RequiredRoute {
 mod tests {
     use std::time::Duration;
 
+    use oncegate_core::idempotency::policy::{Anonymous, Mode};
+
     use super::*;
     use crate::{
         config::{Diagnostics, LoadedConfig, Severity},
-        idempotency::policy::{Anonymous, Mode},
         proxy::ListenAddress,
         store::Location,
         upstream::Target,
@@ -959,7 +960,7 @@ mod tests {
         assert!(
             settings
                 .routes
-                .find(&Method::POST, "x", "/payments/1")
+                .candidates(&Method::POST, "x", "/payments/1")[0]
                 .policy
                 .key
                 .required
@@ -973,7 +974,7 @@ mod tests {
         let policy = &loaded
             .settings
             .routes
-            .find(&Method::POST, "x", "/pay/1")
+            .candidates(&Method::POST, "x", "/pay/1")[0]
             .policy;
         assert_eq!(
             (policy.key.required, policy.retention),

@@ -4,17 +4,7 @@
 use std::collections::BTreeMap;
 
 use http::{HeaderName, Method};
-use schemars::JsonSchema;
-use serde::Deserialize;
-
-use super::{
-    types::{
-        Auto, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
-        outcome::OutcomeSetting,
-    },
-    value::{FromText, List, Located, ParseError},
-};
-use crate::{
+use oncegate_core::{
     idempotency::{
         FieldSource, RouteName,
         message::{JsonPointer, ParseSourceError},
@@ -26,8 +16,18 @@ use crate::{
         },
     },
     routes::{HostPattern, PathTemplate},
-    upstream::Target,
 };
+use schemars::JsonSchema;
+use serde::Deserialize;
+
+use super::{
+    types::{
+        Auto, BoundedDuration, BoundedInt, BoundedSize, MismatchStatus, WhenInFlight, WhenUnknown,
+        outcome::OutcomeSetting,
+    },
+    value::{FromText, List, Located, ParseError},
+};
+use crate::upstream::Target;
 
 /// Upper bound for the body size limits. Bodies are buffered in memory, and a record must fit in
 /// every store.

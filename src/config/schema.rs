@@ -2,6 +2,7 @@
 
 use std::sync::LazyLock;
 
+use oncegate_core::idempotency::policy::Preset;
 use schemars::{Schema, generate::SchemaSettings, json_schema, transform::transform_subschemas};
 use serde_json::{Value, json};
 use toml::{Spanned, de::DeValue};
@@ -12,7 +13,6 @@ use super::{
     suggest::{closest_match, quoted_list},
     types::outcome::COMBINATION_HINT,
 };
-use crate::idempotency::policy::Preset;
 
 /// The schema as derived from [`ConfigFile`], without `$ref`. The `title` of a value completes
 /// "expected …".

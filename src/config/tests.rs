@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, path::Path, time::Duration};
 
+use oncegate_core::idempotency::policy::{self, Anonymous, InFlight, StatusClass};
 use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    idempotency::policy::{self, Anonymous, InFlight, StatusClass},
     proxy::ListenAddress,
     store::{Location, RedisEndpoint},
     telemetry::log,

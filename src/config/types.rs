@@ -10,6 +10,9 @@ pub(super) mod units;
 use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
 use http::{HeaderName, Method};
+use oncegate_core::idempotency::policy::{
+    Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness,
+};
 use schemars::{Schema, json_schema};
 use strum::{EnumString, VariantNames};
 
@@ -18,9 +21,6 @@ use super::{
     value::{FromText, ParseError},
 };
 use crate::{
-    idempotency::policy::{
-        Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness,
-    },
     telemetry::log::Format,
     tls::server::ClientAuth,
     upstream::{ForwardedStyle, HostPolicy, HttpVersion},

@@ -16,6 +16,15 @@ mod warnings;
 use std::{collections::HashSet, path::Path, sync::Arc};
 
 use http::HeaderName;
+use oncegate_core::{
+    idempotency::{
+        FieldSource, Policy, RouteName,
+        policy::{FingerprintRules, InFlight, KeyRules, KeySource, ReplayRules, ScopeSource},
+        protocol::cancel::CANCEL_HEADER,
+        record::details::MAX_REFERENCES,
+    },
+    routes::{Matcher, OwnFields, PathTemplate, Route, RouteTable},
+};
 
 use super::{
     Settings,
@@ -30,14 +39,7 @@ use super::{
 };
 use crate::{
     admin, format_host_port,
-    idempotency::{
-        FieldSource, Policy, RouteName,
-        policy::{FingerprintRules, InFlight, KeyRules, KeySource, ReplayRules, ScopeSource},
-        protocol::cancel::CANCEL_HEADER,
-        record::details::MAX_REFERENCES,
-    },
     proxy::{self, ListenAddress},
-    routes::{Matcher, OwnFields, PathTemplate, Route, RouteTable},
     telemetry::{log, otlp},
     upstream::{self, Target},
 };

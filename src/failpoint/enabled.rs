@@ -6,11 +6,11 @@
 
 use std::{io::Write, sync::LazyLock};
 
+use oncegate_core::idempotency::WriteKind;
 use parking_lot::Mutex;
 use strum::IntoEnumIterator;
 
 use super::Point;
-use crate::idempotency::WriteKind;
 
 /// A deliberate bug in a wrapper around the store, used to verify that the soak tests detect its
 /// consequences.
@@ -213,11 +213,10 @@ fn point_name(point: Point) -> String {
 
 #[cfg(test)]
 mod tests {
+    use oncegate_core::idempotency::WriteKind;
+
     use super::{Plan, Trigger, names, parse_point, point_name};
-    use crate::{
-        failpoint::{Defect, Point, Stage},
-        idempotency::WriteKind,
-    };
+    use crate::failpoint::{Defect, Point, Stage};
 
     fn trigger(text: &str) -> Trigger {
         Trigger::parse("VARIABLE", text).unwrap()

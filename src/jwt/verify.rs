@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use jsonwebtoken::{Algorithm, Header, Validation, errors::ErrorKind};
+use oncegate_core::idempotency::identity::caller::{ClaimValue, VerifiedToken};
 use serde::{
     Deserialize, Deserializer,
     de::{Error as _, MapAccess, Visitor},
@@ -10,7 +11,6 @@ use serde::{
 use serde_json::Value;
 
 use super::key_set::{ALGORITHMS, KeySet};
-use crate::idempotency::identity::caller::{ClaimValue, VerifiedToken};
 
 /// Allowed clock skew between the issuer and this instance.
 const LEEWAY_SECS: u64 = 30;
@@ -259,11 +259,12 @@ mod tests {
     };
     use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
     use jsonwebtoken::get_current_timestamp;
+    use oncegate_core::idempotency::identity::caller::ClaimValue;
     use proptest::prelude::*;
     use serde_json::json;
 
     use super::{ClaimRules, TokenError, unverified_claims, verify};
-    use crate::{idempotency::identity::caller::ClaimValue, jwt::key_set::KeySet};
+    use crate::jwt::key_set::KeySet;
 
     /// An expiry time in the year 2286.
     const FUTURE: u64 = 10_000_000_000;

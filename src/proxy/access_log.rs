@@ -7,6 +7,10 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use http::{HeaderMap, HeaderName, Method, Request, StatusCode, request::Parts};
 use memchr::memmem;
+use oncegate_core::{
+    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
+    routes::Route,
+};
 use tokio::time::Instant;
 
 use super::{
@@ -14,14 +18,10 @@ use super::{
     reply::{IdempotencyStatus, problem::ProblemType},
     request::{InboundHead, RequestContext, client, is_trusted},
 };
-use crate::{
-    idempotency::{Admission, FieldSource, RecordId, Rejection, policy::KeyRules},
-    routes::Route,
-    telemetry::{
-        metrics::{RequestOutcome, RouteMetrics},
-        otlp::{RequestInfo, RequestSpan, ResponseInfo},
-        trace_context::{TraceContext, TraceId},
-    },
+use crate::telemetry::{
+    metrics::{RequestOutcome, RouteMetrics},
+    otlp::{RequestInfo, RequestSpan, ResponseInfo},
+    trace_context::{TraceContext, TraceId},
 };
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");

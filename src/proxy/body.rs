@@ -18,6 +18,7 @@ use futures_util::future::poll_immediate;
 use http::{HeaderMap, HeaderValue, Version, header, request::Parts};
 use http_body::{Frame, SizeHint};
 use http_body_util::{BodyExt, Full, StreamBody, combinators::UnsyncBoxBody};
+use oncegate_core::idempotency::{HeaderList, InvalidRequest, Overload, Rejection};
 use tokio::time::{Instant, timeout_at};
 
 use self::buffer::RequestBuffer;
@@ -29,7 +30,6 @@ pub(crate) use crate::runtime::memory_budget::LARGE_REQUEST_BYTES;
 pub(super) use crate::runtime::memory_budget::{MemoryBudget, Reservation};
 use crate::{
     BoxError,
-    idempotency::{HeaderList, InvalidRequest, Overload, Rejection},
     upstream::{self, headers::list},
 };
 
@@ -382,9 +382,10 @@ mod tests {
     };
 
     use http::HeaderName;
+    use oncegate_core::idempotency::NotStored;
 
     use super::*;
-    use crate::{idempotency::NotStored, runtime::memory_budget::SMALL_RESPONSE_BYTES};
+    use crate::runtime::memory_budget::SMALL_RESPONSE_BYTES;
 
     /// A body that yields `frames` and then ends, or stays pending if `stalls` is set.
     struct ScriptedBody {

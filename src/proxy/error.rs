@@ -3,6 +3,12 @@
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderValue, StatusCode, Version, header, request::Parts};
+use oncegate_core::{
+    idempotency::{
+        Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after,
+    },
+    routes::Route,
+};
 use serde_json::json;
 
 use super::{
@@ -16,13 +22,7 @@ use super::{
     },
     request::{RequestContext, validate::ProtocolError},
 };
-use crate::{
-    idempotency::{
-        Overload, Policy, Rejection, UnknownReason, WallMillis, protocol::rejection::retry_after,
-    },
-    routes::Route,
-    telemetry::metrics::RequestOutcome,
-};
+use crate::telemetry::metrics::RequestOutcome;
 
 /// Why a routed request gets a problem document instead of an upstream or stored response.
 #[derive(Debug, derive_more::From)]
@@ -213,9 +213,9 @@ pub(super) async fn discard_upload(
 #[cfg(test)]
 mod tests {
     use http_body_util::BodyExt;
+    use oncegate_core::idempotency::samples;
 
     use super::*;
-    use crate::idempotency::samples;
 
     fn problem(error: &ProxyError) -> Problem {
         let policy = Policy {

@@ -12,17 +12,16 @@ use std::{
     time::Duration,
 };
 
-use parking_lot::Mutex;
-use tokio::time::Instant;
-
-use crate::{
+use oncegate_core::{
     idempotency::{
         Disposition, NotStored, Overload, RouteName, StoredBody, identity::caller::CallerTag,
     },
     routes::{Route, RouteTable},
-    store::Store,
-    telemetry::LogLimiter,
 };
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::{store::Store, telemetry::LogLimiter};
 
 /// The value of `max_executions` that disables the limit.
 pub(super) const UNLIMITED: usize = 0;

@@ -1,20 +1,20 @@
 //! Follows requests with a key, so that the report can name clients that retry with a new one.
-//! [`crate::idempotency::new_key_retries`] has the rules. No response depends on this.
+//! [`oncegate_core::idempotency::new_key_retries`] has the rules. No response depends on this.
 
 use std::sync::Arc;
 
-use parking_lot::Mutex;
-
-use super::ConfigSnapshot;
-use crate::{
+use oncegate_core::{
     idempotency::{
         Caller, ClaimRequest, Disposition, IdempotencyKey,
         new_key_retries::{Conclusion, Ending, KeyedRequest},
         policy::{BodyFormat, Mode},
     },
     routes::Route,
-    telemetry::{metrics::RouteMetrics, timestamp},
 };
+use parking_lot::Mutex;
+
+use super::ConfigSnapshot;
+use crate::telemetry::{metrics::RouteMetrics, timestamp};
 
 /// A request that is being followed.
 ///

@@ -17,6 +17,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use oncegate_core::idempotency::protocol::decide::connection_lists;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -29,7 +30,6 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::protocol::decide::connection_lists,
     runtime::{atomic_instant::AtomicInstant, shutdown},
     telemetry::{
         metrics::{RequestOutcome, UpstreamPhase},

@@ -15,6 +15,10 @@ mod replay;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use oncegate_core::{
+    idempotency::{IdempotencyKey, Intent},
+    routes::Route,
+};
 
 use self::{
     acquire::{Acquired, Acquirer},
@@ -33,12 +37,7 @@ use super::{
     reply::{self, IdempotencyStatus, Reply},
     request::RequestContext,
 };
-use crate::{
-    idempotency::{IdempotencyKey, Intent},
-    routes::Route,
-    telemetry::metrics::RequestOutcome,
-    upstream::headers::RequestKind,
-};
+use crate::{telemetry::metrics::RequestOutcome, upstream::headers::RequestKind};
 
 /// Executes the request at most once, cancels it, or replays the response of an earlier execution.
 /// `buffered` is the body, if it was already read from `upload` to find the key.

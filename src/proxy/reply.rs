@@ -9,17 +9,18 @@ pub(super) mod problem;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Response, header, response};
 use hyper::ext::ReasonPhrase;
+use oncegate_core::idempotency::{
+    HeaderList, StoredBody, StoredResponse,
+    message::request::remove_headers,
+    policy::ReplayRules,
+    record::{
+        response as stored_response,
+        response::{REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable},
+    },
+};
 
 use super::body::{self, Body};
 use crate::{
-    idempotency::{
-        HeaderList, StoredBody, StoredResponse,
-        message::request::remove_headers,
-        policy::ReplayRules,
-        record::response::{
-            self as stored_response, REASON_HEADER, REPLAYED_HEADER, STATUS_HEADER, is_replayable,
-        },
-    },
     telemetry::{metrics::RequestOutcome, trace_context::TraceContext},
     upstream::headers,
 };

@@ -9,19 +9,22 @@ mod traffic;
 
 use std::sync::Arc;
 
+use oncegate_core::{
+    idempotency::{
+        ProbePlan,
+        new_key_retries::Cases,
+        policy::{Mode, OnUnknown, response_conditions::ReleaseCause, risk::Risk},
+    },
+    routes::Route,
+};
+
 pub(super) use self::{
     evidence::Evidence,
     traffic::{count_reply, count_request, count_success, find_key_header},
 };
 use super::{ConfigSnapshot, Proxy, protect::probe::check::History};
 use crate::{
-    idempotency::{
-        ProbePlan,
-        new_key_retries::Cases,
-        policy::{Mode, OnUnknown, response_conditions::ReleaseCause, risk::Risk},
-    },
     report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
-    routes::Route,
     runtime::boot_time::BootTime,
     telemetry::{metrics::RouteEvent, timestamp},
 };

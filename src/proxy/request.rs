@@ -13,17 +13,17 @@ use std::{
 
 use http::{Request, Version, header, request::Parts};
 use http_body_util::BodyExt;
+use oncegate_core::{
+    idempotency::{CancelHeader, Overload, RequestHead},
+    routes::Route,
+};
 
 use self::{
     client::{AbortOnDisconnect, ClientConnection, HalfCloseGrace},
     validate::{ProtocolError, ValidatedHead},
 };
 use super::{ConfigSnapshot, Proxy, body::Body, limits::ExecutionPermit};
-use crate::{
-    idempotency::{CancelHeader, Overload, RequestHead},
-    routes::Route,
-    upstream::headers::{self, ClientHop, RequestKind, RewriteError},
-};
+use crate::upstream::headers::{self, ClientHop, RequestKind, RewriteError};
 
 /// The state that every stage of request handling needs.
 #[derive(Clone)]

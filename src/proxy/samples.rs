@@ -5,6 +5,10 @@ use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use http::{Request, request::Parts};
+use oncegate_core::{
+    idempotency::{HashKey, RouteName, identity::caller::CertificateName, samples},
+    routes::{Matcher, OwnFields, Route, RouteTable},
+};
 use tempfile::TempDir;
 use tokio::net::UnixListener;
 
@@ -18,8 +22,6 @@ use super::{
     },
 };
 use crate::{
-    idempotency::{HashKey, RouteName, identity::caller::CertificateName, samples},
-    routes::{Matcher, OwnFields, Route, RouteTable},
     runtime::{memory_budget::MemoryBudget, shutdown::Shutdown},
     store,
     telemetry::{metrics::Metrics, otlp::Tracer},

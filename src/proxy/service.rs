@@ -10,6 +10,10 @@ use bytes::Bytes;
 use http::{Request, Response, StatusCode, header, request::Parts};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
+use oncegate_core::{
+    idempotency::{Admission, Rejection, RequestHead, identity::caller::strip_untrusted_headers},
+    routes::Routed,
+};
 
 use self::admit::{Admitted, admit, is_enforced};
 use super::{
@@ -31,12 +35,7 @@ use super::{
     },
     shadow,
 };
-use crate::{
-    idempotency::{Admission, Rejection, RequestHead, identity::caller::strip_untrusted_headers},
-    routes::Routed,
-    runtime::shutdown::Phase,
-    telemetry::metrics::RequestOutcome,
-};
+use crate::{runtime::shutdown::Phase, telemetry::metrics::RequestOutcome};
 
 /// A request after HTTP validation. `U` is its unread body, the upload.
 pub(crate) enum Prepared<U> {

@@ -16,6 +16,17 @@ use http::{Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use hyper::upgrade::OnUpgrade;
+use oncegate_core::{
+    idempotency::{
+        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
+        Outcome, Rejection, SwapResult,
+        identity::caller::VerifiedIdentity,
+        protocol::{acquire::Event, decide},
+        record::{UnknownReason, response::is_success},
+        shadow::{self, BodyHasher, ShadowDecision},
+    },
+    routes::Route,
+};
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
@@ -36,15 +47,6 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::{
-        Admission, Caller, Claim, ClaimRequest, Disposition, Expect, Fingerprint, IdempotencyKey,
-        Outcome, Rejection, SwapResult,
-        identity::caller::VerifiedIdentity,
-        protocol::{acquire::Event, decide},
-        record::{UnknownReason, response::is_success},
-        shadow::{self, BodyHasher, ShadowDecision},
-    },
-    routes::Route,
     runtime::blocking,
     store::StoreError,
     telemetry::{shadow_stats::ShadowRegistry, timestamp},

@@ -12,17 +12,19 @@ use std::{
 };
 
 use http::HeaderMap;
-use parking_lot::Mutex;
-
-use super::ConfigSnapshot;
-use crate::{
+use oncegate_core::{
     idempotency::{
         Caller, Claim, Disposition, Fingerprint, IdempotencyKey, Policy, WallMillis,
         policy::{Mode, StatusClass},
         record::response::is_success,
     },
-    report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
     routes::Route,
+};
+use parking_lot::Mutex;
+
+use super::ConfigSnapshot;
+use crate::{
+    report::{SUSPECTED_LOG_TARGET, SUSPECTED_REMEDY},
     telemetry::{LogLimiter, metrics::RouteEvent, timestamp},
 };
 

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{Examples, Finding, requests};
-use crate::{
+use oncegate_core::{
     idempotency::policy::Mode,
     routes::{Route, near_miss::NearMiss},
 };
+
+use super::{Examples, Finding, requests};
 
 const EXPLAIN: &str = "try a real request with `oncegate explain`";
 
@@ -173,9 +174,9 @@ fn no_requests(route: &Route) -> Finding {
 #[cfg(test)]
 mod tests {
     use http::Method;
+    use oncegate_core::routes::samples::route;
 
     use super::*;
-    use crate::routes::tests::route;
 
     fn causes(arrivals: &Arrivals) -> Vec<String> {
         let mut pay = route("pay", "/pay", &[Method::POST]);

@@ -13,6 +13,7 @@ use std::{
 };
 
 use futures_util::{FutureExt, future::BoxFuture};
+use oncegate_core::idempotency::identity::caller::CertificateName;
 use rustix::net::{RecvFlags, sockopt::set_socket_linger};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready},
@@ -24,7 +25,6 @@ use tokio_util::either::Either;
 use super::backlog::Backlogs;
 use crate::{
     failpoint::{self, Point},
-    idempotency::identity::caller::CertificateName,
     proxy::request::client::{ClientConnection, ClientState, HalfCloseGrace},
     tls::Identity,
 };

@@ -20,16 +20,16 @@ use std::{collections::VecDeque, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::{
+    ClaimToken, Record, RecordId, WriteKind,
+    protocol::swap::Condition,
+    record::codec::{self, DecodeError},
+};
 
 use self::listing::{Cursor, IndexProgress, Page};
 use super::{
     checks::{health::Health, suspension::SuspendReason},
     error::StoreError,
-};
-use crate::idempotency::{
-    ClaimToken, Record, RecordId, WriteKind,
-    protocol::swap::Condition,
-    record::codec::{self, DecodeError},
 };
 
 /// The most bytes of a row that a backend returns, except for [`Part::Full`].

@@ -2,12 +2,10 @@
 
 use std::path::PathBuf;
 
+use oncegate_core::idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError};
+
 use super::checks::suspension::SuspendReason;
-use crate::{
-    BoxError,
-    idempotency::{protocol::decide::StoreFailure, record::codec::DecodeError},
-    telemetry::metrics::StoreErrorKind,
-};
+use crate::{BoxError, telemetry::metrics::StoreErrorKind};
 
 /// A failed store operation. Only `Indeterminate` and `UnsafeClaim` can have changed a record.
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,13 @@ mod side;
 use std::time::Duration;
 
 use bytes::Bytes;
+use oncegate_core::{
+    idempotency::{
+        RecordId, RecordPhase,
+        record::codec::{self, DecodeError, Encoding},
+    },
+    routes::id_settings::IdSettings,
+};
 
 use self::{
     copy::Copier,
@@ -29,13 +36,6 @@ use super::{
         identity::{Identity, Mark, NOTICE_TIME, random_id},
     },
     rows::encoder::RecordEncoder,
-};
-use crate::{
-    idempotency::{
-        RecordId, RecordPhase,
-        record::codec::{self, DecodeError, Encoding},
-    },
-    routes::id_settings::IdSettings,
 };
 
 /// The least `store.timeout`. The default suits a waiting request, but not a whole page of writes.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use oncegate_core::idempotency::{Expect, RecordId, SwapResult, Write};
 use tokio::time::Instant;
 
 use super::{Store, StoreError};
-use crate::idempotency::{Expect, RecordId, SwapResult, Write};
 
 /// The retry deadline, as a multiple of `store.timeout`.
 const MAX_TIMEOUTS: u32 = 4;

@@ -15,6 +15,10 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::idempotency::{
+    ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
+    record::codec::DecodeError,
+};
 use parking_lot::Mutex;
 use tokio::{
     sync::{OnceCell, Semaphore},
@@ -28,15 +32,9 @@ use super::{
     error::StoreError,
     settings::Settings,
 };
-use crate::{
-    idempotency::{
-        ClaimToken, Record, RecordId, RecordSummary, State, StoredBody, StoredRecord,
-        record::codec::DecodeError,
-    },
-    runtime::{
-        blocking,
-        memory_budget::{MemoryBudget, Reservation, with_guard},
-    },
+use crate::runtime::{
+    blocking,
+    memory_budget::{MemoryBudget, Reservation, with_guard},
 };
 
 /// Concurrent reads of large rows: enough to saturate a connection while each round trip still

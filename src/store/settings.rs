@@ -2,12 +2,10 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use oncegate_core::idempotency::{HashKey, Keyring};
+
 use super::credentials::{Credentials, Rotation};
-use crate::{
-    format_host_port,
-    idempotency::{HashKey, Keyring},
-    tls,
-};
+use crate::{format_host_port, tls};
 
 /// The validated `[store]` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]

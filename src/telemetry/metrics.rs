@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::idempotency::{RouteName, WallMillis, policy::Mode};
 use parking_lot::Mutex;
 use prometheus_client::{
     encoding::{prometheus_text, text},
@@ -35,7 +36,6 @@ use self::{
     series::{Labels, PerLabel, Sampler, overhead_histogram, register, register_histogram, series},
 };
 use super::timestamp;
-use crate::idempotency::{RouteName, WallMillis, policy::Mode};
 
 /// A route's name and mode. [`NO_ROUTE`] has no mode.
 type RouteKey = (RouteName, Option<Mode>);

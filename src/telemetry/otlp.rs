@@ -7,10 +7,10 @@
 //! sends the batches.
 
 use http::{Method, StatusCode, Version};
+use oncegate_core::idempotency::RecordId;
 use tokio::time::Instant;
 
 use super::trace_context::TraceContext;
-use crate::idempotency::RecordId;
 
 #[cfg(feature = "otlp")]
 mod exporter;

@@ -6,13 +6,13 @@
 use std::collections::BTreeMap;
 
 use http::StatusCode;
-use parking_lot::{Mutex, MutexGuard};
-
-use super::metrics::Sample;
-use crate::idempotency::{
+use oncegate_core::idempotency::{
     RecordId, RouteName,
     shadow::{LOG_TARGET, NOT_OBSERVED, ShadowDecision, ShadowStats, UnmatchedPaths},
 };
+use parking_lot::{Mutex, MutexGuard};
+
+use super::metrics::Sample;
 
 /// This instance's shadow mode counts since startup.
 #[derive(Debug, Default)]

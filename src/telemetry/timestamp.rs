@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use crate::idempotency::WallMillis;
+use oncegate_core::idempotency::WallMillis;
 
 /// Returns the current wall-clock time, clamped to 1970 or later.
 pub(crate) fn now() -> WallMillis {

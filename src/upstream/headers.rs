@@ -14,13 +14,13 @@ use std::{net::IpAddr, num::IntErrorKind, sync::Arc};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header, request, response,
 };
-
-pub(crate) use self::forwarded::is_forwarding;
-use super::{HostPolicy, Settings};
-use crate::idempotency::{
+use oncegate_core::idempotency::{
     RecordId,
     message::request::{is_same_name, remove_headers, trim_ows},
 };
+
+pub(crate) use self::forwarded::is_forwarding;
+use super::{HostPolicy, Settings};
 
 /// How a request reached the proxy.
 #[derive(Clone, Copy, Debug)]

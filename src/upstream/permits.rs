@@ -6,10 +6,9 @@
 
 use std::{collections::HashMap, sync::Arc};
 
+use oncegate_core::idempotency::RouteName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-
-use crate::idempotency::RouteName;
 
 #[derive(Debug)]
 pub(super) struct Permits {

@@ -4,6 +4,9 @@
 use std::{net::SocketAddr, time::Duration};
 
 use futures_util::future::join_all;
+use oncegate_core::idempotency::{
+    RecordSummary, State, StoredResponse, policy::StatusPattern, record::StateKind,
+};
 use tokio::time::Instant;
 
 use super::{list::invalid_cursor, resolve_release::check_reason, view};
@@ -13,7 +16,6 @@ use crate::{
         audit,
         error::ApiError,
     },
-    idempotency::{RecordSummary, State, StoredResponse, policy::StatusPattern, record::StateKind},
     store::{Cursor, ListedRecord, LoadError, Store, StoreError, backend::Selection},
     telemetry::timestamp,
 };

@@ -6,21 +6,21 @@
 use std::{net::SocketAddr, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
+use oncegate_core::idempotency::{
+    ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult,
+    Write,
+    protocol::{
+        claim::Attempt,
+        operator::{self, ActionError, Lookup, OperatorAction, Resolution},
+    },
+    record::Resolver,
+};
 
 use crate::{
     admin::{
         api_types::{ReleaseRequest, ResolveRequest, StateChange},
         audit::AuditEntry,
         error::ApiError,
-    },
-    idempotency::{
-        ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult,
-        Write,
-        protocol::{
-            claim::Attempt,
-            operator::{self, ActionError, Lookup, OperatorAction, Resolution},
-        },
-        record::Resolver,
     },
     store::{
         Store, StoreError,

@@ -3,18 +3,19 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use oncegate_core::idempotency::{
+    RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse,
+    UnknownReason, WallMillis,
+    protocol::claim::Attempt,
+    record::{
+        Resolver,
+        codec::DecodeError,
+        details::{KEPT_PATH, References},
+    },
+};
+
 use crate::{
     admin::api_types::{RecordDetails, RecordInfo, RecordState, ResponseInfo},
-    idempotency::{
-        RecordId, RecordSummary, State, StateKind, StoredBody, StoredRecord, StoredResponse,
-        UnknownReason, WallMillis,
-        protocol::claim::Attempt,
-        record::{
-            Resolver,
-            codec::DecodeError,
-            details::{KEPT_PATH, References},
-        },
-    },
     telemetry::timestamp::rfc3339,
 };
 

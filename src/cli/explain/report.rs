@@ -3,10 +3,7 @@
 
 use std::fmt::Write;
 
-use super::ExplainRequest;
-use crate::{
-    cli::{derive_id, output::pluralize},
-    config::{Settings, format_duration, format_size},
+use oncegate_core::{
     idempotency::{
         Admission, Caller, CancelHeader, FieldSource, Fingerprint, IdempotencyKey, Intent,
         InvalidRequest, PassthroughReason, Policy, RecordId, TokenRejection,
@@ -23,8 +20,14 @@ use crate::{
         protocol::{cancel, rejection::Rejection},
         record::reference,
     },
-    jwt::{self, JwksSource, KeySet},
     routes::{HostPattern, Route, Routed},
+};
+
+use super::ExplainRequest;
+use crate::{
+    cli::{derive_id, output::pluralize},
+    config::{Settings, format_duration, format_size},
+    jwt::{self, JwksSource, KeySet},
 };
 
 const SHADOW_NOTE: &str = "forwarded unchanged and counted; the result in enforce mode would be:";

@@ -10,6 +10,7 @@
 
 use std::{collections::HashMap, path::Path};
 
+use oncegate_core::idempotency::{RecordId, protocol::claim::Attempt};
 use serde::Deserialize;
 use serde_json::{Map, Value, json, value::RawValue};
 
@@ -22,7 +23,6 @@ use crate::{
         error::CliError,
         output,
     },
-    idempotency::{RecordId, protocol::claim::Attempt},
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]

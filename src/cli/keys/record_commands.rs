@@ -2,6 +2,7 @@
 
 use std::{fmt::Write, path::PathBuf};
 
+use oncegate_core::idempotency::RecordId;
 use serde_json::{Value, json};
 
 use super::{
@@ -10,7 +11,6 @@ use super::{
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
     cli::{admin_client::AdminClient, output},
-    idempotency::RecordId,
 };
 
 /// Show one record

@@ -3,19 +3,21 @@
 use std::{collections::BTreeSet, ops::RangeInclusive, path::PathBuf};
 
 use http::HeaderMap;
+use oncegate_core::{
+    idempotency::{
+        IdempotencyKey, RecordId,
+        identity::caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
+        policy::{KeyRules, Mode, ScopeSource, Uniqueness},
+    },
+    routes::Route,
+};
 
 use super::{AdminArgs, CliError};
 use crate::{
     admin::api_types::{ListQuery, RecordState},
     cli::{admin_client::AdminClient, config_lookup, derive_id, output},
     config::{Flags, Settings},
-    idempotency::{
-        IdempotencyKey, RecordId,
-        identity::caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
-        policy::{KeyRules, Mode, ScopeSource, Uniqueness},
-    },
     jwt,
-    routes::Route,
 };
 
 /// The lengths of a record ID, from the console's short form to the full one.

@@ -5,10 +5,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use oncegate_core::idempotency::RecordId;
+
 use crate::{
     admin::api_types::{ListQuery, RecordInfo},
     cli::{admin_client::AdminClient, error::CliError},
-    idempotency::RecordId,
 };
 
 /// The error for an attempt to attach a response to a record that [`find`] returned.

@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, HashMap};
 
 use http::StatusCode;
+use oncegate_core::{
+    idempotency::{FieldSource, Policy, policy::InFlight, protocol::cancel},
+    routes::{Route, RouteTable},
+};
 use serde_json::{Value, json};
 
 use super::{
     document::{Document, OperationNode, Server, names_match},
     humanize, yaml,
-};
-use crate::{
-    idempotency::{FieldSource, Policy, policy::InFlight, protocol::cancel},
-    routes::{Route, RouteTable},
 };
 
 /// The component name of the schema shared by the added error responses.

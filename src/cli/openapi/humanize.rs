@@ -3,11 +3,9 @@
 use std::time::Duration;
 
 use http::HeaderName;
+use oncegate_core::idempotency::{FieldSource, Policy};
 
-use crate::{
-    cli::output::pluralize,
-    idempotency::{FieldSource, Policy},
-};
+use crate::cli::output::pluralize;
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.
 pub(super) fn duration(duration: Duration) -> String {

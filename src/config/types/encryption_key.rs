@@ -4,16 +4,14 @@
 use std::fmt;
 
 use base64::{Engine as _, prelude::BASE64_STANDARD_NO_PAD};
+use oncegate_core::idempotency::{Keyring, StoreKey};
 use schemars::JsonSchema;
 use serde::{
     Deserialize, Deserializer,
     de::{Error, SeqAccess, Visitor, value::SeqAccessDeserializer},
 };
 
-use crate::{
-    config::value::{FromText, Located, ParseError, ValueError, parse_value},
-    idempotency::{Keyring, StoreKey},
-};
+use crate::config::value::{FromText, Located, ParseError, ValueError, parse_value};
 
 /// One key, or `None` for the empty string.
 #[derive(Clone, PartialEq)]

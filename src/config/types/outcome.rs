@@ -3,21 +3,19 @@
 
 use std::fmt;
 
+use oncegate_core::idempotency::policy::{
+    Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition,
+};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{
     Deserialize, Deserializer,
     de::{Error, IgnoredAny, MapAccess, SeqAccess, Visitor, value::MapAccessDeserializer},
 };
 
-use crate::{
-    config::{
-        report::Report,
-        suggest::quoted_list,
-        value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
-    },
-    idempotency::policy::{
-        Preset, StatusClass, StatusClasses, StatusPattern, condition::Condition,
-    },
+use crate::config::{
+    report::Report,
+    suggest::quoted_list,
+    value::{FromText, List, Located, ParseError, Span, ValueError, parse_value},
 };
 
 /// The table form of `outcome`.

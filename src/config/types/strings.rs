@@ -5,16 +5,18 @@ use std::{net::IpAddr, path::PathBuf, str::FromStr};
 
 use http::{HeaderName, Method, uri::PathAndQuery};
 use ipnet::{IpNet, Ipv4Net};
-
-use crate::{
-    config::value::{FromText, ParseError},
-    format_host_port,
+use oncegate_core::{
     idempotency::{
         RouteName,
         policy::{AuthorizeRequest, KeyPattern, ScopeSource},
     },
-    proxy::ListenAddress,
     routes::{HostPattern, PathTemplate},
+};
+
+use crate::{
+    config::value::{FromText, ParseError},
+    format_host_port,
+    proxy::ListenAddress,
     upstream::Target,
 };
 
@@ -336,7 +338,7 @@ impl FromText for ScopeSource {
             ))),
             // Validate the name with the parser for key sources, which use the same `query:NAME`
             // syntax.
-            "query" => match text.parse::<crate::idempotency::FieldSource>() {
+            "query" => match text.parse::<oncegate_core::idempotency::FieldSource>() {
                 Ok(_) => Ok(Self::Query(name.to_owned())),
                 Err(error) => Err(ParseError::new(error.to_string())),
             },

@@ -1,13 +1,12 @@
 //! Checks the conditions in `when`, `outcome.release_if` and `outcome.unknown_if`.
 
+use oncegate_core::idempotency::{FieldSource, policy::condition::Condition};
+
 use super::probe::is_fingerprinted;
-use crate::{
-    config::{
-        report::Report,
-        route_section::{Route, Rules},
-        value::Located,
-    },
-    idempotency::{FieldSource, policy::condition::Condition},
+use crate::config::{
+    report::Report,
+    route_section::{Route, Rules},
+    value::Located,
 };
 
 /// Checks the `when` of `route`, and returns its rules with the headers in `when` added to the

@@ -1,8 +1,7 @@
 //! Checks `replay.echo`. Its value may differ in a retry, so nothing that identifies, routes or
 //! looks up an operation may depend on it.
 
-use crate::{
-    config::{file::ConfigFile, report::Report, route_section::Rules, value::later_span},
+use oncegate_core::{
     idempotency::{
         FieldSource, Policy, ProbePlan,
         message::JsonPointer,
@@ -10,6 +9,8 @@ use crate::{
     },
     routes::Route,
 };
+
+use crate::config::{file::ConfigFile, report::Report, route_section::Rules, value::later_span};
 
 /// Checks the key and the probe of `policy`, which was built from `rules`.
 pub(super) fn check(rules: &Rules, policy: &Policy, report: &mut Report) {

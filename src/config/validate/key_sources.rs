@@ -2,20 +2,18 @@
 //! of a route.
 
 use http::Method;
+use oncegate_core::idempotency::{
+    FieldSource,
+    policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
+};
 
 use super::reads_field;
-use crate::{
-    config::{
-        file::ConfigFile,
-        report::Report,
-        route_section::{Fingerprint, Rules},
-        types::units::format_duration,
-        value::{List, Located, Span, later_span},
-    },
-    idempotency::{
-        FieldSource,
-        policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
-    },
+use crate::config::{
+    file::ConfigFile,
+    report::Report,
+    route_section::{Fingerprint, Rules},
+    types::units::format_duration,
+    value::{List, Located, Span, later_span},
 };
 
 /// Where a value is set. A later variant overrides an earlier one.

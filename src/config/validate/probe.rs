@@ -5,6 +5,18 @@
 use std::{collections::BTreeMap, path::Path};
 
 use http::StatusCode;
+use oncegate_core::{
+    idempotency::{
+        FieldSource, ProbePlan,
+        identity::fingerprint::selects_operation,
+        message::JsonPointer,
+        policy::{
+            BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
+            probe_plan::{Placeholder, ProbePath, Search, Template},
+        },
+    },
+    routes::PathTemplate,
+};
 
 use super::{distinct_values, is_listener, key_sources, resolve_socket_path};
 use crate::{
@@ -15,17 +27,7 @@ use crate::{
         types::WhenUnknown,
         value::{FromText, List, ParseError, Span, later_span},
     },
-    idempotency::{
-        FieldSource, ProbePlan,
-        identity::fingerprint::selects_operation,
-        message::JsonPointer,
-        policy::{
-            BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
-            probe_plan::{Placeholder, ProbePath, Search, Template},
-        },
-    },
     proxy::ListenAddress,
-    routes::PathTemplate,
     upstream::{self, HttpVersion},
 };
 

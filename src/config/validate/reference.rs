@@ -1,21 +1,20 @@
 //! Parses and checks the `reference` setting. References are shown to operators, so they must not
 //! be credentials.
 
+use oncegate_core::idempotency::{
+    FieldSource,
+    identity::caller::is_credential_header,
+    message::{ParseSourceError, request::is_same_name},
+    policy::ReferenceSource,
+    record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},
+};
+
 use super::{header_of, reads_field};
-use crate::{
-    config::{
-        file::ConfigFile,
-        report::Report,
-        route_section::Rules,
-        value::{FromText, ParseError},
-    },
-    idempotency::{
-        FieldSource,
-        identity::caller::is_credential_header,
-        message::{ParseSourceError, request::is_same_name},
-        policy::ReferenceSource,
-        record::details::{MAX_REFERENCES, MAX_SOURCE_LEN},
-    },
+use crate::config::{
+    file::ConfigFile,
+    report::Report,
+    route_section::Rules,
+    value::{FromText, ParseError},
 };
 
 /// Endings of the names of credentials, in lower case and without punctuation.

@@ -4,6 +4,12 @@
 use std::time::Duration;
 
 use http::{Method, header};
+use oncegate_core::idempotency::{
+    message::{JsonPointer, xml::XmlPath},
+    policy::{
+        BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules, ScopeSource,
+    },
+};
 
 use super::distinct_values;
 use crate::{
@@ -13,13 +19,6 @@ use crate::{
         route_section::{Fingerprint, Replay, Rules},
         types::units::format_duration,
         value::{Located, Span, later_span},
-    },
-    idempotency::{
-        message::{JsonPointer, xml::XmlPath},
-        policy::{
-            BodyFormat, CallerHeaders, ForwardAuth, KeyRules, KeySource, Mode, ScopeRules,
-            ScopeSource,
-        },
     },
     proxy::ListenAddress,
     tls::server::ClientAuth,

@@ -2,9 +2,10 @@
 
 use std::path::Path;
 
+use oncegate_core::idempotency::{HashKey, StoreKey};
+
 use crate::{
     config::{file, interpolate::Env, report::Report, types::store_url::SSL_MODES, value::Span},
-    idempotency::{HashKey, StoreKey},
     store::{
         Credentials, Location, PostgresAddress, QUARANTINE, RedisAddress, RedisEndpoint, Rotation,
         Settings, SslMode,

@@ -1,6 +1,7 @@
 //! Warnings about settings that are valid but risky or ineffective.
 
 use ipnet::IpNet;
+use oncegate_core::idempotency::policy::{Mode, ScopeSource, risk::Risk};
 
 use super::key_sources;
 use crate::{
@@ -18,7 +19,6 @@ use crate::{
         },
         value::{Located, Span},
     },
-    idempotency::policy::{Mode, ScopeSource, risk::Risk},
     jwt,
     proxy::body::LARGE_REQUEST_BYTES,
     report::{ALL_OFF, ALL_OFF_REMEDY},

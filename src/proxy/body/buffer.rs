@@ -8,11 +8,11 @@ use std::{mem, time::Duration};
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
+use oncegate_core::idempotency::{HeaderList, NotStored};
 use tokio::time::Instant;
 
 use crate::{
     BoxError,
-    idempotency::{HeaderList, NotStored},
     runtime::{
         blocking,
         memory_budget::{MemoryBudget, Reservation, SMALL_RESPONSE_BYTES},

@@ -9,13 +9,11 @@ use std::{
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use http_body_util::BodyExt;
+use oncegate_core::idempotency::{InvalidRequest, Rejection};
 use tokio::time::{Instant, sleep_until};
 
 use super::{MemoryBudget, Upload};
-use crate::{
-    BoxError,
-    idempotency::{InvalidRequest, Rejection},
-};
+use crate::BoxError;
 
 /// How long an unfinished upload may keep its memory while more than half of the budget is in use.
 const GRACE_PERIOD: Duration = Duration::from_secs(1);

@@ -6,6 +6,12 @@
 
 use std::time::Duration;
 
+use oncegate_core::idempotency::{
+    Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
+    SwapResult, UnknownReason, Write,
+    protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
+    record::{FirstAttempt, Resolver},
+};
 use tokio::time::Instant;
 
 use super::{
@@ -15,12 +21,6 @@ use super::{
     probe::{self, ProbeGuard},
 };
 use crate::{
-    idempotency::{
-        Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
-        SwapResult, UnknownReason, Write,
-        protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
-        record::{FirstAttempt, Resolver},
-    },
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
@@ -505,11 +505,10 @@ impl RecordIo<'_> {
 
 #[cfg(test)]
 mod tests {
+    use oncegate_core::idempotency::{IdempotencyKey, State, samples};
+
     use super::*;
-    use crate::{
-        idempotency::{IdempotencyKey, State, samples},
-        proxy::samples::{Fixture, head},
-    };
+    use crate::proxy::samples::{Fixture, head};
 
     #[tokio::test]
     async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{HeaderName, Request, Response, StatusCode, header, request};
+use oncegate_core::idempotency::{
+    NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
+    policy::AuthorizeRequest,
+};
 use tokio::time::timeout;
 
 use crate::{
     BoxError,
-    idempotency::{
-        NotStored, Policy, RouteName, identity::caller, message::request::filter_headers,
-        policy::AuthorizeRequest,
-    },
     proxy::{
         body::{self, Reservation, ResponseBuffer},
         passthrough,

@@ -1,12 +1,10 @@
 //! Ends the claim of a cancellation, a request with `Idempotency-Cancel`, without sending it.
 
+use oncegate_core::idempotency::{Disposition, Rejection, StoredResponse};
 use tokio::time::Instant;
 
 use super::claim::ClaimGuard;
-use crate::{
-    idempotency::{Disposition, Rejection, StoredResponse},
-    proxy::{access_log::AccessLog, reply::IdempotencyStatus},
-};
+use crate::proxy::{access_log::AccessLog, reply::IdempotencyStatus};
 
 /// Completes the claim as cancelled, and returns the answer for the client.
 ///

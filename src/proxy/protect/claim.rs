@@ -19,21 +19,24 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::{
+    idempotency::{
+        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
+        Write, protocol::acquire::Event, record::Resolver,
+    },
+    routes::Route,
+};
+
 use self::{
     lease::{Lease, Renewer},
     persist::release_in_background,
 };
 use super::inflight::{ClaimKind, InFlightGuard};
 use crate::{
-    idempotency::{
-        Claim, ClaimToken, Disposition, Expect, Overload, StoreFailure, SwapResult, UnknownReason,
-        Write, protocol::acquire::Event, record::Resolver,
-    },
     proxy::{
         Proxy, body::Reservation, limits::ExecutionPermit, reply::IdempotencyStatus,
         request::RequestContext,
     },
-    routes::Route,
     runtime::boot_time::BootTime,
     store::{
         StoreError,
@@ -348,11 +351,10 @@ pub(crate) fn random_pseudonym() -> String {
 pub(super) mod tests {
     use std::pin::pin;
 
+    use oncegate_core::idempotency::{State, samples};
+
     use super::*;
-    use crate::{
-        idempotency::{State, samples},
-        proxy::samples::{Fixture, head},
-    };
+    use crate::proxy::samples::{Fixture, head};
 
     /// Returns the guard of a claim that is in the store.
     pub(in crate::proxy::protect) async fn written(fixture: &Fixture) -> ClaimGuard {

@@ -20,6 +20,20 @@ use std::{pin::pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, response};
 use http_body::Body as _;
+use oncegate_core::{
+    idempotency::{
+        Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody,
+        StoredResponse, UnknownReason,
+        policy::response_conditions::ResponseFields,
+        probe::shape::Sample,
+        protocol::decide,
+        record::response::{
+            BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, is_success, replayable_headers,
+            set_trace_link,
+        },
+    },
+    routes::Route,
+};
 use tokio::{sync::oneshot, time::Instant};
 
 use self::{
@@ -34,17 +48,6 @@ use super::{
 };
 use crate::{
     failpoint::{self, Point},
-    idempotency::{
-        Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody,
-        StoredResponse, UnknownReason,
-        policy::response_conditions::ResponseFields,
-        probe::shape::Sample,
-        protocol::decide,
-        record::response::{
-            BODY_HASH_HEADER, ECHO_HASH_HEADER, is_replayable, is_success, replayable_headers,
-            set_trace_link,
-        },
-    },
     proxy::{
         ConfigSnapshot, Proxy,
         access_log::{AccessLog, Timings},
@@ -60,7 +63,6 @@ use crate::{
         },
         suspected_duplicates::RequestHash,
     },
-    routes::Route,
     runtime::memory_budget::with_guard,
     telemetry::{
         metrics::{self, RouteEvent},

@@ -5,10 +5,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use http::{HeaderValue, StatusCode, header, request::Parts};
-use parking_lot::Mutex;
-
-use super::auth_request::{self, AuthError, AuthResponse};
-use crate::{
+use oncegate_core::{
     idempotency::{
         FieldSource, Message, Rejection,
         identity::{
@@ -17,10 +14,12 @@ use crate::{
         },
         policy::ForwardAuth,
     },
-    proxy::request::RequestContext,
     routes::Route,
-    runtime::boot_time::BootTime,
 };
+use parking_lot::Mutex;
+
+use super::auth_request::{self, AuthError, AuthResponse};
+use crate::{proxy::request::RequestContext, runtime::boot_time::BootTime};
 
 /// The largest response body that is searched for an ID or passed on as a refusal.
 const MAX_BODY_BYTES: u64 = 1 << 20;

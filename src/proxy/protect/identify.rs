@@ -5,6 +5,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use oncegate_core::{
+    idempotency::{
+        Caller, Policy, Rejection, TokenRejection,
+        identity::caller::{VerifiedIdentity, bearer_token, signed::is_ntlm},
+    },
+    routes::Route,
+};
 use tokio::time::Instant;
 
 use super::{
@@ -12,13 +19,8 @@ use super::{
     forward_auth::{self, Lookup},
 };
 use crate::{
-    idempotency::{
-        Caller, InvalidRequest, Policy, Rejection, TokenRejection,
-        identity::caller::{CallerError, VerifiedIdentity, bearer_token, signed::is_ntlm},
-    },
     jwt::{Verifier, VerifyError},
     proxy::{access_log::AccessLog, request::RequestContext},
-    routes::Route,
 };
 
 /// The result of identifying a caller.
@@ -145,18 +147,6 @@ impl From<VerifyError> for Rejection {
                 Self::CallerUnverified(TokenRejection::Invalid(reason.description()))
             }
             VerifyError::KeysUnavailable => Self::IdentityUnavailable,
-        }
-    }
-}
-
-impl From<CallerError> for Rejection {
-    fn from(error: CallerError) -> Self {
-        match error {
-            CallerError::Unknown => Self::CallerUnknown,
-            CallerError::DuplicateCredential => {
-                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
-            }
-            CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
         }
     }
 }

@@ -12,13 +12,12 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::idempotency::{RecordId, protocol::decide::LocalExecution};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, watch},
     time::timeout,
 };
-
-use crate::idempotency::{RecordId, protocol::decide::LocalExecution};
 
 /// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]

@@ -4,10 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{HeaderValue, Version};
-use tokio::time::Instant;
-
-use super::claim;
-use crate::{
+use oncegate_core::{
     idempotency::{
         Caller, ClaimRequest, Fingerprint, IdempotencyKey, Intent, Message, RecordId, Rejection,
         RequestDetails, Stamp,
@@ -15,6 +12,12 @@ use crate::{
         policy::{BodyFormat, FingerprintRules},
         record::{details::References, reference},
     },
+    routes::Route,
+};
+use tokio::time::Instant;
+
+use super::claim;
+use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, Upload},
@@ -23,7 +26,6 @@ use crate::{
         request::{RequestContext, request_head},
         suspected_duplicates::RequestHash,
     },
-    routes::Route,
     runtime::blocking,
     telemetry::timestamp,
 };

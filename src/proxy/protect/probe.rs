@@ -15,13 +15,7 @@ use bytes::Bytes;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, header, request::Parts,
 };
-use parking_lot::Mutex;
-use serde_json::value::RawValue;
-use tokio::{sync::watch, time::timeout};
-
-use super::{auth_request, claim, operation::Operation};
-use crate::{
-    failpoint::{self, Point},
+use oncegate_core::{
     idempotency::{
         FieldSource, IdempotencyKey, Message, NotStored, Overload, ProbePlan, RecordId, StoredBody,
         StoredResponse, WallMillis,
@@ -42,6 +36,15 @@ use crate::{
             response::{is_replayable, replayable_headers},
         },
     },
+    routes::Route,
+};
+use parking_lot::Mutex;
+use serde_json::value::RawValue;
+use tokio::{sync::watch, time::timeout};
+
+use super::{auth_request, claim, operation::Operation};
+use crate::{
+    failpoint::{self, Point},
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, ResponseBuffer},
@@ -49,7 +52,6 @@ use crate::{
         reply::{self, content_coding},
         request::InboundHead,
     },
-    routes::Route,
     runtime::{blocking, boot_time::BootTime, memory_budget::MemoryBudget, shutdown::Phase},
     telemetry::timestamp,
     upstream::{

@@ -5,6 +5,14 @@
 //! 2xx response allows the replay.
 
 use http::StatusCode;
+use oncegate_core::{
+    idempotency::{
+        Overload, Rejection, StoredResponse,
+        policy::AuthorizeRequest,
+        record::response::{BODY_HASH_HEADER, is_success},
+    },
+    routes::Route,
+};
 use tokio::time::Instant;
 
 use super::{
@@ -12,11 +20,6 @@ use super::{
     operation::Operation,
 };
 use crate::{
-    idempotency::{
-        Overload, Rejection, StoredResponse,
-        policy::AuthorizeRequest,
-        record::response::{BODY_HASH_HEADER, is_success},
-    },
     proxy::{
         access_log::AccessLog,
         error::ProxyError,
@@ -27,7 +30,6 @@ use crate::{
         report,
         request::RequestContext,
     },
-    routes::Route,
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 

@@ -16,15 +16,14 @@ use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderName, HeaderValue, Response, header};
 use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
+use oncegate_core::idempotency::{
+    HeaderList, Overload, StoredBody, StoredResponse, record::response::UNREQUESTED_CODING_HEADER,
+};
 use ruzstd::decoding::{BlockDecodingStrategy, FrameDecoder};
 use tokio::sync::Semaphore;
 
 use crate::{
     BoxError,
-    idempotency::{
-        HeaderList, Overload, StoredBody, StoredResponse,
-        record::response::UNREQUESTED_CODING_HEADER,
-    },
     proxy::body::{Body, SEND_BUFFER_BYTES, StreamingMemory},
     runtime::{
         blocking,

@@ -15,10 +15,10 @@ use http::{
         ORIGIN, VARY,
     },
 };
+use oncegate_core::idempotency::{protocol::decide::is_preflight, record::response::STATUS_HEADER};
 
 use super::{IdempotencyStatus, problem::IsProblem};
 use crate::{
-    idempotency::{protocol::decide::is_preflight, record::response::STATUS_HEADER},
     proxy::body::{self, Body},
     upstream::headers::list,
 };

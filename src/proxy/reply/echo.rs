@@ -4,19 +4,17 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, header};
+use oncegate_core::idempotency::{
+    HeaderList, Overload, Rejection, StoredBody, StoredResponse,
+    identity::{
+        echo::{Echo, Rewrite},
+        fingerprint::has_json_type,
+    },
+    record::response::ECHO_HASH_HEADER,
+};
 
 use super::content_coding;
-use crate::{
-    idempotency::{
-        HeaderList, Overload, Rejection, StoredBody, StoredResponse,
-        identity::{
-            echo::{Echo, Rewrite},
-            fingerprint::has_json_type,
-        },
-        record::response::ECHO_HASH_HEADER,
-    },
-    runtime::{blocking, memory_budget::MemoryBudget},
-};
+use crate::runtime::{blocking, memory_budget::MemoryBudget};
 
 /// Adapts `stored` to a retry whose field has the value `echo`, with the [hash](Echo::hash)
 /// `echo_hash`.
@@ -131,9 +129,9 @@ fn remove_stale_headers(headers: &mut HeaderList) {
 #[cfg(test)]
 mod tests {
     use http::{HeaderName, StatusCode};
+    use oncegate_core::idempotency::{HashKey, Message, message::JsonPointer};
 
     use super::*;
-    use crate::idempotency::{HashKey, Message, message::JsonPointer};
 
     fn echo(id: u32) -> Echo {
         let body = format!(r#"{{"id":{id}}}"#);

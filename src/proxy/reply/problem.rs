@@ -10,15 +10,15 @@ use std::borrow::Cow;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use oncegate_core::idempotency::{
+    HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection,
+    protocol::rejection::{SdkError, retry_after},
+};
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::problem_type::ProblemType;
 use super::IdempotencyStatus;
 use crate::{
-    idempotency::{
-        HeaderList, Overload, Policy, RecordId, Rejection, TokenRejection,
-        protocol::rejection::{SdkError, retry_after},
-    },
     proxy::{
         body::{self, Body},
         request::validate::ProtocolError,

@@ -3,14 +3,12 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use http::{HeaderName, Method, StatusCode};
+use oncegate_core::routes::Route;
 use parking_lot::Mutex;
 
-use crate::{
-    report::{
-        Arrivals, Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET,
-        KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
-    },
-    routes::Route,
+use crate::report::{
+    Arrivals, Examples, Finding, IGNORED_KEYS_FOR_PROBLEM, KEY_IGNORED_LOG_TARGET,
+    KEY_IGNORED_REMEDY, RouteReport, Shown, requests,
 };
 
 /// The evidence for one route. Its size is bounded, and a route that has had a success records only

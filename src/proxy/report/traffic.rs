@@ -3,17 +3,19 @@
 use std::cell::LazyCell;
 
 use http::{HeaderMap, HeaderName};
-
-use crate::{
+use oncegate_core::{
     idempotency::{
         Admission, PassthroughReason, Rejection, policy::Mode, record::response::is_success,
     },
+    routes::{Route, canonical, near_miss::NearMiss},
+};
+
+use crate::{
     proxy::{
         ConfigSnapshot,
         reply::{IdempotencyStatus, Reply},
         request::{RequestContext, request_head},
     },
-    routes::{Route, canonical, near_miss::NearMiss},
     telemetry::metrics::{RequestOutcome, RouteEvent},
 };
 

@@ -14,8 +14,9 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderName};
 use http_body::{Frame, SizeHint};
+use oncegate_core::idempotency::identity::caller::CertificateName;
 
-use crate::{BoxError, idempotency::identity::caller::CertificateName, proxy::body::Body};
+use crate::{BoxError, proxy::body::Body};
 
 /// How long a streaming response waits for its next frame after the client has half-closed the
 /// connection.

@@ -7,8 +7,7 @@
 use std::sync::Once;
 
 use http::{HeaderMap, HeaderName, header};
-
-use crate::{
+use oncegate_core::{
     idempotency::{
         Policy,
         message::request::{is_same_name, remove_headers},

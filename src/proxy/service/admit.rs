@@ -4,19 +4,21 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-
-use crate::{
+use oncegate_core::{
     idempotency::{
         Admission, CancelHeader, PassthroughReason, Rejection, policy::Mode,
         protocol::decide::is_grpc,
     },
+    routes::Route,
+};
+
+use crate::{
     proxy::{
         access_log::AccessLog,
         body::{self, Peeked, Upload},
         protect::operation,
         request::{RequestContext, request_head},
     },
-    routes::Route,
     runtime::blocking,
 };
 

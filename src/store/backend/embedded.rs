@@ -21,6 +21,7 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::RecordId;
 use parking_lot::Mutex;
 use tokio::{sync::oneshot, time::timeout};
 
@@ -36,10 +37,7 @@ use super::{
     Backend, Change, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, Page},
 };
-use crate::{
-    idempotency::RecordId,
-    store::{Health, OpenError, StoreError},
-};
+use crate::store::{Health, OpenError, StoreError};
 
 /// Maximum operations queued for the writer. Further ones fail with [`StoreError::Busy`].
 const QUEUE_CAPACITY: usize = 16_384;

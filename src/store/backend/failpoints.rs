@@ -7,14 +7,14 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::{
+    Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition,
+    record::codec,
+};
 
 use super::{Backend, Change, NewRow, Part, Row, RowPage, Selection, When, Written};
 use crate::{
     failpoint::{self, Defect, Point, Stage},
-    idempotency::{
-        Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition,
-        record::codec,
-    },
     store::{Cursor, Health, IndexProgress, StoreError, checks::suspension::SuspendReason},
 };
 

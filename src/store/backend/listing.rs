@@ -5,7 +5,7 @@
 
 use std::{fmt, str::FromStr};
 
-use crate::idempotency::{RecordId, RecordSummary, record::codec::DecodeError};
+use oncegate_core::idempotency::{RecordId, RecordSummary, record::codec::DecodeError};
 
 /// Upper bound on the requested number of records per page.
 pub(crate) const MAX_PAGE_SIZE: usize = 500;

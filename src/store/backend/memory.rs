@@ -9,16 +9,14 @@ use std::{
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::{RecordId, State, StoreTime, record::codec};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
     Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written,
     listing::{Cursor, Page},
 };
-use crate::{
-    idempotency::{RecordId, State, StoreTime, record::codec},
-    store::{checks::health::Health, error::StoreError},
-};
+use crate::store::{checks::health::Health, error::StoreError};
 
 /// Number of independently locked shards, to reduce contention.
 const SHARDS: usize = 16;
@@ -247,12 +245,10 @@ impl Backend for MemoryBackend {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        idempotency::{
-            CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write,
-            protocol::swap::Transition,
-        },
-        store::backend::NewRow,
+    use crate::store::backend::NewRow;
+    use oncegate_core::idempotency::{
+        CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write,
+        protocol::swap::Transition,
     };
 
     const HOLDER: Expect = Expect::HeldBy(ClaimToken([1; 16]));

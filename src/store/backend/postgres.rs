@@ -18,6 +18,10 @@ use std::{sync::Arc, time::Duration};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::{
+    RecordId,
+    record::codec::{MAX_MILLIS, SUMMARY_LEN},
+};
 use tokio::sync::Mutex;
 use tokio_postgres::types::{FromSql, Type};
 
@@ -29,15 +33,9 @@ use self::{
     pool::{Params, Pool, SMALL_TRANSFER},
 };
 use super::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written};
-use crate::{
-    idempotency::{
-        RecordId,
-        record::codec::{MAX_MILLIS, SUMMARY_LEN},
-    },
-    store::{
-        Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
-        checks::suspension::SuspendReason,
-    },
+use crate::store::{
+    Cursor, Health, OpenError, Page, PostgresAddress, Settings, StoreError,
+    checks::suspension::SuspendReason,
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";

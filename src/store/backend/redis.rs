@@ -32,6 +32,9 @@ use std::{pin::pin, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use oncegate_core::idempotency::{
+    ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec,
+};
 use redis::Cmd;
 use tokio::{runtime::Handle, time::Instant};
 
@@ -48,9 +51,6 @@ use super::{
     listing::{Cursor, IndexProgress},
 };
 use crate::{
-    idempotency::{
-        ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec,
-    },
     store::{Health, OpenError, Settings, StoreError, checks::suspension::SuspendReason},
     telemetry::timestamp,
 };

@@ -12,6 +12,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use oncegate_core::routes::id_settings::IdSettings;
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -20,7 +21,6 @@ use super::{
 };
 use crate::{
     BoxError,
-    routes::id_settings::IdSettings,
     store::{Store, StoreError, backend::finding::Finding},
     telemetry::log::with_sources,
 };

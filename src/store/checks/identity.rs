@@ -262,11 +262,10 @@ impl Store {
 
 #[cfg(test)]
 mod tests {
+    use oncegate_core::idempotency::SwapResult;
+
     use super::*;
-    use crate::{
-        idempotency::SwapResult,
-        store::tests::{stub, try_claim},
-    };
+    use crate::store::tests::{stub, try_claim};
 
     fn settings(moved: Option<Mark>) -> Bytes {
         let identity = Identity {

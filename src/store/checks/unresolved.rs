@@ -8,10 +8,12 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use oncegate_core::idempotency::{
+    RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::{
-    idempotency::{RecordId, RecordSummary, RouteName, StateKind, UnknownReason, WallMillis},
     runtime::shutdown::{Phase, Shutdown},
     store::{
         Cursor, Store, StoreError,

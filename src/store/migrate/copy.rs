@@ -9,6 +9,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
+use oncegate_core::idempotency::{
+    CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
+    WallMillis, WriteKind,
+    protocol::swap::Condition,
+    record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
+};
 use tokio::sync::Semaphore;
 
 use super::{
@@ -17,15 +23,7 @@ use super::{
     mark,
     side::{Side, decode_claim},
 };
-use crate::{
-    idempotency::{
-        CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
-        WallMillis, WriteKind,
-        protocol::swap::Condition,
-        record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
-    },
-    store::backend::{Change, NewRow, Part, Row, When, Written},
-};
+use crate::store::backend::{Change, NewRow, Part, Row, When, Written};
 
 /// The most bytes of large rows that are copied at once. A larger row is copied alone.
 const MAX_LARGE_BYTES: usize = 8 << 20;

@@ -2,14 +2,12 @@
 
 use std::hash::{DefaultHasher, Hasher};
 
-use crate::{
-    idempotency::{
-        RecordId,
-        record::codec::{self, SUMMARY_LEN},
-    },
-    runtime::boot_time::BootTime,
-    store::backend::Row,
+use oncegate_core::idempotency::{
+    RecordId,
+    record::codec::{self, SUMMARY_LEN},
 };
+
+use crate::{runtime::boot_time::BootTime, store::backend::Row};
 
 /// How much earlier than calculated a record may expire, because the store has its own clock.
 const EXPIRY_TOLERANCE_MS: u64 = 2000;
@@ -110,8 +108,9 @@ impl Inventory {
 mod tests {
     use std::time::Duration;
 
+    use oncegate_core::idempotency::{State, samples};
+
     use super::*;
-    use crate::idempotency::{State, samples};
 
     fn id(number: u8) -> RecordId {
         RecordId([number; 32])

@@ -4,12 +4,10 @@
 //! run therefore succeeds only if its mark was in place from the start of its wait to its end.
 
 use bytes::Bytes;
+use oncegate_core::idempotency::RecordId;
 
 use super::{MigrateError, side::Side};
-use crate::{
-    idempotency::RecordId,
-    store::checks::identity::{Identity, Mark, random_id},
-};
+use crate::store::checks::identity::{Identity, Mark, random_id};
 
 /// Marks the source for this run, which replaces the mark of an earlier run. A source that has no
 /// ID settings gets `first_settings` to hold the mark.

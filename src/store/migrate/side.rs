@@ -1,13 +1,13 @@
 //! The source or the destination of a migration: a backend whose errors name its role.
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{Record, RecordId, State, record::codec};
 
 use super::{
     MigrateError,
     inventory::{Entry, Inventory},
 };
 use crate::{
-    idempotency::{Record, RecordId, State, record::codec},
     runtime::boot_time::BootTime,
     store::{
         Backend, Cursor, Health, Location, OpenError, Settings, StoreError,

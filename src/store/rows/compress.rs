@@ -8,8 +8,7 @@
 //! about the content.
 
 use bytes::Bytes;
-
-use crate::idempotency::{
+use oncegate_core::idempotency::{
     RecordId,
     record::codec::{self, DecodeError, Encoding},
 };
@@ -86,16 +85,14 @@ mod tests {
     //! Tests for response compression: format stability, thresholds and malformed input.
 
     use http::{HeaderName, HeaderValue, StatusCode};
+    use oncegate_core::idempotency::{
+        Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec,
+        samples::record,
+    };
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::{
-        idempotency::{
-            Keyring, Record, State, StoreKey, StoredBody, StoredResponse, record::codec,
-            samples::record,
-        },
-        store::rows::encoder::RecordEncoder,
-    };
+    use crate::store::rows::encoder::RecordEncoder;
 
     const ID: RecordId = RecordId([0xA5; 32]);
 

@@ -18,15 +18,15 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use chacha20poly1305::{AeadInOut, KeyInit, Tag, XChaCha20Poly1305, XNonce};
-
-use super::compress::{compress, decompress, may_compress};
-use crate::idempotency::{
+use oncegate_core::idempotency::{
     KeyId, Keyring, Record, RecordId, RecordSummary, RequestDetails, StoreKey,
     record::{
         codec::{self, DecodeError, Encoding, decode_references, encode_references},
         details::References,
     },
 };
+
+use super::compress::{compress, decompress, may_compress};
 
 const NONCE_LEN: usize = 24;
 const TAG_LEN: usize = 16;
@@ -100,7 +100,7 @@ impl RecordEncoder {
         Ok(record)
     }
 
-    /// Like [`crate::idempotency::record::codec::decode_summary`], and also decrypts the
+    /// Like [`oncegate_core::idempotency::record::codec::decode_summary`], and also decrypts the
     /// references.
     pub(crate) fn decode_summary(
         &self,
@@ -303,10 +303,7 @@ mod tests {
 
     use bytes::Bytes;
     use http::{HeaderName, HeaderValue, Method, StatusCode};
-    use proptest::{collection::vec, prelude::*};
-
-    use super::*;
-    use crate::idempotency::{
+    use oncegate_core::idempotency::{
         Keyring, RouteName, State, StoreKey, StoredBody, StoredResponse, UnknownReason,
         record::{
             codec,
@@ -314,6 +311,9 @@ mod tests {
         },
         samples::record,
     };
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
 
     const ID: RecordId = RecordId([0xA5; 32]);
 
@@ -611,7 +611,7 @@ mod tests {
             request_id: Some("i".repeat(128)),
             trace_id: Some([7; 16]),
             references: References::Plain(vec![reference; MAX_REFERENCES]),
-            stamp: Some(crate::idempotency::Stamp {
+            stamp: Some(oncegate_core::idempotency::Stamp {
                 uuid: [1; 16],
                 field_hash: [2; 4],
             }),

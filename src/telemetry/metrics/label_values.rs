@@ -4,9 +4,8 @@
 //! compile until it has a label value.
 
 use http::StatusCode;
+use oncegate_core::idempotency::{Overload, Rejection};
 use strum::{IntoStaticStr, VariantArray};
-
-use crate::idempotency::{Overload, Rejection};
 
 /// How a request was handled (label `outcome`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -264,8 +263,9 @@ impl From<Overload> for Limit {
 
 #[cfg(test)]
 mod tests {
+    use oncegate_core::idempotency::record::UnknownReasonKind;
+
     use super::*;
-    use crate::idempotency::record::UnknownReasonKind;
 
     fn assert_unique<L: VariantArray + Copy + Into<&'static str>>() {
         let mut seen = std::collections::BTreeSet::new();

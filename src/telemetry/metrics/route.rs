@@ -3,6 +3,7 @@
 
 use std::{sync::OnceLock, time::Duration};
 
+use oncegate_core::idempotency::record::UnknownReasonKind;
 use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::Gauge, histogram::Histogram},
     registry::Registry,
@@ -17,7 +18,6 @@ use super::{
     },
     tally::RouteTally,
 };
-use crate::idempotency::record::UnknownReasonKind;
 
 /// The events whose counters have only a `route` label. The doc comment of a variant is its
 /// counter's help text.

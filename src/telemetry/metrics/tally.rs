@@ -2,10 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use oncegate_core::idempotency::new_key_retries::RecentKeys;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-
-use crate::idempotency::new_key_retries::RecentKeys;
 
 /// What the requests of one enforcing route have carried.
 #[derive(Debug, Default)]

@@ -14,6 +14,7 @@
 use std::time::SystemTime;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Version};
+use oncegate_core::idempotency::message::request::filter_headers;
 use opentelemetry::{
     Context, KeyValue, SpanId, TraceFlags, TraceId as OtelTraceId,
     trace::{
@@ -24,10 +25,7 @@ use opentelemetry_sdk::trace::{SdkTracer, Span};
 use tokio::time::Instant;
 
 use super::{RequestInfo, ResponseInfo};
-use crate::{
-    idempotency::message::request::filter_headers,
-    telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId},
-};
+use crate::telemetry::trace_context::{TRACEPARENT, TraceContext, TraceId};
 
 const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
 

@@ -6,9 +6,10 @@
 use std::net::IpAddr;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
+use oncegate_core::idempotency::message::request::is_same_name;
 
 use super::{ClientHop, RewriteError, header_value, join_lines};
-use crate::{idempotency::message::request::is_same_name, upstream::ForwardedStyle};
+use crate::upstream::ForwardedStyle;
 
 const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");

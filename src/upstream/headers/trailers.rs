@@ -2,12 +2,12 @@
 //! *nominated* names, which are hop-by-hop because the message's `Connection` header listed them.
 
 use http::HeaderMap;
+use oncegate_core::idempotency::{
+    identity::fingerprint::selects_operation, message::request::filter_headers,
+};
 
 use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
-use crate::{
-    idempotency::{identity::fingerprint::selects_operation, message::request::filter_headers},
-    upstream::headers,
-};
+use crate::upstream::headers;
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
 /// proxy has checked.

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{IdempotencyKey, KeyRules};
+use oncegate_core::idempotency::{IdempotencyKey, policy::KeyRules};
 
 fuzz_target!(|value: &[u8]| {
     let rules = KeyRules::default();

@@ -8,9 +8,10 @@ use std::{path::Path, sync::LazyLock};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::{
-    config::{self, Settings},
-    idempotency::{ProbePlan, ProbeResponse, Verdict, WallMillis},
+use oncegate::internal::config::{self, Settings};
+use oncegate_core::idempotency::{
+    ProbePlan, WallMillis,
+    probe::verdict::{ProbeResponse, Verdict},
 };
 use serde_json::Value;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};

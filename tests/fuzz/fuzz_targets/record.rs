@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{RecordId, codec};
+use oncegate_core::idempotency::{RecordId, record::codec};
 
 /// The record ID of the golden files, which are used as seeds.
 const ID: RecordId = RecordId([0xA5; 32]);

@@ -10,11 +10,13 @@ use http_body_util::Full;
 use hyper::{server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::{
-    config,
-    idempotency::{
-        Decision, Policy, RecordId, StoredBody, StoredRecord, TRACE_LINK_HEADER, codec, decide,
-        is_replayable,
+use oncegate::internal::config;
+use oncegate_core::idempotency::{
+    Decision, Policy, RecordId, StoredBody, StoredRecord,
+    protocol::decide,
+    record::{
+        codec,
+        response::{TRACE_LINK_HEADER, is_replayable},
     },
 };
 use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

@@ -6,7 +6,9 @@
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Uri};
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{FieldSource, Insertion, Message, RequestHead, Stamp};
+use oncegate_core::idempotency::{
+    FieldSource, Message, RequestHead, Stamp, identity::stamp::Insertion,
+};
 use serde_json::Value;
 
 const URL_ENCODED: &str = "application/x-www-form-urlencoded";

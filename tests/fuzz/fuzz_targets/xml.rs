@@ -6,8 +6,9 @@
 
 use http::{HeaderMap, HeaderValue, Method, header};
 use libfuzzer_sys::fuzz_target;
-use oncegate::internal::idempotency::{
-    BodyFormat, FieldSource, Fingerprint, FingerprintRules, Message, RequestHead,
+use oncegate_core::idempotency::{
+    FieldSource, Fingerprint, Message, RequestHead,
+    policy::{BodyFormat, FingerprintRules},
 };
 
 fuzz_target!(|data: &[u8]| {

@@ -1,6 +1,6 @@
 //! Concurrent swaps on one record: exactly one succeeds.
 
-use oncegate::internal::idempotency::State;
+use oncegate_core::idempotency::State;
 use tokio::{sync::Barrier, task::JoinSet};
 
 use super::*;

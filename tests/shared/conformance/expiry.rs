@@ -1,6 +1,6 @@
 //! Tests lease expiry and retention on every store.
 
-use oncegate::internal::idempotency::State;
+use oncegate_core::idempotency::State;
 
 use super::*;
 

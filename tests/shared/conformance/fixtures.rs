@@ -5,16 +5,14 @@ pub(crate) use std::{any::Any, path::PathBuf, sync::Arc, time::Duration};
 use async_trait::async_trait;
 pub(crate) use bytes::Bytes;
 pub(crate) use http::{HeaderName, HeaderValue, StatusCode};
-pub(crate) use oncegate::internal::{
-    idempotency::{
-        CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId,
-        RouteName, StoreKey, StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason,
-        WallMillis, Write,
-    },
-    store::{
-        self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Selection,
-        Settings, Store, StoreError,
-    },
+pub(crate) use oncegate::internal::store::{
+    self, Cursor, ListedRecord, Location, OpenError, RedisAddress, RedisEndpoint, Selection,
+    Settings, Store, StoreError,
+};
+pub(crate) use oncegate_core::idempotency::{
+    CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId, RouteName,
+    StoreKey, StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis,
+    Write,
 };
 pub(crate) use tempfile::TempDir;
 
@@ -216,7 +214,7 @@ pub(crate) fn settings(location: Location) -> Settings {
         assume_noeviction: false,
         assume_durable: false,
         quarantine: QUARANTINE,
-        hash_key: oncegate::internal::idempotency::HashKey::PLAIN,
+        hash_key: oncegate_core::idempotency::HashKey::PLAIN,
         max_size: MAX_SIZE,
         keys: Keyring::none(),
         tls: None,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use oncegate::internal::idempotency::{RecordSummary, State, StateKind, UnknownReason};
+use oncegate_core::idempotency::{RecordSummary, State, StateKind, UnknownReason};
 
 use super::*;
 

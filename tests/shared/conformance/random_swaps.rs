@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use oncegate::internal::idempotency::{Record, RecordSlot, State, StoreTime};
+use oncegate_core::idempotency::{Record, RecordSlot, State, StoreTime};
 
 use super::*;
 

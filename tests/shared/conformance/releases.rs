@@ -1,9 +1,7 @@
 //! A claim that someone else ended stays ended, whichever instance its holder uses.
 
-use oncegate::internal::{
-    idempotency::{Disposition, State, StoredResponse, WriteKind},
-    store::{Backend, Change, MemoryBackend},
-};
+use oncegate::internal::store::{Backend, Change, MemoryBackend};
+use oncegate_core::idempotency::{Disposition, State, StoredResponse, WriteKind};
 use tokio::join;
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests every record state transition on every store.
 
-use oncegate::internal::idempotency::State;
+use oncegate_core::idempotency::State;
 
 use super::*;
 
@@ -707,7 +707,7 @@ async fn records_are_independent(store: Instances) {
 }
 
 async fn all_record_states_round_trip(store: Instances) {
-    use oncegate::internal::idempotency::NotStored;
+    use oncegate_core::idempotency::NotStored;
     let not_stored = |reason| StoredResponse {
         status: None,
         headers: Vec::new(),

@@ -4,11 +4,14 @@
 use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
-use oncegate::internal::idempotency::{
-    Claim, ClaimRequest, Disposition, Expect, Intent, OnUnknown, Outcome, Policy, ProbePlan,
-    Rejection, RequestHead, StoreFailure, StoredResponse, SwapResult,
-    acquire::{self, Acquire, Conditions, ProbeOutcome},
-    decide::{self, LocalExecution},
+use oncegate_core::idempotency::{
+    Claim, ClaimRequest, Disposition, Expect, Intent, Outcome, Policy, ProbePlan, Rejection,
+    RequestHead, StoreFailure, StoredResponse, SwapResult,
+    policy::OnUnknown,
+    protocol::{
+        acquire::{self, Acquire, Conditions, ProbeOutcome},
+        decide::{self, LocalExecution},
+    },
 };
 
 use super::{

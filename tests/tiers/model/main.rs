@@ -9,7 +9,7 @@
 //! It assumes that a store which loses an acknowledged write reports every later claim as unsafe,
 //! and that the upstream executes each request it receives at most once.
 //!
-//! Run it with `cargo test --test model`. Add `-- --nocapture` to see state counts and
+//! Run it with `cargo test --package oncegate-model`. Add `-- --nocapture` to see state counts and
 //! counterexamples.
 
 mod driver;
@@ -19,16 +19,15 @@ mod scenarios;
 mod state;
 mod store;
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use http::StatusCode;
-use oncegate::internal::{
-    config,
-    idempotency::{
-        CallerTag, Claim, ClaimToken, Fingerprint, InFlight, Intent, OnUnknown, Outcome, Policy,
-        RecordId, RouteName, UnknownReason, WallMillis,
-        acquire::{self, Acquire, ProbeOutcome},
-    },
+use oncegate_core::idempotency::{
+    CallerTag, Claim, ClaimToken, Fingerprint, Intent, Outcome, Policy, RecordId, RouteName,
+    UnknownReason, WallMillis,
+    policy::{InFlight, OnUnknown},
+    protocol::acquire::{self, Acquire, ProbeOutcome},
+    samples,
 };
 use stateright::{Model, Property};
 
@@ -82,7 +81,7 @@ impl Protocol {
             in_flight,
             lease: seconds(LEASE),
             retention: seconds(RETENTION),
-            ..default_policy()
+            ..samples::policy()
         };
         let tokens =
             0..MAX_CLAIMS * u8::try_from(clients.len()).expect("the client count fits in a u8");
@@ -137,13 +136,6 @@ impl Protocol {
             .take(usize::from(attempt));
         !earlier.any(|(client, other)| *client == this_client && other.phase == RequestPhase::Idle)
     }
-}
-
-fn default_policy() -> Policy {
-    let text = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
-    let loaded =
-        config::parse(text, "model.toml", Path::new("."), &|_| None).expect("valid configuration");
-    loaded.settings.routes.defaults.policy.clone()
 }
 
 /// A state transition. A `u8` argument is an attempt index, or an instance index for `Crash`.

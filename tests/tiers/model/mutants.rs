@@ -1,9 +1,7 @@
 //! Deliberate protocol bugs. Each must violate a property, which shows that the model can detect
 //! that kind of bug.
 
-use oncegate::internal::idempotency::{
-    Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write,
-};
+use oncegate_core::idempotency::{Expect, Record, RecordSlot, State, StoreTime, SwapResult, Write};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mutant {

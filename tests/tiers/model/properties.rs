@@ -3,7 +3,10 @@
 //!
 //! The reachability properties ensure that the others do not hold vacuously.
 
-use oncegate::internal::idempotency::{InFlight, Intent, OnUnknown};
+use oncegate_core::idempotency::{
+    Intent,
+    policy::{InFlight, OnUnknown},
+};
 use stateright::Property;
 
 use super::{

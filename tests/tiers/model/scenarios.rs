@@ -1,6 +1,6 @@
 //! Runs the model checker on each policy, and verifies that it detects each mutant.
 
-use oncegate::internal::idempotency::{ProbePath, ProbePlan};
+use oncegate_core::idempotency::{ProbePlan, policy::probe_plan::ProbePath};
 use stateright::{Checker, HasDiscoveries};
 
 use super::{

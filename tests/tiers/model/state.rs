@@ -4,7 +4,7 @@
 //! The types are minimal so that every reachable state can be explored. The driver converts them to
 //! the real types for each decision.
 
-use oncegate::internal::idempotency::acquire::Acquire;
+use oncegate_core::idempotency::protocol::acquire::Acquire;
 
 /// A compact `ClaimToken`: `attempt * MAX_CLAIMS + claim_index`.
 pub(super) type Token = u8;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::StatusCode;
-use oncegate::internal::idempotency::{
+use oncegate_core::idempotency::{
     Claim, Disposition, Expect, Intent, Record, RecordSlot, State, StoreTime, StoredBody,
     StoredRecord, StoredResponse, SwapResult, UnknownReason, Write,
 };

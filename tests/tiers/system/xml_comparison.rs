@@ -4,7 +4,7 @@
 use std::process::Command;
 
 use http::HeaderMap;
-use oncegate::internal::idempotency::{FieldSource, Message};
+use oncegate_core::idempotency::{FieldSource, Message};
 use serde::Deserialize;
 
 /// One line from `xml_comparison.py`.

@@ -6,8 +6,9 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::idempotency::{Claim, Expect, SwapResult};
+
 use crate::{
-    idempotency::{Claim, Expect, SwapResult},
     proxy::protect::inflight::InFlightGuard,
     runtime::boot_time::BootTime,
     store::{Store, StoreError},
@@ -166,9 +167,12 @@ enum Renewal {
 mod tests {
     use std::{sync::Arc, time::Duration};
 
+    use oncegate_core::idempotency::{
+        CallerTag, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis,
+    };
+
     use super::*;
     use crate::{
-        idempotency::{CallerTag, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis},
         proxy::protect::inflight::{ClaimKind, InFlightTable},
         store,
         telemetry::metrics::Metrics,

@@ -4,13 +4,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use oncegate_core::idempotency::{
+    Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
+    protocol::operator::{LateOutcome, classify_late_outcome},
+};
 use tokio::time::Instant;
 
 use crate::{
-    idempotency::{
-        Claim, Expect, Record, State, StoredRecord, SwapResult, Write,
-        protocol::operator::{LateOutcome, classify_late_outcome},
-    },
     proxy::Proxy,
     runtime::shutdown::Phase,
     store::{Store, StoreError},
@@ -264,11 +264,13 @@ impl PendingRelease {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::{
-        idempotency::{Disposition, UnknownReason, samples, samples::record},
-        proxy::samples::{Fixture, head},
+    use oncegate_core::idempotency::{
+        Disposition, UnknownReason,
+        samples::{self, record},
     };
+
+    use super::*;
+    use crate::proxy::samples::{Fixture, head};
 
     #[tokio::test(start_paused = true)]
     async fn retried_write_ends_and_leaves_the_record_of_a_restored_or_other_claim() {

@@ -10,6 +10,7 @@ use futures_util::{StreamExt, TryFutureExt, stream};
 use http::{Response, response::Parts};
 use http_body::{Body as _, Frame};
 use http_body_util::{BodyExt, BodyStream, StreamBody};
+use oncegate_core::idempotency::NotStored;
 use tokio::{
     sync::{mpsc, oneshot},
     time::Instant,
@@ -20,7 +21,6 @@ use super::{
 };
 use crate::{
     BoxError,
-    idempotency::NotStored,
     proxy::{
         access_log::Timings,
         body::{Body, ResponseBuffer},

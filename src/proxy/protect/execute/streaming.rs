@@ -14,12 +14,12 @@ use std::{
 use bytes::Bytes;
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
+use oncegate_core::idempotency::{NotStored, RecordId, RouteName};
 use tokio::runtime::Handle;
 
 use super::Execution;
 use crate::{
     BoxError,
-    idempotency::{NotStored, RecordId, RouteName},
     proxy::{
         ConfigSnapshot, Proxy,
         body::{Body, ResponseBuffer, SEND_BUFFER_BYTES, StreamingMemory},

@@ -9,13 +9,13 @@ use std::{pin::Pin, sync::Arc, time::Duration};
 use bytes::Bytes;
 use http::{Method, Request, Response, Version, header::CONTENT_LENGTH, request, response::Parts};
 use http_body::Body as _;
+use oncegate_core::idempotency::{
+    HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion,
+};
 use tokio::time::Instant;
 
 use crate::{
     failpoint::{self, Point},
-    idempotency::{
-        HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion,
-    },
     proxy::{
         ConfigSnapshot, Proxy,
         body::{self, Reservation, ResponseBuffer},

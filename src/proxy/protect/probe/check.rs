@@ -7,11 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use http::HeaderMap;
-use parking_lot::Mutex;
-use tokio::sync::oneshot;
-
-use super::{Failure, Probed, Subject, read_subject, run_for_client};
-use crate::{
+use oncegate_core::{
     idempotency::{
         Claim, ProbePlan, RecordId, State, StoredBody, StoredResponse,
         probe::{
@@ -20,11 +16,17 @@ use crate::{
         },
         protocol::acquire::ProbeOutcome,
     },
+    routes::Route,
+};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use super::{Failure, Probed, Subject, read_subject, run_for_client};
+use crate::{
     proxy::{
         ConfigSnapshot, Proxy, protect::operation::Operation, reply::content_coding,
         request::InboundHead,
     },
-    routes::Route,
     runtime::{blocking, boot_time::BootTime},
     telemetry::metrics::{ProbeVerdict, RouteEvent},
 };

@@ -9,6 +9,14 @@
 use std::sync::Arc;
 
 use futures_util::{FutureExt, future::BoxFuture};
+use oncegate_core::{
+    idempotency::{
+        Claim, State,
+        policy::{probe_plan::Placeholder, response_conditions::ReleaseCause},
+        protocol::acquire::ProbeOutcome,
+    },
+    routes::Route,
+};
 use parking_lot::Mutex;
 
 use super::{
@@ -17,14 +25,7 @@ use super::{
     read_subject,
 };
 use crate::{
-    idempotency::{
-        Claim, State,
-        policy::{probe_plan::Placeholder, response_conditions::ReleaseCause},
-        protocol::acquire::ProbeOutcome,
-    },
-    proxy::protect::operation::Operation,
-    routes::Route,
-    runtime::boot_time::BootTime,
+    proxy::protect::operation::Operation, runtime::boot_time::BootTime,
     telemetry::metrics::RouteEvent,
 };
 

@@ -2,8 +2,7 @@
 //! settings.
 
 use http::HeaderMap;
-
-use crate::idempotency::{
+use oncegate_core::idempotency::{
     FieldSource, InvalidRequest, Overload, Policy, WallMillis,
     identity::{
         caller::{compared_headers, is_credential_header},

@@ -1,8 +1,7 @@
 //! The problem types, which `docs/reference/http.md` describes. Clients depend on their names.
 
 use http::StatusCode;
-
-use crate::idempotency::protocol::rejection::SdkCategory;
+use oncegate_core::idempotency::protocol::rejection::SdkCategory;
 
 /// The kind of a problem. It converts to the end of the `type` URI, such as `key-missing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::IntoStaticStr)]

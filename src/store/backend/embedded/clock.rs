@@ -9,7 +9,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use crate::{idempotency::StoreTime, runtime::boot_time::since_boot};
+use oncegate_core::idempotency::StoreTime;
+
+use crate::runtime::boot_time::since_boot;
 
 /// A longer gap since the last write is logged, because it may indicate a wrong system clock.
 const DOWNTIME_WARNING: Duration = Duration::from_secs(12 * 3600);

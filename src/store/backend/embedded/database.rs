@@ -10,6 +10,7 @@
 use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{RecordId, record::codec};
 use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
 
 use super::{
@@ -17,10 +18,7 @@ use super::{
     files::{FileError, Files, is_missing_or_empty},
     tables,
 };
-use crate::{
-    idempotency::{RecordId, record::codec},
-    store::backend::Row,
-};
+use crate::store::backend::Row;
 
 /// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each
 /// checkpoint.

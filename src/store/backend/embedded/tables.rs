@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{RecordId, RecordPhase, StoreTime, record::codec};
 use rusqlite::{Connection, OptionalExtension, Result, ffi, params};
 
 use super::clock::ClockSample;
-use crate::{
-    idempotency::{RecordId, RecordPhase, StoreTime, record::codec},
-    store::backend::{HEAD_LEN, Row, Selection},
-};
+use crate::store::backend::{HEAD_LEN, Row, Selection};
 
 /// Record IDs are random, so a table ordered by ID would write a different page for every change.
 /// `records` is in insertion (rowid) order instead: concurrent requests share its last pages, and

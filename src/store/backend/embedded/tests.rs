@@ -7,21 +7,19 @@ use std::{collections::BTreeMap, fs, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use http::StatusCode;
+use oncegate_core::idempotency::{
+    CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, State, StoreTime, StoredBody,
+    StoredResponse, SwapResult, UnknownReason, WallMillis, Write, protocol::swap::Transition,
+    record::codec,
+};
 use tempfile::{TempDir, tempdir};
 
 use super::*;
-use crate::{
-    idempotency::{
-        CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, State, StoreTime,
-        StoredBody, StoredResponse, SwapResult, UnknownReason, WallMillis, Write,
-        protocol::swap::Transition, record::codec,
-    },
-    store::{
-        Store,
-        backend::{NewRow, listing::MAX_PAGE_SIZE},
-        retry::swap_with_retry,
-        tests::store_over,
-    },
+use crate::store::{
+    Store,
+    backend::{NewRow, listing::MAX_PAGE_SIZE},
+    retry::swap_with_retry,
+    tests::store_over,
 };
 
 const HOUR: Duration = Duration::from_secs(3600);

@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Condition};
 use tokio::sync::oneshot;
 
 use super::{
@@ -22,7 +23,6 @@ use super::{
 };
 use crate::{
     failpoint::{self, Point},
-    idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Condition},
     store::{
         Cursor, Health, Page, StoreError,
         backend::{Change, Row, RowPage, Selection, Tombstones, When, Written},

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use oncegate_core::idempotency::{ClaimToken, RecordId, RouteName, State, WriteKind};
 use parking_lot::Mutex;
 use tokio::{
     sync::{Notify, oneshot},
@@ -26,7 +27,6 @@ use super::{
     unexpected_reply,
 };
 use crate::{
-    idempotency::{ClaimToken, RecordId, RouteName, State, WriteKind},
     store::{
         StoreError,
         backend::{Change, When, Written},
@@ -356,11 +356,10 @@ fn copy_error(error: &StoreError) -> StoreError {
 
 #[cfg(test)]
 mod tests {
+    use oncegate_core::idempotency::{Record, samples};
+
     use super::*;
-    use crate::{
-        idempotency::{Record, samples},
-        store::backend::NewRow,
-    };
+    use crate::store::backend::NewRow;
 
     type Receiver = oneshot::Receiver<Result<Written, StoreError>>;
 

@@ -17,6 +17,7 @@ use std::sync::{
 };
 
 use futures_util::future::{join_all, try_join_all};
+use oncegate_core::idempotency::{ClaimToken, RecordId, RecordPhase, record::codec};
 use parking_lot::Mutex;
 use redis::{Cmd, Pipeline, RedisWrite, ToRedisArgs, Value, cmd, pipe};
 use tokio::time::Instant;
@@ -29,14 +30,11 @@ use super::{
     scan,
     scripts::{self, Script},
 };
-use crate::{
-    idempotency::{ClaimToken, RecordId, RecordPhase, record::codec},
-    store::{
-        StoreError,
-        backend::{
-            Row, RowPage,
-            listing::{Cursor, IndexProgress, Page},
-        },
+use crate::store::{
+    StoreError,
+    backend::{
+        Row, RowPage,
+        listing::{Cursor, IndexProgress, Page},
     },
 };
 

@@ -13,7 +13,7 @@
 //! | `watermark` | A dummy value that is written before a wait for replicas. |
 //! | `test` | Nothing. Commands are tested on this key. |
 
-use crate::idempotency::RecordId;
+use oncegate_core::idempotency::RecordId;
 
 pub(super) const PARTITIONS: usize = 64;
 

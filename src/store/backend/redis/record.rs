@@ -17,6 +17,11 @@ use std::{
     time::Duration,
 };
 
+use oncegate_core::idempotency::{
+    RecordId, RecordPhase,
+    protocol::swap::Condition,
+    record::codec::{self, DecodeError},
+};
 use redis::{Cmd, Pipeline, Value, pipe};
 
 use super::{
@@ -25,16 +30,9 @@ use super::{
     router::{Replies, Route, Router},
     scripts::{self, Script},
 };
-use crate::{
-    idempotency::{
-        RecordId, RecordPhase,
-        protocol::swap::Condition,
-        record::codec::{self, DecodeError},
-    },
-    store::{
-        StoreError,
-        backend::{Change, HEAD_LEN, NewRow, Row, Written},
-    },
+use crate::store::{
+    StoreError,
+    backend::{Change, HEAD_LEN, NewRow, Row, Written},
 };
 
 /// The `PTTL` of a key that does not exist.

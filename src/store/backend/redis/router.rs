@@ -11,6 +11,7 @@ pub(super) mod supervisor;
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
+use oncegate_core::idempotency::RecordId;
 use redis::{Cmd, FromRedisValue, Pipeline, ServerError, Value, cmd, pipe};
 use sha2::{Digest, Sha256};
 use tokio::{
@@ -33,12 +34,9 @@ use super::{
     },
     partition::{PARTITIONS, Partition},
 };
-use crate::{
-    idempotency::RecordId,
-    store::{
-        Location, OpenError, RedisEndpoint, Settings, StoreError, backend::listing::ScanPosition,
-        checks::suspension::SuspendReason,
-    },
+use crate::store::{
+    Location, OpenError, RedisEndpoint, Settings, StoreError, backend::listing::ScanPosition,
+    checks::suspension::SuspendReason,
 };
 
 /// Delay before resending a command whose key is temporarily unserved.

@@ -4,20 +4,18 @@
 //! short or empty. Only listing and rebuilding the index need the `+scan` permission.
 
 use futures_util::future::try_join_all;
+use oncegate_core::idempotency::{RecordId, record::codec};
 use tokio::time::Instant;
 
 use super::{
     record::RecordKey,
     router::{Purpose, Route, Router},
 };
-use crate::{
-    idempotency::{RecordId, record::codec},
-    store::{
-        StoreError,
-        backend::{
-            Row, RowPage,
-            listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
-        },
+use crate::store::{
+    StoreError,
+    backend::{
+        Row, RowPage,
+        listing::{Cursor, MAX_PENDING_IDS, Page, ScanPosition},
     },
 };
 

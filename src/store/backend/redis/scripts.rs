@@ -5,13 +5,14 @@
 
 use std::{sync::LazyLock, time::Duration};
 
+use oncegate_core::idempotency::record::codec;
 use redis::{Cmd, Pipeline, ToRedisArgs};
 
 use super::{
     conn::errors,
     router::{Replies, Route},
 };
-use crate::{idempotency::record::codec, store::StoreError};
+use crate::store::StoreError;
 
 static ALLOW_OOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));

@@ -10,7 +10,6 @@ use std::{
 use oncegate::internal::{
     app::Workers,
     config,
-    idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write},
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
     runtime::{MemoryBudget, Phase, Shutdown},
     server::{Listener, Server},
@@ -18,13 +17,16 @@ use oncegate::internal::{
     telemetry::{Metrics, Tracer},
     upstream::Upstream as Pool,
 };
+use oncegate_core::idempotency::{ClaimToken, Expect, Record, RecordId, SwapResult, Write};
 
-use crate::conformance::fixtures::intercepted;
-use crate::support::{
-    client::Req,
-    http1::{Address, DEADLINE},
-    sync::Latch,
-    upstream::{Script, Upstream},
+use crate::{
+    conformance::fixtures::intercepted,
+    support::{
+        client::Req,
+        http1::{Address, DEADLINE},
+        sync::Latch,
+        upstream::{Script, Upstream},
+    },
 };
 
 /// A memory backend that reports its first claims as indeterminate and applies them only on

@@ -9,10 +9,10 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use oncegate::internal::{
-    idempotency::WriteKind,
     runtime::Phase,
     store::{Backend, LoadError, StoreError, SuspendReason, Written},
 };
+use oncegate_core::idempotency::WriteKind;
 use tokio::sync::Barrier;
 
 use super::delayed_writes::{InProcessProxy, busy_once};

@@ -166,7 +166,7 @@ fn links_and_paths_resolve() {
             }
         }
         let directories = [
-            "benches/", "config/", "docker/", "docs/", "src/", "tests/", ".ci/",
+            "benches/", "config/", "core/", "docker/", "docs/", "src/", "tests/", ".ci/",
         ];
         for path in inline_code(&text).filter_map(|code| code.split_whitespace().next()) {
             if directories
@@ -296,7 +296,7 @@ fn idempotency_status_table_matches_source() {
 fn unknown_reason_table_matches_source() {
     assert_eq!(
         table_column("docs/reference/records.md", "Unknown reasons", 0),
-        enum_labels::<oncegate::internal::idempotency::UnknownReasonKind>()
+        enum_labels::<oncegate_core::idempotency::record::UnknownReasonKind>()
     );
 }
 

@@ -3,10 +3,10 @@
 
 mod scan;
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, process::Command};
 
 use self::scan::{code, has_word, paths};
-use crate::support::repo::{list_files, read_repo_file};
+use crate::support::repo::{list_files, read_repo_file, repo_root};
 
 /// Each top-level module, and the space-separated modules that it may import.
 const LAYERS: &[(&str, &str)] = &[
@@ -51,17 +51,11 @@ const LAYERS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Modules that must not use I/O, clocks, tasks, threads or randomness.
-const PURE: [&str; 2] = ["idempotency", "routes"];
-
 /// Returns the top-level module that contains `file`, or `None` for the files that are above all
 /// layers.
 fn top_module(file: &str) -> Option<&str> {
-    let name = file
-        .strip_prefix("src/")?
-        .split('/')
-        .next()?
-        .trim_end_matches(".rs");
+    let path = file.trim_start_matches("core/").strip_prefix("src/")?;
+    let name = path.split('/').next()?.trim_end_matches(".rs");
     (!["lib", "main", "internal"].contains(&name)).then_some(name)
 }
 
@@ -75,7 +69,8 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
     };
     let mut forbidden = BTreeSet::new();
     // Inline tests end the file, and are one module deeper.
-    let (code, depth) = (code(text), file.matches('/').count());
+    let code = code(text);
+    let depth = file.trim_start_matches("core/").matches('/').count();
     let (items, tests) = code.split_once("mod tests {").unwrap_or((&code, ""));
     let at_depth = |code, depth| paths(code).into_iter().map(move |path| (path, depth));
     for (path, depth) in at_depth(items, depth).chain(at_depth(tests, depth + 1)) {
@@ -86,7 +81,7 @@ fn forbidden_imports(file: &str, text: &str) -> BTreeSet<String> {
         }
         let from_root = levels_up >= depth
             || segments
-                .next_if(|name| ["crate", "oncegate"].contains(name))
+                .next_if(|name| ["crate", "oncegate", "oncegate_core"].contains(name))
                 .is_some();
         let Some(target) = segments.next().filter(|_| from_root) else {
             continue;
@@ -159,7 +154,7 @@ fn impurities(text: &str) -> BTreeSet<String> {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    for file in list_files("src", "rs") {
+    for file in [list_files("src", "rs"), list_files("core/src", "rs")].concat() {
         assert_eq!(
             forbidden_imports(&file, &read_repo_file(&file)),
             BTreeSet::new(),
@@ -170,17 +165,27 @@ fn modules_import_only_from_lower_layers() {
 
 #[test]
 fn pure_modules_have_no_side_effects() {
-    for module in PURE {
-        for file in list_files(&format!("src/{module}"), "rs")
-            .into_iter()
-            .chain([format!("src/{module}.rs")])
-        {
-            assert_eq!(
-                impurities(&read_repo_file(&file)),
-                BTreeSet::new(),
-                "{file}"
-            );
-        }
+    for file in list_files("core/src", "rs") {
+        let found = impurities(&read_repo_file(&file));
+        assert_eq!(found, BTreeSet::new(), "{file}");
+    }
+}
+
+#[test]
+fn core_depends_on_no_runtime_http_implementation_or_store() {
+    let tree = Command::new(env!("CARGO"))
+        .current_dir(repo_root())
+        .args(["tree", "--frozen", "--package", "oncegate-core"])
+        .args(["--edges", "normal", "--prefix", "none"])
+        .output()
+        .unwrap();
+    assert!(tree.status.success(), "{tree:?}");
+
+    let tree = String::from_utf8(tree.stdout).unwrap();
+    assert!(tree.contains("sha2 "), "{tree}");
+    for forbidden in ["tokio", "hyper", "redis", "sqlite", "postgres"] {
+        let is_used = tree.lines().skip(1).any(|line| line.contains(forbidden));
+        assert!(!is_used, "{forbidden} is in:\n{tree}");
     }
 }
 
@@ -188,22 +193,22 @@ fn pure_modules_have_no_side_effects() {
 fn forbidden_imports_are_detected_in_any_syntax() {
     for (file, text, forbidden) in [
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "use crate::proxy::Settings;",
             "crate::proxy::Settings",
         ),
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "use crate::{idempotency::Record, proxy::{Settings}};",
             "crate::proxy::Settings",
         ),
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "fn f() { crate::admin::run() }",
             "crate::admin::run",
         ),
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "use super::super::proxy::Settings;",
             "super::super::proxy::Settings",
         ),
@@ -213,7 +218,7 @@ fn forbidden_imports_are_detected_in_any_syntax() {
             "super::proxy::Settings",
         ),
         (
-            "src/idempotency/protocol/swap/tests.rs",
+            "core/src/idempotency/protocol/swap/tests.rs",
             "use crate::store::Store;",
             "crate::store::Store",
         ),
@@ -224,11 +229,11 @@ fn forbidden_imports_are_detected_in_any_syntax() {
         ),
         (
             "src/runtime.rs",
-            "use crate::idempotency;",
-            "crate::idempotency",
+            "use oncegate_core::idempotency;",
+            "oncegate_core::idempotency",
         ),
         ("src/admin.rs", "use crate::proxy;", "crate::proxy"),
-        ("src/routes.rs", "use crate::*;", "crate::*"),
+        ("core/src/routes.rs", "use crate::*;", "crate::*"),
         ("src/unlisted.rs", "", "unlisted is missing from LAYERS"),
     ] {
         assert_eq!(
@@ -239,12 +244,12 @@ fn forbidden_imports_are_detected_in_any_syntax() {
     }
     for (file, text) in [
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "use crate::{idempotency::Record, store::Store, telemetry::log};",
         ),
-        ("src/store/backend/redis.rs", "use super::proxy;"),
+        ("src/store/open.rs", "use super::proxy;"),
         (
-            "src/store/backend/redis.rs",
+            "src/store/open.rs",
             "// crate::proxy\nlet x = \"crate::proxy\";",
         ),
         ("src/store.rs", "mod tests { use super::*; }"),

@@ -3,7 +3,7 @@
 
 use std::{fs, os::unix::fs::PermissionsExt};
 
-use oncegate::internal::idempotency::State;
+use oncegate_core::idempotency::State;
 
 use crate::conformance::fixtures::*;
 

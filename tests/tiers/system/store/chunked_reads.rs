@@ -1,10 +1,8 @@
 //! Large Redis records are read in chunks. A read returns a consistent record or fails, and is
 //! skipped when the response is not needed.
 
-use oncegate::internal::{
-    idempotency::{State, codec},
-    store::LoadError,
-};
+use oncegate::internal::store::LoadError;
+use oncegate_core::idempotency::{State, record::codec};
 
 use super::redis::{REQUIRED_ACL, open_redis, redis_key, set_user};
 use crate::{

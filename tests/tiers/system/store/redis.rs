@@ -4,10 +4,10 @@
 use std::{os::unix::fs::FileTypeExt, thread, time::Instant};
 
 use oncegate::internal::{
-    idempotency::{State, codec},
     runtime::MemoryBudget,
     store::{Credentials, SuspendReason},
 };
+use oncegate_core::idempotency::{State, record::codec};
 use tokio::{runtime, sync::oneshot};
 
 use crate::{

@@ -267,10 +267,7 @@ async fn records_are_routed_correctly_during_slot_migration() {
                     .unwrap();
             assert_eq!(
                 stored.record.state,
-                oncegate::internal::idempotency::State::Completed(stored_response(vec![
-                    1;
-                    100_000
-                ]))
+                oncegate_core::idempotency::State::Completed(stored_response(vec![1; 100_000]))
             );
         }
         cluster.finish_slot_migration(slot, to);
@@ -279,7 +276,7 @@ async fn records_are_routed_correctly_during_slot_migration() {
             expect_conflict(store.swap(&new.id, Expect::Absent, &new.acquire()).await).unwrap();
         assert!(matches!(
             stored.record.state,
-            oncegate::internal::idempotency::State::Completed(_)
+            oncegate_core::idempotency::State::Completed(_)
         ));
     }
     store.ping().await.unwrap();

@@ -3,11 +3,11 @@
 
 use std::{env, process};
 
+use oncegate_core::idempotency::protocol::decide::StoreFailure;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
-use crate::idempotency::protocol::decide::StoreFailure;
 
 /// Runs the calling test in a child process, because the file size limit would affect other tests.
 /// Returns `true` in the child, and `false` in the parent once the child has passed.

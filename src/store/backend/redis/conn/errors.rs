@@ -5,9 +5,10 @@
 //! known error code proves that nothing was written. Timeouts and unrecognized errors are
 //! indeterminate.
 
+use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
 
-use crate::{idempotency::record::codec::DecodeError, store::StoreError};
+use crate::store::StoreError;
 
 /// The type of Redis deployment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

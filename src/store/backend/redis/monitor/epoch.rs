@@ -14,12 +14,12 @@
 use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
+use oncegate_core::idempotency::record::codec;
 use redis::{Cmd, Value, cmd, pipe};
 use tokio::time::{Instant, timeout_at};
 
 use super::{Monitor, PartitionState, loss::LossCause};
 use crate::{
-    idempotency::record::codec,
     runtime::boot_time::BootTime,
     store::{
         StoreError,

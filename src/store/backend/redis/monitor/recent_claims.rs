@@ -8,7 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{idempotency::RecordId, store::backend::redis::record::PURGE_MARKER_TTL};
+use oncegate_core::idempotency::RecordId;
+
+use crate::store::backend::redis::record::PURGE_MARKER_TTL;
 
 /// Enough to include a claim in every partition.
 const MAX_CLAIMS: usize = 512;

@@ -1,0 +1,11 @@
+//! Identifies an operation. The [`key`] and the [`caller`] select its record, the [`fingerprint`]
+//! tells a retry from another request, and the [`stamp`] marks it in the upstream's data.
+
+pub mod caller;
+pub mod digest;
+pub mod echo;
+pub mod fingerprint;
+pub mod key;
+pub mod key_lookup;
+pub mod keyring;
+pub mod stamp;

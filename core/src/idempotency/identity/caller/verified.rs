@@ -1,0 +1,83 @@
+//! Caller identities that the `jwt` and `tls` modules or the upstream have verified.
+
+use std::sync::Arc;
+
+use crate::idempotency::identity::digest::Digest;
+
+/// The verified credentials of a request.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct VerifiedIdentity {
+    /// The claims of the verified Bearer token.
+    pub token: Option<VerifiedToken>,
+    /// The identity in the connection's client certificate.
+    pub certificate: Option<CertificateName>,
+    /// The result of the `forward-auth` lookup.
+    pub upstream: Option<UpstreamIdentity>,
+}
+
+/// A hash of the ID that the upstream reported for a caller.
+#[derive(Clone, Copy, PartialEq, Eq, derive_more::Debug)]
+#[debug("UpstreamIdentity(…)")]
+pub struct UpstreamIdentity(pub [u8; 32]);
+
+impl UpstreamIdentity {
+    /// Hashes `id`: a header value, the content of a JSON string, or the digits of a JSON integer.
+    pub fn new(id: &str) -> Self {
+        let mut digest = Digest::new("oncegate/upstream-identity/v1");
+        digest.part(id.as_bytes());
+        Self(digest.finish())
+    }
+}
+
+/// An unambiguous encoding of the identity in a verified client certificate. `Debug` omits this
+/// personal data.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("CertificateName(…)")]
+pub struct CertificateName(pub Arc<[u8]>);
+
+/// The claims of a verified JWT. `Debug` omits them, because they may be personal data.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+#[debug("VerifiedToken(…)")]
+pub struct VerifiedToken {
+    /// The `iss` claim, or an empty string if it is absent.
+    pub issuer: String,
+    /// The names and values of the claims that can identify a caller.
+    pub claims: Vec<(String, ClaimValue)>,
+}
+
+/// The value of a JWT claim that can identify a caller. `7` and `"7"` are different callers.
+#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
+pub enum ClaimValue {
+    /// A non-empty string.
+    #[debug("text")]
+    Text(String),
+    /// An integer, in decimal.
+    #[debug("whole")]
+    Integer(String),
+}
+
+impl VerifiedToken {
+    /// Returns the JWT claim `name`, if it is present and can identify a caller.
+    pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
+        self.claims
+            .iter()
+            .find(|(claim, _)| claim == name)
+            .map(|(_, value)| value)
+    }
+}
+
+impl ClaimValue {
+    /// Returns a name for the value's type. It is hashed into record IDs and must not change.
+    pub(super) fn kind(&self) -> &'static str {
+        match self {
+            Self::Text(_) => "text",
+            Self::Integer(_) => "whole",
+        }
+    }
+
+    pub(super) fn text(&self) -> &str {
+        match self {
+            Self::Text(text) | Self::Integer(text) => text,
+        }
+    }
+}

@@ -1,0 +1,500 @@
+//! Idempotency keys: their parsing, and their validation against the route's [`KeyRules`].
+//!
+//! A key is one value from the client, several *combined* values, or the request's fingerprint
+//! (`request-hash`).
+
+use std::{fmt, time::Duration};
+
+use http::{HeaderMap, HeaderName};
+use sfv::{BareItemFromInput, KeyRef, Parser, visitor::ParameterVisitor};
+
+use crate::idempotency::{
+    message::{ExtractError, request::trim_ows},
+    policy::KeyRules,
+};
+
+/// Starts every `request-hash` key. A client cannot send such a key, because it contains a control
+/// character.
+const REQUEST_HASH_PREFIX: &str = "request-hash\n";
+
+/// Separates the parts of a combined key. No part can contain it, because it is a control
+/// character.
+const PART_SEPARATOR: char = '\t';
+
+/// A validated, unquoted idempotency key. Keys are treated as secrets, so `Debug` omits the value.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+#[debug("IdempotencyKey(…)")]
+pub struct IdempotencyKey {
+    text: String,
+    /// With `key.per_path`, the canonical path within which the key is unique.
+    path: Option<String>,
+}
+
+/// The reason a key is invalid. The messages are sent to clients, and contain no request data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+pub enum KeyError {
+    /// The header appears more than once.
+    #[error("it appears more than once")]
+    DuplicateHeader,
+    /// The value is a list, an unquoted key containing one of `" , ; \`, or a string with
+    /// parameters or invalid quoting.
+    #[error("it must be a single string, quoted or unquoted, without parameters")]
+    Malformed,
+    /// The key is empty or only whitespace.
+    #[error("it is empty")]
+    Empty,
+    /// Longer than the route's `key.max_length`.
+    #[error("it is longer than {limit} bytes")]
+    TooLong {
+        /// The limit, in bytes.
+        limit: usize,
+    },
+    /// Bytes outside 0x20–0x7E.
+    #[error("it must contain only printable ASCII")]
+    Charset,
+    /// A space in a key that is not quoted.
+    #[error("it contains a space; remove the space or put the key in double quotes")]
+    UnquotedSpace,
+    /// Does not match the route's `key.pattern`.
+    #[error("it does not match the key format that this API requires")]
+    Pattern,
+    /// A key in the query or body contains a control character.
+    #[error("it contains a control character")]
+    ControlCharacter,
+    /// The key cannot be read from the query or body.
+    #[error("{0}")]
+    Unreadable(ExtractError),
+    /// The key would be a `request-hash`, but `fingerprint.body` cannot normalize the body.
+    #[error(
+        "the request is identified by its content, but the body is compressed, malformed or too \
+         large"
+    )]
+    NotNormalized,
+}
+
+impl IdempotencyKey {
+    /// Returns the key in the header `name`, or `None` if the header is absent.
+    ///
+    /// # Errors
+    /// Fails if the header is repeated, is malformed or violates `rules`.
+    pub fn from_header(
+        headers: &HeaderMap,
+        name: &HeaderName,
+        rules: &KeyRules,
+    ) -> Result<Option<Self>, KeyError> {
+        let mut values = headers.get_all(name).iter();
+        let Some(value) = values.next() else {
+            return Ok(None);
+        };
+        if values.next().is_some() {
+            return Err(KeyError::DuplicateHeader);
+        }
+        Self::parse(value.as_bytes(), rules).map(Some)
+    }
+
+    /// Parses a header value: either a structured field string (RFC 9651 §4.2.5) or the same key
+    /// without quotes.
+    ///
+    /// # Errors
+    /// Fails if the value is malformed or violates `rules`.
+    pub fn parse(value: &[u8], rules: &KeyRules) -> Result<Self, KeyError> {
+        let value = trim_ows(value);
+        if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
+            return Err(KeyError::Charset);
+        }
+        let key = match value.first() {
+            None => return Err(KeyError::Empty),
+            Some(b'"') => parse_quoted(value)?,
+            Some(_) => parse_bare(value)?,
+        };
+        Self::validate(key, rules)
+    }
+
+    /// Accepts a decoded value from the query or body exactly as it is, without trimming or
+    /// unquoting.
+    ///
+    /// # Errors
+    /// Fails if the value is blank, contains a control character or violates `rules`.
+    pub fn from_field(value: String, rules: &KeyRules) -> Result<Self, KeyError> {
+        if value.contains(char::is_control) {
+            return Err(KeyError::ControlCharacter);
+        }
+        Self::validate(value, rules)
+    }
+
+    /// Returns the `request-hash` key of a request with this fingerprint.
+    pub fn request_hash(fingerprint: &[u8; 32]) -> Self {
+        Self {
+            text: format!("{REQUEST_HASH_PREFIX}{}", hex::encode(fingerprint)),
+            path: None,
+        }
+    }
+
+    /// Returns whether this is a `request-hash` key, which neither the client nor the upstream
+    /// knows.
+    pub fn is_request_hash(&self) -> bool {
+        self.text.starts_with(REQUEST_HASH_PREFIX)
+    }
+
+    /// Returns [`KeyRules::window`] if it applies to this key.
+    pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
+        self.is_request_hash().then_some(rules.window)
+    }
+
+    /// Appends `part` to this key, forming a combined key.
+    #[must_use]
+    pub fn combine(self, part: Self) -> Self {
+        Self {
+            text: format!("{}{PART_SEPARATOR}{}", self.text, part.text),
+            ..self
+        }
+    }
+
+    /// Returns the values that the key consists of: one, unless it is combined.
+    pub fn parts(&self) -> impl Iterator<Item = &str> {
+        self.text.split(PART_SEPARATOR)
+    }
+
+    fn validate(key: String, rules: &KeyRules) -> Result<Self, KeyError> {
+        // A blank key usually comes from an unfilled template, and would be shared by unrelated
+        // requests.
+        if key.trim_ascii().is_empty() {
+            return Err(KeyError::Empty);
+        }
+        if key.len() > rules.max_length {
+            return Err(KeyError::TooLong {
+                limit: rules.max_length,
+            });
+        }
+        if rules
+            .pattern
+            .as_ref()
+            .is_some_and(|pattern| !pattern.matches(&key))
+        {
+            return Err(KeyError::Pattern);
+        }
+        Ok(Self {
+            text: key,
+            path: None,
+        })
+    }
+
+    /// Returns the key, for hashing and for the probe path. Do not log it.
+    pub fn as_str(&self) -> &str {
+        &self.text
+    }
+
+    /// Scopes the key to the canonical `path`, for `key.per_path`. The same text on another path is
+    /// a different key.
+    #[must_use]
+    pub fn on_path(self, path: String) -> Self {
+        Self {
+            path: Some(path),
+            ..self
+        }
+    }
+
+    pub fn path(&self) -> Option<&str> {
+        self.path.as_deref()
+    }
+}
+
+/// Parses an unquoted key: visible ASCII except for the structured field delimiters.
+fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
+    // Check delimiters first, so that `a, b` is reported as `Malformed` (a list) rather than
+    // `UnquotedSpace`.
+    if value
+        .iter()
+        .any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\'))
+    {
+        return Err(KeyError::Malformed);
+    }
+    if value.contains(&b' ') {
+        return Err(KeyError::UnquotedSpace);
+    }
+    String::from_utf8(value.to_vec()).map_err(|_| KeyError::Charset)
+}
+
+/// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
+/// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
+fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
+    let string = |item: BareItemFromInput<'_>| {
+        item.as_string()
+            .map(|text| NoParameters(text.as_str().to_owned()))
+            .ok_or(fmt::Error)
+    };
+    Parser::new(value)
+        .parse_item_with_visitor(string)
+        .map_err(|_| KeyError::Malformed)
+}
+
+/// A visitor that returns the item's value, and fails if the item has parameters.
+struct NoParameters(String);
+
+impl<'de> ParameterVisitor<'de> for NoParameters {
+    type Out = String;
+    type Error = fmt::Error;
+
+    fn parameter(&mut self, _: &'de KeyRef, _: BareItemFromInput<'de>) -> Result<(), fmt::Error> {
+        Err(fmt::Error)
+    }
+
+    fn finish(self) -> Result<String, fmt::Error> {
+        Ok(self.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, HeaderValue, header::HeaderName};
+    use proptest::prelude::*;
+
+    use super::{IdempotencyKey, KeyError};
+    use crate::idempotency::policy::{KeyPattern, KeyRules};
+
+    static HEADER: HeaderName = HeaderName::from_static("idempotency-key");
+
+    fn rules() -> KeyRules {
+        KeyRules::default()
+    }
+
+    fn parse(value: impl AsRef<[u8]>) -> Result<String, KeyError> {
+        IdempotencyKey::parse(value.as_ref(), &rules()).map(|key| key.as_str().to_owned())
+    }
+
+    fn key(value: &str) -> Result<String, KeyError> {
+        Ok(value.to_owned())
+    }
+
+    #[test]
+    fn bare_key_is_unchanged() {
+        for bare in [
+            "abc",
+            "8e03978e-40d5-43dd-bc93-6894a57f9324",
+            "8",
+            "?1",
+            ":aGk=:",
+            "(a)",
+            "!#$%&'*+-./:<=>?@[]^_`{|}~",
+        ] {
+            assert_eq!(parse(bare), key(bare));
+        }
+    }
+
+    #[test]
+    fn quoted_key_is_unquoted() {
+        assert_eq!(parse(r#""abc""#), key("abc"));
+        assert_eq!(parse(r#""a b""#), key("a b"));
+        assert_eq!(parse(r#""a,b;c""#), key("a,b;c"));
+        assert_eq!(parse(r#""a\"b\\c""#), key(r#"a"b\c"#));
+        assert_eq!(parse(r#""\"\"""#), key(r#""""#));
+        assert_eq!(parse(r#"" a ""#), key(" a "));
+    }
+
+    #[test]
+    fn quoted_and_bare_are_the_same_key() {
+        let (quoted, bare) = (
+            IdempotencyKey::parse(b"\"k1\"", &rules()),
+            IdempotencyKey::parse(b"k1", &rules()),
+        );
+        assert_eq!(quoted.unwrap(), bare.unwrap());
+    }
+
+    #[test]
+    fn keys_are_case_sensitive() {
+        assert_ne!(parse("k1"), parse("K1"));
+    }
+
+    #[test]
+    fn surrounding_whitespace_is_trimmed() {
+        assert_eq!(parse(" \tabc\t "), key("abc"));
+        assert_eq!(parse(" \t\"abc\"\t "), key("abc"));
+    }
+
+    #[test]
+    fn blank_key_is_rejected() {
+        for blank in ["", " ", "\t \t", r#""""#, r#"" ""#, r#""   ""#] {
+            assert_eq!(parse(blank), Err(KeyError::Empty), "{blank:?}");
+        }
+    }
+
+    #[test]
+    fn list_is_rejected() {
+        for list in [
+            "a, b",
+            "a,b",
+            r#""a", "b""#,
+            r#""a","b""#,
+            ",",
+            "a,",
+            "a ,b",
+        ] {
+            assert_eq!(parse(list), Err(KeyError::Malformed), "{list:?}");
+        }
+    }
+
+    #[test]
+    fn parameters_are_rejected() {
+        for parameters in [
+            r#""abc";v=1"#,
+            r#""abc"; v"#,
+            r#""abc";"#,
+            "abc;v=1",
+            "abc;",
+        ] {
+            assert_eq!(
+                parse(parameters),
+                Err(KeyError::Malformed),
+                "{parameters:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn invalid_quoting_is_rejected() {
+        for broken in [
+            r#"""#,
+            r#""abc"#,
+            r#"abc""#,
+            r#"a"b"#,
+            r#""abc"d"#,
+            r#""ab\"#,
+            r#""ab\""#,
+            r#""a\b""#,
+            r"a\b",
+            r#"%"abc""#,
+        ] {
+            assert_eq!(parse(broken), Err(KeyError::Malformed), "{broken:?}");
+        }
+    }
+
+    #[test]
+    fn invalid_characters_are_rejected() {
+        for bytes in [
+            &b"a\x80"[..],
+            b"a\xFF",
+            b"\"a\xC3\xA9\"",
+            "é".as_bytes(),
+            b"a\x7F",
+            b"\"a\x7F\"",
+            b"a\x1F",
+            b"\"a\tb\"",
+            b"a\tb",
+            b"a\0",
+        ] {
+            assert_eq!(parse(bytes), Err(KeyError::Charset), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn space_in_bare_key_is_rejected() {
+        assert_eq!(parse("a b"), Err(KeyError::UnquotedSpace));
+    }
+
+    #[test]
+    fn length_limit_applies_after_unquoting() {
+        let limited = KeyRules {
+            max_length: 3,
+            ..rules()
+        };
+        let parse = |value: &str| {
+            IdempotencyKey::parse(value.as_bytes(), &limited).map(|key| key.as_str().to_owned())
+        };
+        assert_eq!(parse("abc"), key("abc"));
+        assert_eq!(parse("\"abc\""), key("abc"));
+        assert_eq!(parse(r#""a\"b""#), key("a\"b"));
+        assert_eq!(parse("abcd"), Err(KeyError::TooLong { limit: 3 }));
+        assert_eq!(parse("\"abcd\""), Err(KeyError::TooLong { limit: 3 }));
+    }
+
+    #[test]
+    fn default_length_limit_is_255() {
+        assert_eq!(parse("k".repeat(255)), key(&"k".repeat(255)));
+        assert_eq!(
+            parse("k".repeat(256)),
+            Err(KeyError::TooLong { limit: 255 })
+        );
+    }
+
+    #[test]
+    fn pattern_must_match_whole_unquoted_key() {
+        let rules = KeyRules {
+            pattern: Some(KeyPattern::new("[a-f0-9]{4}").unwrap()),
+            ..rules()
+        };
+        let parse = |value: &str| {
+            IdempotencyKey::parse(value.as_bytes(), &rules).map(|key| key.as_str().to_owned())
+        };
+        assert_eq!(parse("00ff"), key("00ff"));
+        assert_eq!(parse("\"00ff\""), key("00ff"));
+        assert_eq!(parse("00ff0"), Err(KeyError::Pattern));
+        assert_eq!(parse("x00ff"), Err(KeyError::Pattern));
+    }
+
+    #[test]
+    fn header_may_be_absent_but_not_repeated() {
+        let mut headers = HeaderMap::new();
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Ok(None)
+        );
+        headers.append("idempotency-key", HeaderValue::from_static("k"));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules())
+                .unwrap()
+                .unwrap()
+                .as_str(),
+            "k"
+        );
+        headers.append("idempotency-key", HeaderValue::from_static("k"));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Err(KeyError::DuplicateHeader)
+        );
+    }
+
+    #[test]
+    fn empty_header_is_an_error() {
+        let mut headers = HeaderMap::new();
+        headers.append("idempotency-key", HeaderValue::from_static(""));
+        assert_eq!(
+            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
+            Err(KeyError::Empty)
+        );
+    }
+
+    #[test]
+    fn debug_output_omits_key() {
+        assert_eq!(
+            format!("{:?}", IdempotencyKey::parse(b"secret", &rules()).unwrap()),
+            "IdempotencyKey(…)"
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn parsed_keys_are_printable_and_bounded(value: Vec<u8>) {
+            if let Ok(key) = IdempotencyKey::parse(&value, &rules()) {
+                prop_assert!(!key.as_str().is_empty() && key.as_str().len() <= 255);
+                prop_assert!(key.as_str().bytes().all(|byte| (b' '..=b'~').contains(&byte)));
+            }
+        }
+
+        #[test]
+        fn printable_text_does_not_panic(value in r#"[ -~]{0,12}|"[ -~]{0,8}"?[;,]?.?"#) {
+            let _ = IdempotencyKey::parse(value.as_bytes(), &rules());
+        }
+
+        #[test]
+        fn quoted_text_round_trips(text in "[ -~]{0,20}[!-~]") {
+            let quoted = format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
+            prop_assert_eq!(parse(quoted), key(&text));
+        }
+
+        #[test]
+        fn bare_key_equals_its_quoted_form(text in r"[!#-+\--:<-\[\]-~]{1,20}") {
+            prop_assert_eq!(parse(&text), key(&text));
+            prop_assert_eq!(parse(format!("\"{text}\"")), key(&text));
+        }
+    }
+}

@@ -1,0 +1,356 @@
+//! Reads the fields that conditions test, with one search of the query and of each body format.
+
+use std::collections::{HashMap, HashSet};
+
+use serde_json::value::RawValue;
+
+use super::{
+    Body, ExtractError, FieldSource, Message, bounded, form,
+    json::{self, Target},
+    scalar,
+    xml::{self, Selection},
+};
+
+/// What a condition can learn about one field of a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Reading {
+    /// Whether the message has the field, with any value except a JSON `null`, `false` or `[]`. A
+    /// header or an XML element may be repeated.
+    pub is_present: Result<bool, ExtractError>,
+    /// The decoded value. A JSON number or boolean is as it is written, and a JSON object or array
+    /// is `None`.
+    pub scalar: Result<Option<String>, ExtractError>,
+    /// Whether the field is absent because a JSON array is where the pointer needs an object.
+    pub is_member_of_array: bool,
+}
+
+impl Reading {
+    const ABSENT: Self = Self::new(Ok(false), Ok(None));
+
+    const fn new(
+        is_present: Result<bool, ExtractError>,
+        scalar: Result<Option<String>, ExtractError>,
+    ) -> Self {
+        Self {
+            is_present,
+            scalar,
+            is_member_of_array: false,
+        }
+    }
+
+    const fn unreadable(error: ExtractError) -> Self {
+        Self::new(Err(error), Err(error))
+    }
+
+    fn from_json(target: Result<Target<'_>, ExtractError>) -> Self {
+        let value = match target {
+            Ok(Target::Value(value)) => value,
+            Ok(Target::Absent) => return Self::ABSENT,
+            Ok(Target::MemberOfArray) => {
+                let mut reading = Self::ABSENT;
+                reading.is_member_of_array = true;
+                return reading;
+            }
+            Err(error) => return Self::unreadable(error),
+        };
+
+        let text = if value.get().starts_with(['{', '[']) {
+            Ok(None)
+        } else {
+            bounded(value.get().as_bytes()).map(|_| scalar(value))
+        };
+        Self::new(Ok(is_set(value)), text)
+    }
+
+    fn from_xml(selection: Result<Selection, ExtractError>) -> Self {
+        let selection = match selection {
+            Ok(selection) => selection,
+            Err(error) => return Self::unreadable(error),
+        };
+
+        match (selection.node, selection.may_have_default) {
+            (Some(node), false) => Self::new(Ok(true), node.value.map(Some)),
+            (None, false) => Self::ABSENT,
+            // The attribute has a prefix, and the DTD could add one without.
+            (Some(_), true) => Self::new(Ok(true), Err(ExtractError::DependsOnDtd)),
+            (None, true) => Self::unreadable(ExtractError::DependsOnDtd),
+        }
+    }
+
+    /// Converts a result of [`FieldSource::extract`].
+    fn from_text(value: Result<Option<String>, ExtractError>) -> Self {
+        let is_present = match &value {
+            Ok(text) => Ok(text.is_some()),
+            // These errors concern only the value, such as an uploaded file.
+            Err(ExtractError::NotText | ExtractError::TooLarge) => Ok(true),
+            Err(error) => Err(*error),
+        };
+        Self::new(is_present, value)
+    }
+
+    /// Replaces "absent" with `error`.
+    fn doubt_absence(&mut self, error: ExtractError) {
+        if self.is_present == Ok(false) {
+            self.is_present = Err(error);
+        }
+        if self.scalar == Ok(None) {
+            self.scalar = Err(error);
+        }
+    }
+}
+
+/// Returns whether `value` is anything but `null`, `false` and `[]`.
+fn is_set(value: &RawValue) -> bool {
+    match value.get().strip_prefix('[') {
+        Some(elements) => elements.trim_ascii_start() != "]",
+        None => !matches!(value.get(), "null" | "false"),
+    }
+}
+
+/// The readings of several fields of one message. Each is the same as if it had been read alone.
+pub struct Fields<'f> {
+    readings: HashMap<&'f FieldSource, Reading>,
+}
+
+impl<'f> Fields<'f> {
+    /// Reads `fields`, which may contain duplicates.
+    pub fn read(message: &Message<'_>, fields: impl IntoIterator<Item = &'f FieldSource>) -> Self {
+        let mut readings = HashMap::new();
+        let mut in_query = Group::new();
+        let mut in_form = Group::new();
+        let mut in_json = Group::new();
+        let mut in_xml = Group::new();
+
+        let distinct: HashSet<&FieldSource> = fields.into_iter().collect();
+        for field in distinct {
+            match field {
+                FieldSource::Header(name) => {
+                    let is_present = Ok(message.headers.contains_key(name));
+                    readings.insert(field, Reading::new(is_present, field.extract(message)));
+                }
+                FieldSource::Body => {
+                    readings.insert(field, Reading::from_text(field.extract(message)));
+                }
+                FieldSource::Query(name) => in_query.add(field, name.as_str()),
+                FieldSource::Form(name) => in_form.add(field, name.as_str()),
+                FieldSource::Json(pointer) => in_json.add(field, pointer.segments()),
+                FieldSource::Xml(path) => in_xml.add(field, path),
+            }
+        }
+
+        readings.extend(in_query.read(|names| {
+            let values = form::url_encoded(message.query.as_bytes(), names);
+            values.into_iter().map(Reading::from_text).collect()
+        }));
+        readings.extend(in_form.read_body(message, |body, names| {
+            let values = form::find_all(body, names)?;
+            Ok(values.into_iter().map(Reading::from_text).collect())
+        }));
+        readings.extend(in_json.read_body(message, |body, pointers| {
+            let targets = json::select_all(body.json()?, pointers);
+            Ok(targets.into_iter().map(Reading::from_json).collect())
+        }));
+        readings.extend(in_xml.read_body(message, |body, paths| {
+            let selections = xml::select_all(&xml::decode(body)?, paths)?;
+            Ok(selections.into_iter().map(Reading::from_xml).collect())
+        }));
+        Self { readings }
+    }
+
+    /// Returns the reading of `field`. A field that was not passed to [`read`](Self::read) is
+    /// unreadable.
+    pub fn get(&self, field: &FieldSource) -> &Reading {
+        static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
+        self.readings.get(field).unwrap_or(&NOT_READ)
+    }
+}
+
+/// The fields of one format. `L` is the location of a field, as that format's parser takes it.
+struct Group<'f, L> {
+    fields: Vec<&'f FieldSource>,
+    locations: Vec<L>,
+}
+
+impl<'f, L> Group<'f, L> {
+    fn new() -> Self {
+        Self {
+            fields: Vec::new(),
+            locations: Vec::new(),
+        }
+    }
+
+    fn add(&mut self, field: &'f FieldSource, location: L) {
+        self.fields.push(field);
+        self.locations.push(location);
+    }
+
+    /// Returns each field with its reading. `parse` returns one reading for each location, and is
+    /// not called if there are none.
+    fn read(self, parse: impl FnOnce(&[L]) -> Vec<Reading>) -> Vec<(&'f FieldSource, Reading)> {
+        if self.fields.is_empty() {
+            return Vec::new();
+        }
+
+        let readings = parse(&self.locations);
+        self.fields.into_iter().zip(readings).collect()
+    }
+
+    /// Like [`read`](Self::read), for fields of the body. An error from `parse` applies to all.
+    fn read_body(
+        self,
+        message: &Message<'_>,
+        parse: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
+    ) -> Vec<(&'f FieldSource, Reading)> {
+        self.read(|locations| {
+            let parsed = message.read_body(|body| parse(body, locations).map(Some));
+            let mut readings = match parsed {
+                Ok(Some(readings)) => readings,
+                Ok(None) => return vec![Reading::ABSENT; locations.len()],
+                Err(error) => return vec![Reading::unreadable(error); locations.len()],
+            };
+
+            // A search that finds nothing fails if the charset could hide a field.
+            let found_nothing = message.read_body(|_| Ok(None::<()>));
+            if let Err(error) = found_nothing {
+                for reading in &mut readings {
+                    reading.doubt_absence(error);
+                }
+            }
+            readings
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{HeaderMap, header};
+    use proptest::{collection::vec, prelude::*, sample::select};
+
+    use super::*;
+
+    /// Few names, so that paths and documents often share or repeat them.
+    const NAMES: &[&str] = &["a", "b", "long-name"];
+
+    const FORM: &str = "application/x-www-form-urlencoded";
+    const MULTIPART: &str = "multipart/form-data; boundary=B";
+
+    fn json_body() -> impl Strategy<Value = String> {
+        const MEMBERS: &[&str] = &["a", "b", "long-name", "0", r"\u0061", r"long\ud800"];
+        const LEAVES: &[&str] = &["1", "1.5", "null", "false", r#""x""#, r#""\ud800""#];
+
+        let leaf = select(LEAVES).prop_map(str::to_owned);
+        leaf.prop_recursive(3, 24, 4, |value| {
+            let member = (select(MEMBERS), value.clone())
+                .prop_map(|(name, value)| format!("\"{name}\":{value}"));
+            prop_oneof![
+                3 => vec(member, 0..4).prop_map(|members| format!("{{{}}}", members.join(","))),
+                1 => vec(value, 0..3).prop_map(|values| format!("[{}]", values.join(","))),
+            ]
+        })
+    }
+
+    fn json_field() -> impl Strategy<Value = String> {
+        const SEGMENTS: &[&str] = &["a", "b", "long-name", "0", "1"];
+        vec(select(SEGMENTS), 1..4).prop_map(|segments| format!("json:/{}", segments.join("/")))
+    }
+
+    fn xml_body() -> impl Strategy<Value = String> {
+        const PROLOGS: &[&str] = &["", "<!DOCTYPE r SYSTEM 'r.dtd'>"];
+        const ATTRIBUTES: &[&str] = &["", " a='1'", " b='x  y' p:a='2'", " a='1' p:a='2'"];
+        const TEXTS: &[&str] = &["", " x ", "&amp;", "<![CDATA[y]]>", "<!-- c -->"];
+
+        let text = select(TEXTS).prop_map(str::to_owned);
+        let content = text.prop_recursive(3, 24, 3, |content| {
+            let parts = (select(NAMES), select(ATTRIBUTES), vec(content, 0..3));
+            parts.prop_map(|(name, attributes, children)| {
+                format!("<{name}{attributes}>{}</{name}>", children.concat())
+            })
+        });
+        (select(PROLOGS), vec(content, 0..4))
+            .prop_map(|(prolog, children)| format!("{prolog}<r>{}</r>", children.concat()))
+    }
+
+    fn xml_field() -> impl Strategy<Value = String> {
+        const STEPS: &[&str] = &["/a", "/b", "/long-name"];
+        const ENDS: &[&str] = &["", "", "/@a", "/@b"];
+        (vec(select(STEPS), 0..3), select(ENDS))
+            .prop_map(|(steps, end)| format!("xml:/r{}{end}", steps.concat()))
+    }
+
+    fn url_encoded_body() -> impl Strategy<Value = String> {
+        const FIELDS: &[&str] = &["a=1", "%61=2", "b", "b=%FF", "long%2Dname=x+y", "c=3", ""];
+        vec(select(FIELDS), 0..5).prop_map(|fields| fields.join("&"))
+    }
+
+    fn multipart_body() -> impl Strategy<Value = String> {
+        let part = select(NAMES).prop_map(|name| {
+            format!("--B\r\nContent-Disposition: form-data; name={name}\r\n\r\n{name}\r\n")
+        });
+        vec(part, 0..4).prop_map(|parts| parts.concat() + "--B--")
+    }
+
+    fn form_field() -> impl Strategy<Value = String> {
+        const KINDS: &[&str] = &["form", "query"];
+        (select(KINDS), select(NAMES)).prop_map(|(kind, name)| format!("{kind}:{name}"))
+    }
+
+    /// Returns a `Content-Type` and a body.
+    fn content() -> impl Strategy<Value = (&'static str, String)> {
+        const OTHER_TYPES: &[&str] = &["text/plain", "text/plain; charset=utf-7", FORM];
+        prop_oneof![
+            (select(OTHER_TYPES), json_body()),
+            (select(OTHER_TYPES), xml_body()),
+            (select(OTHER_TYPES), url_encoded_body()),
+            (Just(MULTIPART), multipart_body()),
+        ]
+    }
+
+    proptest! {
+        #[test]
+        fn fields_read_together_equal_fields_read_alone(
+            (content_type, body) in content(),
+            missing_bytes in prop_oneof![9 => Just(0), 1 => 1..4_usize],
+            query in url_encoded_body(),
+            fields in vec(prop_oneof![json_field(), xml_field(), form_field()], 1..40),
+        ) {
+            let content_type = content_type.parse().unwrap();
+            let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]);
+            let body = &body.as_bytes()[..body.len().saturating_sub(missing_bytes)];
+            let message = Message { headers: &headers, query: &query, body };
+            let fields: Vec<FieldSource> = fields.iter().map(|text| text.parse().unwrap()).collect();
+
+            let together = Fields::read(&message, &fields);
+
+            for field in &fields {
+                let alone = Fields::read(&message, [field]);
+                let reading = together.get(field);
+                prop_assert_eq!(reading, alone.get(field), "{}", field);
+
+                // A key in the same place has the same value, unless it is of the wrong type.
+                if let (Ok(key), Ok(scalar)) = (field.extract(&message), &reading.scalar) {
+                    prop_assert_eq!(&key, scalar, "{}", field);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn absence_is_not_trusted_in_a_charset_that_could_hide_the_field() {
+        let content_type = "application/json; charset=utf-7".parse().unwrap();
+        let message = Message {
+            headers: &HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]),
+            query: "",
+            body: br#"{"a": 1, "+AGI-": 2}"#,
+        };
+        let present: FieldSource = "json:/a".parse().unwrap();
+        let hidden: FieldSource = "json:/b".parse().unwrap();
+
+        let fields = Fields::read(&message, [&present, &hidden]);
+
+        assert_eq!(fields.get(&present).scalar, Ok(Some("1".to_owned())));
+        assert_eq!(
+            *fields.get(&hidden),
+            Reading::unreadable(ExtractError::Encoded)
+        );
+    }
+}

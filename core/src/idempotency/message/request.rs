@@ -1,0 +1,192 @@
+//! The head of an HTTP request, and helpers for its headers: filtering, name aliases, whitespace,
+//! parameters and quoted strings (RFC 9110 §5.6).
+//!
+//! Values are handled as bytes. Converting them to text and skipping failures would let an attacker
+//! hide a header by adding a non-ASCII byte.
+
+use std::borrow::Cow;
+
+use http::{HeaderMap, HeaderName, Method, header};
+
+/// A borrowed view of a request's method, target and headers.
+#[derive(Clone, Copy, Debug)]
+pub struct RequestHead<'a> {
+    /// The request method, as sent.
+    pub method: &'a Method,
+    /// The effective authority (RFC 9110 §7.1): from the absolute target, `:authority` or `Host`.
+    /// Empty for an HTTP/1.0 request without `Host`.
+    pub authority: &'a str,
+    /// Path and query, byte for byte as forwarded.
+    pub target: &'a str,
+    /// The request headers.
+    pub headers: &'a HeaderMap,
+}
+
+impl<'a> RequestHead<'a> {
+    /// Returns the query without the `?`, or an empty string.
+    pub fn query(&self) -> &'a str {
+        self.target.split_once('?').map_or("", |(_, query)| query)
+    }
+}
+
+/// Returns the headers whose name satisfies `keep`, in their original order, which
+/// `HeaderMap::remove` would change.
+pub fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
+    let mut filtered = HeaderMap::with_capacity(headers.keys_len());
+    for (name, value) in headers.iter().filter(|(name, _)| keep(name)) {
+        // Cannot fail, because the new map is no larger than the original.
+        let _ = filtered.try_append(name, value.clone());
+    }
+    filtered
+}
+
+/// Removes the headers whose name satisfies `is_removed`, and keeps the order of the others.
+pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
+    let Some((index, name)) = headers
+        .keys()
+        .enumerate()
+        .find(|(_, name)| is_removed(name))
+    else {
+        return;
+    };
+    // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it
+    // removes the last.
+    if index + 1 == headers.keys_len() {
+        headers.remove(name.clone());
+    } else {
+        *headers = filter_headers(headers, |name| !is_removed(name));
+    }
+}
+
+/// Returns whether two lowercase header names are equal when `_` is treated as `-`. CGI, WSGI, Rack
+/// and PHP do not distinguish such names (RFC 3875 §4.1.18).
+pub fn is_same_name(one: &str, other: &str) -> bool {
+    let fold = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    one.len() == other.len() && one.bytes().map(fold).eq(other.bytes().map(fold))
+}
+
+/// Trims optional whitespace (spaces and tabs). The HTTP/1.1 parser already does this, but the
+/// HTTP/2 parser does not.
+pub fn trim_ows(mut value: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t', rest @ ..] = value {
+        value = rest;
+    }
+    while let [rest @ .., b' ' | b'\t'] = value {
+        value = rest;
+    }
+    value
+}
+
+/// Splits `value` at each `separator` outside a quoted string, and trims the pieces. Returns `None`
+/// if a quoted string is unterminated.
+pub fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
+    let mut pieces = Vec::new();
+    let (mut start, mut quoted, mut escaped) = (0, false, false);
+    for (index, &byte) in value.iter().enumerate() {
+        if escaped {
+            escaped = false;
+        } else if quoted {
+            quoted = byte != b'"';
+            escaped = byte == b'\\';
+        } else if byte == b'"' {
+            quoted = true;
+        } else if byte == separator {
+            pieces.push(trim_ows(value.get(start..index)?));
+            start = index + 1;
+        }
+    }
+    pieces.push(trim_ows(value.get(start..)?));
+    (!quoted).then_some(pieces)
+}
+
+/// Unquotes a parameter value, if it is quoted. Returns `None` if the quoting is malformed.
+pub fn unquote(value: &[u8]) -> Option<Vec<u8>> {
+    let Some(inside) = value.strip_prefix(b"\"") else {
+        return (!value.contains(&b'"')).then(|| value.to_vec());
+    };
+    let mut bytes = inside.iter();
+    let mut text = Vec::with_capacity(inside.len());
+    loop {
+        match bytes.next()? {
+            b'"' => return bytes.as_slice().is_empty().then_some(text),
+            b'\\' => text.push(*bytes.next()?),
+            byte => text.push(*byte),
+        }
+    }
+}
+
+/// Returns whether a message has a content encoding other than `identity`.
+pub fn has_content_encoding(headers: &HeaderMap) -> bool {
+    headers
+        .get_all(header::CONTENT_ENCODING)
+        .iter()
+        .flat_map(|line| line.as_bytes().split(|&byte| byte == b','))
+        .map(trim_ows)
+        .any(|coding| !coding.is_empty() && !coding.eq_ignore_ascii_case(b"identity"))
+}
+
+/// Lowercases `authority` and removes an empty port or a default HTTP or HTTPS port.
+pub fn normalize_authority(authority: &str) -> Cow<'_, str> {
+    let authority = match authority.rsplit_once(':') {
+        Some((host, "80" | "443" | "")) => host,
+        Some(_) | None => authority,
+    };
+    if authority.bytes().any(|byte| byte.is_ascii_uppercase()) {
+        Cow::Owned(authority.to_ascii_lowercase())
+    } else {
+        Cow::Borrowed(authority)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::{split_unquoted, trim_ows, unquote};
+
+    #[test]
+    fn only_spaces_and_tabs_are_trimmed() {
+        assert_eq!(trim_ows(b" \t a b\t "), b"a b");
+        assert_eq!(trim_ows(b"\x0Ba\xA0"), b"\x0Ba\xA0");
+        assert_eq!(trim_ows(b" \t "), b"");
+    }
+
+    #[test]
+    fn quoted_separator_is_ignored() {
+        let split = |text: &'static str| split_unquoted(text.as_bytes(), b';');
+        assert_eq!(split("a; b=c ;d"), Some(vec![&b"a"[..], b"b=c", b"d"]));
+        assert_eq!(
+            split(r#"a;b="x;y";c"#),
+            Some(vec![&b"a"[..], br#"b="x;y""#, b"c"])
+        );
+        assert_eq!(
+            split(r#"a;b="x\";y";c"#),
+            Some(vec![&b"a"[..], br#"b="x\";y""#, b"c"])
+        );
+        assert_eq!(split(""), Some(vec![&b""[..]]));
+        assert_eq!(split("a;"), Some(vec![&b"a"[..], b""]));
+    }
+
+    #[test]
+    fn unterminated_quote_is_rejected() {
+        assert_eq!(split_unquoted(br#"a;b="x;y"#, b';'), None);
+        assert_eq!(split_unquoted(br#"a;b="x;y\""#, b';'), None);
+    }
+
+    #[test]
+    fn unquote_handles_tokens_and_quoted_strings() {
+        assert_eq!(unquote(b"a/b"), Some(b"a/b".to_vec()));
+        assert_eq!(unquote(br#""a b""#), Some(b"a b".to_vec()));
+        assert_eq!(unquote(br#""a\"b\\""#), Some(br#"a"b\"#.to_vec()));
+        assert_eq!(unquote(br#""a"#), None);
+        assert_eq!(unquote(br#""a"b"#), None);
+        assert_eq!(unquote(br#"a"b""#), None);
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
+            let _ = (trim_ows(&bytes), split_unquoted(&bytes, b';'), unquote(&bytes));
+        }
+    }
+}

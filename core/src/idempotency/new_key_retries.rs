@@ -1,0 +1,470 @@
+//! Notices a client that misses a result, and then retries with a new key.
+//!
+//! Identical requests with different keys are usually separate operations. An execution is
+//! therefore a *case* only if its client did not receive the result, an identical request then
+//! succeeded, and its own key has not come back. The retry often ends before the first attempt, and
+//! an honest retry can come at any time, so the cases are counted when they are read.
+
+use std::time::Duration;
+
+use super::{
+    CallerTag, Disposition, Fingerprint, RecordId, WallMillis, identity::caller::CallerId,
+};
+
+/// How long after an execution has ended an identical request counts as its retry.
+const RETRY_WINDOW: Duration = Duration::from_secs(5 * 60);
+
+/// The number of running requests and missed results that are remembered for one route.
+const MAX_ENTRIES: usize = 1024;
+
+/// This many certain cases can be a problem. Fewer may be coincidences.
+const PROBLEM_CASES: u64 = 3;
+
+/// The start of a SHA-256 hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ShortHash([u8; 8]);
+
+impl ShortHash {
+    fn of(hash: [u8; 32]) -> Self {
+        let mut start = [0; 8];
+        start.copy_from_slice(&hash[..8]);
+        Self(start)
+    }
+}
+
+/// A request with a key, reduced to what is compared.
+#[derive(Clone, Copy, Debug)]
+pub struct KeyedRequest {
+    record: ShortHash,
+    fingerprint: ShortHash,
+    caller: ShortHash,
+    credentials: ShortHash,
+}
+
+impl KeyedRequest {
+    pub fn new(
+        record: RecordId,
+        fingerprint: Fingerprint,
+        caller: CallerId,
+        credentials: CallerTag,
+    ) -> Self {
+        Self {
+            record: ShortHash::of(record.0),
+            fingerprint: ShortHash::of(fingerprint.0),
+            caller: ShortHash::of(caller.0),
+            credentials: ShortHash::of(credentials.0),
+        }
+    }
+}
+
+/// How a request has ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Ending {
+    /// It was not executed, or the API answered with an error.
+    #[default]
+    NoSuccess,
+    Unknown,
+    /// The response may be a success or a refusal, such as a redirect to a login page.
+    PossibleSuccess,
+    Success,
+}
+
+impl Ending {
+    /// Classifies an execution. `has_unread_conditions` says that the route's `outcome` depends on
+    /// a response body that was not read.
+    pub fn of(disposition: &Disposition, has_unread_conditions: bool) -> Self {
+        let status = match disposition {
+            Disposition::Complete(stored) => stored.status,
+            Disposition::Unknown { .. } => return Self::Unknown,
+            Disposition::Release => return Self::NoSuccess,
+        };
+
+        match status.map(|status| status.as_u16()) {
+            Some(200..300) if !has_unread_conditions => Self::Success,
+            Some(200..400) => Self::PossibleSuccess,
+            Some(_) | None => Self::NoSuccess,
+        }
+    }
+}
+
+/// What is known about a request when both its execution and its client are done.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Conclusion {
+    pub ending: Ending,
+    /// Whether the client may have received the API's response.
+    pub is_delivered: bool,
+}
+
+/// The cases of one route.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cases {
+    pub total: u64,
+    /// Those that no request which the API refuses can have caused.
+    certain: u64,
+    /// Whether any key has arrived twice, which shows that some client retries correctly.
+    pub has_repeated_key: bool,
+}
+
+impl Cases {
+    /// Returns whether the cases are a problem, and not only a note.
+    pub fn is_problem(self) -> bool {
+        self.certain >= PROBLEM_CASES && !self.has_repeated_key
+    }
+
+    fn add(&mut self, entry: &Entry) {
+        let (Some(missed), Some(retry)) = (entry.missed, entry.retry) else {
+            return;
+        };
+
+        // A stranger can name another caller in an unverified token. Unless the API has accepted
+        // the first request, only equal credentials show that both came from one client.
+        let is_certain = match retry {
+            Retry::PossibleSuccess => false,
+            Retry::OtherCredentials => missed.ending == Ending::Success,
+            Retry::SameCredentials => true,
+        };
+
+        self.total += 1;
+        self.certain += u64::from(is_certain);
+    }
+}
+
+/// A request that is running, or whose result its client has missed.
+#[derive(Debug)]
+struct Entry {
+    request: KeyedRequest,
+    /// `None` while the request is running.
+    missed: Option<Missed>,
+    /// Whether the key came back while the request was running.
+    is_repeated: bool,
+    /// The strongest evidence of a retry so far.
+    retry: Option<Retry>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Missed {
+    ending: Ending,
+    ended_at: WallMillis,
+}
+
+/// A later, identical request of the same caller, from the weakest evidence to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Retry {
+    PossibleSuccess,
+    OtherCredentials,
+    SameCredentials,
+}
+
+impl Entry {
+    fn awaits_retry(&self, now: WallMillis) -> bool {
+        self.missed
+            .is_none_or(|missed| now.since(missed.ended_at) <= RETRY_WINDOW)
+    }
+
+    /// Returns what `later`, which ended with `ending`, shows about this request.
+    fn retry_by(&self, later: &KeyedRequest, ending: Ending) -> Option<Retry> {
+        if later.caller != self.request.caller || later.fingerprint != self.request.fingerprint {
+            return None;
+        }
+
+        match ending {
+            Ending::NoSuccess | Ending::Unknown => None,
+            Ending::PossibleSuccess => Some(Retry::PossibleSuccess),
+            Ending::Success if later.credentials == self.request.credentials => {
+                Some(Retry::SameCredentials)
+            }
+            Ending::Success => Some(Retry::OtherCredentials),
+        }
+    }
+}
+
+/// One route's running requests and missed results.
+#[derive(Debug, Default)]
+pub struct RecentKeys {
+    /// In order of arrival, with one entry per record. A delivered result leaves none, so the list
+    /// is usually short.
+    entries: Vec<Entry>,
+    /// The cases whose entries had to make room.
+    evicted: Cases,
+    has_repeated_key: bool,
+}
+
+impl RecentKeys {
+    /// Records the arrival of `request`. Returns whether it is followed, in which case the caller
+    /// must call [`Self::end`] for it.
+    pub fn begin(&mut self, request: KeyedRequest, now: WallMillis) -> bool {
+        if let Some(index) = self.position(&request) {
+            self.has_repeated_key = true;
+            if self.entries[index].missed.is_some() {
+                self.entries.remove(index);
+            } else {
+                self.entries[index].is_repeated = true;
+            }
+            return false;
+        }
+
+        self.entries
+            .retain(|entry| entry.retry.is_some() || entry.awaits_retry(now));
+        if self.entries.len() == MAX_ENTRIES {
+            let oldest_missed = self.entries.iter().position(|entry| entry.missed.is_some());
+            let Some(index) = oldest_missed else {
+                return false;
+            };
+            let evicted = self.entries.remove(index);
+            self.evicted.add(&evicted);
+        }
+
+        self.entries.push(Entry {
+            request,
+            missed: None,
+            is_repeated: false,
+            retry: None,
+        });
+        true
+    }
+
+    /// Records that a request found its key in the store.
+    pub fn record_repeated_key(&mut self) {
+        self.has_repeated_key = true;
+    }
+
+    /// Records how a followed request has ended.
+    pub fn end(&mut self, request: &KeyedRequest, conclusion: Conclusion, now: WallMillis) {
+        let Some(index) = self.position(request) else {
+            return;
+        };
+        let ending = conclusion.ending;
+
+        for earlier in &mut self.entries[..index] {
+            if earlier.awaits_retry(now) {
+                earlier.retry = earlier.retry.max(earlier.retry_by(request, ending));
+            }
+        }
+
+        let entry = &mut self.entries[index];
+        if conclusion.is_delivered || entry.is_repeated || ending == Ending::NoSuccess {
+            self.entries.remove(index);
+        } else {
+            entry.missed = Some(Missed {
+                ending,
+                ended_at: now,
+            });
+        }
+    }
+
+    pub fn cases(&self) -> Cases {
+        let mut cases = Cases {
+            has_repeated_key: self.has_repeated_key,
+            ..self.evicted
+        };
+        for entry in &self.entries {
+            cases.add(entry);
+        }
+        cases
+    }
+
+    fn position(&self, request: &KeyedRequest) -> Option<usize> {
+        self.entries
+            .iter()
+            .position(|entry| entry.request.record == request.record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+
+    use super::{
+        Ending::{NoSuccess, PossibleSuccess, Success, Unknown},
+        *,
+    };
+    use crate::idempotency::{UnknownReason, shadow::status_only};
+
+    const NOW: WallMillis = WallMillis(0);
+    const FIVE_MINUTES: u64 = 300_000;
+    const OTHER: ShortHash = ShortHash([9; 8]);
+
+    /// Returns the same caller's same request, with the key `number`.
+    fn request(number: usize) -> KeyedRequest {
+        let mut record = [0; 32];
+        record[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
+        KeyedRequest::new(
+            RecordId(record),
+            Fingerprint([1; 32]),
+            CallerId([2; 32]),
+            CallerTag([3; 32]),
+        )
+    }
+
+    fn missed(ending: Ending) -> Conclusion {
+        Conclusion {
+            ending,
+            is_delivered: false,
+        }
+    }
+
+    fn delivered(ending: Ending) -> Conclusion {
+        Conclusion {
+            ending,
+            is_delivered: true,
+        }
+    }
+
+    fn run(keys: &mut RecentKeys, request: KeyedRequest, conclusion: Conclusion, now: WallMillis) {
+        assert!(keys.begin(request, now));
+        keys.end(&request, conclusion, now);
+    }
+
+    /// Returns a route whose keys below `count` are cases.
+    fn with_cases(count: usize) -> RecentKeys {
+        let mut keys = RecentKeys::default();
+        for number in 0..count {
+            run(&mut keys, request(number), missed(Success), NOW);
+        }
+        run(&mut keys, request(count), delivered(Success), NOW);
+        keys
+    }
+
+    #[test]
+    fn ending_follows_the_disposition_and_the_status() {
+        for (status, has_unread_conditions, expected) in [
+            (200, false, Success),
+            (299, false, Success),
+            (200, true, PossibleSuccess),
+            (300, false, PossibleSuccess),
+            (399, false, PossibleSuccess),
+            (400, false, NoSuccess),
+            (500, true, NoSuccess),
+        ] {
+            let stored = status_only(StatusCode::from_u16(status).unwrap());
+            let ending = Ending::of(&Disposition::Complete(stored), has_unread_conditions);
+            assert_eq!(ending, expected, "{status}");
+        }
+
+        let unknown = Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
+        assert_eq!(Ending::of(&unknown, false), Unknown);
+        assert_eq!(Ending::of(&Disposition::Release, false), NoSuccess);
+    }
+
+    #[test]
+    fn case_needs_a_missed_execution_and_an_identical_success() {
+        let same = request(2);
+        let other_body = KeyedRequest {
+            fingerprint: OTHER,
+            ..same
+        };
+        let other_caller = KeyedRequest {
+            caller: OTHER,
+            ..same
+        };
+        let new_token = KeyedRequest {
+            credentials: OTHER,
+            ..same
+        };
+
+        for (first, retry, retry_ending, total, certain) in [
+            (missed(Success), same, Success, 1, 1),
+            (missed(Unknown), same, Success, 1, 1),
+            (missed(Success), new_token, Success, 1, 1),
+            (missed(Unknown), new_token, Success, 1, 0),
+            (missed(PossibleSuccess), new_token, Success, 1, 0),
+            (missed(Success), same, PossibleSuccess, 1, 0),
+            (missed(Success), same, Unknown, 0, 0),
+            (missed(Success), same, NoSuccess, 0, 0),
+            (missed(Success), other_body, Success, 0, 0),
+            (missed(Success), other_caller, Success, 0, 0),
+            (missed(NoSuccess), same, Success, 0, 0),
+            (delivered(Success), same, Success, 0, 0),
+            (delivered(Unknown), same, Success, 0, 0),
+        ] {
+            let mut in_turn = RecentKeys::default();
+            run(&mut in_turn, request(1), first, NOW);
+            run(&mut in_turn, retry, delivered(retry_ending), NOW);
+
+            let mut overlapping = RecentKeys::default();
+            assert!(overlapping.begin(request(1), NOW));
+            run(&mut overlapping, retry, delivered(retry_ending), NOW);
+            assert_eq!(overlapping.cases().total, 0);
+            overlapping.end(&request(1), first, NOW);
+
+            for cases in [in_turn.cases(), overlapping.cases()] {
+                let context = format!("{first:?} {retry:?} {retry_ending:?}");
+                assert_eq!((cases.total, cases.certain), (total, certain), "{context}");
+            }
+        }
+    }
+
+    #[test]
+    fn request_is_no_retry_of_itself_or_of_a_later_one() {
+        let mut keys = RecentKeys::default();
+        assert!(keys.begin(request(1), NOW));
+        run(&mut keys, request(2), missed(Unknown), NOW);
+        keys.end(&request(1), missed(Success), NOW);
+
+        assert_eq!(keys.cases().total, 0);
+    }
+
+    #[test]
+    fn retry_counts_for_five_minutes_and_its_case_stays() {
+        for (delay, total) in [(FIVE_MINUTES, 1), (FIVE_MINUTES + 1, 0)] {
+            let mut keys = RecentKeys::default();
+            run(&mut keys, request(1), missed(Success), NOW);
+            assert!(keys.begin(request(2), NOW));
+            keys.end(&request(2), delivered(Success), WallMillis(delay));
+
+            let much_later = WallMillis(10 * FIVE_MINUTES);
+            run(&mut keys, request(3), delivered(NoSuccess), much_later);
+            assert_eq!(keys.cases().total, total);
+            assert_eq!(keys.entries.len() as u64, total);
+        }
+    }
+
+    #[test]
+    fn failure_does_not_undo_an_earlier_retry() {
+        let mut keys = with_cases(1);
+        run(&mut keys, request(7), delivered(NoSuccess), NOW);
+
+        assert_eq!(keys.cases().certain, 1);
+    }
+
+    #[test]
+    fn key_that_comes_back_is_no_case() {
+        let mut keys = with_cases(2);
+        assert!(!keys.begin(request(0), NOW));
+        assert_eq!(keys.cases().total, 1);
+
+        assert!(keys.begin(request(7), NOW));
+        assert!(!keys.begin(request(7), NOW));
+        run(&mut keys, request(8), delivered(Success), NOW);
+        keys.end(&request(7), missed(Success), NOW);
+        assert_eq!(keys.cases().total, 1);
+        assert!(keys.cases().has_repeated_key);
+    }
+
+    #[test]
+    fn three_cases_are_a_problem_until_a_key_is_repeated() {
+        assert!(!with_cases(2).cases().is_problem());
+
+        let mut keys = with_cases(3);
+        assert!(keys.cases().is_problem());
+
+        keys.record_repeated_key();
+        assert!(!keys.cases().is_problem());
+    }
+
+    #[test]
+    fn full_list_forgets_missed_results_but_keeps_its_cases_and_running_requests() {
+        let mut keys = with_cases(3);
+        for number in 10..10 + MAX_ENTRIES {
+            assert!(keys.begin(request(number), NOW));
+        }
+
+        assert!(!keys.begin(request(9), NOW));
+        assert_eq!(keys.entries.len(), MAX_ENTRIES);
+        assert_eq!(keys.cases().total, 3);
+        assert!(keys.cases().is_problem());
+    }
+}

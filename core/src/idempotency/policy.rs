@@ -1,0 +1,452 @@
+//! Per-route idempotency settings, as resolved from the configuration.
+
+pub mod condition;
+mod key_rules;
+pub mod probe_plan;
+pub mod response_conditions;
+pub mod risk;
+pub(super) mod slash_redirect;
+mod upstream_status;
+
+use std::{fmt, str::FromStr, time::Duration};
+
+use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
+
+pub use self::key_rules::KeyRules;
+use self::{condition::Condition, probe_plan::ProbePlan};
+pub use self::{
+    key_rules::{KeyPattern, KeySource},
+    upstream_status::{Preset, StatusClass, StatusClasses, StatusPattern},
+};
+use super::message::{FieldSource, JsonPointer, ParseSourceError};
+
+/// The idempotency settings of one route.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Policy {
+    /// Whether the route is enforced, observed or unprotected.
+    pub mode: Mode,
+    /// The methods that are protected.
+    pub methods: Vec<Method>,
+    /// Where to find the key and how to validate it.
+    pub key: KeyRules,
+    /// How to identify the caller.
+    pub scope: ScopeRules,
+    /// Which parts of a request must match in a retry.
+    pub fingerprint: FingerprintRules,
+    /// How to handle a duplicate while the first request is executing.
+    pub in_flight: InFlight,
+    /// How long a claim stays valid without renewal.
+    pub lease: Duration,
+    /// How long a record is stored after its last write.
+    pub retention: Duration,
+    /// How to handle a retry when the outcome is unknown.
+    pub unknown: OnUnknown,
+    /// The field in which a [stamp](super::identity::stamp) is added to forwarded requests.
+    pub stamp: Option<FieldSource>,
+    /// The parts of a request that are stored to identify its record.
+    pub reference: Vec<ReferenceSource>,
+    /// Whether the path is stored until the record is completed. It takes the place of one
+    /// reference.
+    pub keep_path: bool,
+    /// Which response statuses store the response, release the key or leave the outcome unknown.
+    pub outcome: StatusClasses,
+    /// Responses that release the key although their status is stored.
+    pub release_if: Vec<Condition>,
+    /// Responses that leave the outcome unknown although their status is stored.
+    pub unknown_if: Vec<Condition>,
+    /// The status of a `key-reused` response: 422 or 409.
+    pub mismatch_status: StatusCode,
+    /// The largest protected request body, in bytes.
+    pub max_request_body: u64,
+    /// The largest response body that is stored for replay, in bytes.
+    pub max_response_body: u64,
+    /// Header filtering and authorization for replays.
+    pub replay: ReplayRules,
+    /// How long a client waits for the response head, and then for each chunk of a body that is
+    /// being buffered.
+    pub response_timeout: Duration,
+    /// The maximum number of concurrent executions, or 0 for no limit.
+    pub max_executions: usize,
+    /// How to handle requests while the store is unavailable.
+    pub store_down: OnStoreDown,
+}
+
+impl Policy {
+    /// Returns whether `method` is one of the protected methods, ignoring case.
+    ///
+    /// Methods are case-sensitive (RFC 9110 §9.1), but some servers treat `post` as `POST`, which
+    /// must not bypass protection.
+    pub fn has_method(&self, method: &Method) -> bool {
+        self.methods
+            .iter()
+            .any(|listed| listed.as_str().eq_ignore_ascii_case(method.as_str()))
+    }
+
+    /// Returns whether `release_if` or `unknown_if` needs the body of a response.
+    pub fn outcome_reads_body(&self) -> bool {
+        self.release_if
+            .iter()
+            .chain(&self.unknown_if)
+            .any(|condition| condition.field.reads_body())
+    }
+
+    /// Returns the probe settings, if `unknown = "probe"`.
+    pub fn probe(&self) -> Option<&ProbePlan> {
+        if let OnUnknown::Probe(plan) = &self.unknown {
+            Some(plan)
+        } else {
+            None
+        }
+    }
+}
+
+/// Whether a route is protected.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    PartialEq,
+    Eq,
+    Hash,
+    strum::EnumString,
+    strum::VariantNames,
+    strum::IntoStaticStr,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Mode {
+    /// Deduplicate requests by key.
+    Enforce,
+    /// Forward every request, and count the decisions that enforce mode would make. See
+    /// [`shadow`](super::shadow).
+    Shadow,
+    /// Forward every request and store nothing.
+    Off,
+}
+
+impl Mode {
+    /// Returns the value used in the configuration.
+    pub fn as_str(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// How a route identifies callers. By default, each caller has a separate key space.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ScopeRules {
+    /// The credentials listed in `scope`. Those present in a request together identify its caller.
+    /// If the list is empty, all requests count as one caller.
+    pub sources: Vec<ScopeSource>,
+    /// How to handle a request that has none of the credentials listed in `scope`.
+    pub anonymous: Anonymous,
+    /// `key.uniqueness`: whether the caller is part of the record ID.
+    pub uniqueness: Uniqueness,
+    /// The `forward_auth` settings. Present exactly if `sources` contains
+    /// [`ScopeSource::ForwardAuth`].
+    pub forward_auth: Option<ForwardAuth>,
+    /// Adjusts which tenant and credential headers must not differ in a retry. This never affects
+    /// record IDs.
+    pub caller_headers: CallerHeaders,
+}
+
+impl ScopeRules {
+    /// Returns whether `scope` has a `jwt:` entry, which requires a verified JWT.
+    pub fn requires_jwt(&self) -> bool {
+        self.sources
+            .iter()
+            .any(|source| matches!(source, ScopeSource::Jwt(_)))
+    }
+
+    /// Returns the names of the query parameters listed in `scope`.
+    pub fn query_names(&self) -> impl Iterator<Item = &str> {
+        self.sources
+            .iter()
+            .filter(|source| matches!(source, ScopeSource::Query(_)))
+            .map(ScopeSource::name)
+    }
+}
+
+/// The set of requests within which an idempotency key is unique.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    strum::EnumString,
+    strum::VariantNames,
+    strum::Display,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Uniqueness {
+    /// The same key from two callers names two records.
+    #[default]
+    Caller,
+    /// The key alone names the record. Any caller but the first gets 409 `caller-changed`.
+    Global,
+}
+
+/// How to ask the upstream who the caller is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ForwardAuth {
+    /// The request to send with the caller's credentials.
+    pub request: AuthorizeRequest,
+    /// The header or JSON member of a 2xx response that contains the caller's ID.
+    pub identity: FieldSource,
+    /// The credential headers that the request verifies, besides `Authorization` and `Cookie`.
+    pub headers: Vec<HeaderName>,
+    /// How long an ID is reused for an identical request. Zero disables the cache.
+    pub cache_ttl: Duration,
+}
+
+/// Headers whose names suggest a tenant or credential, such as `X-Tenant-Id`, must not differ in a
+/// retry even if `scope` does not list them. This type holds the exceptions to that rule.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CallerHeaders {
+    /// Headers that must not differ in a retry, whatever their name. Takes precedence over
+    /// `exclude`.
+    pub include: Vec<HeaderName>,
+    /// Headers that are not compared as part of the caller: `caller_headers.exclude`,
+    /// `fingerprint.headers` and the headers that carry the key.
+    pub exclude: Vec<HeaderName>,
+    /// Whether requests that are identified by `request-hash` must have the same cookies.
+    pub compares_cookies: bool,
+}
+
+/// An entry of the `scope` setting: a part of a request that identifies the caller.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum ScopeSource {
+    /// `header:NAME`: a credential in a request header.
+    Header(HeaderName),
+    /// `cookie:NAME`; cookie names are case-sensitive (RFC 6265).
+    Cookie(String),
+    /// `query:NAME`: a credential in a query parameter.
+    Query(String),
+    /// `trusted-header:NAME`: a user ID set by a trusted proxy. The header is removed if any other
+    /// peer sends it.
+    TrustedHeader(HeaderName),
+    /// `jwt:CLAIM`: a claim of the verified Bearer token.
+    Jwt(String),
+    /// `client-cert`: the identity in the verified TLS client certificate.
+    ClientCert,
+    /// `forward-auth`: the ID that the upstream reports for the request's credentials.
+    ForwardAuth,
+}
+
+impl ScopeSource {
+    /// Returns whether this is `header:Authorization`.
+    pub fn is_authorization(&self) -> bool {
+        matches!(self, Self::Header(name) if name == http::header::AUTHORIZATION)
+    }
+
+    /// Returns the part before the colon in the configuration, such as `header`. It is hashed into
+    /// record IDs.
+    pub fn kind(&self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
+    pub fn name(&self) -> &str {
+        match self {
+            Self::Header(name) | Self::TrustedHeader(name) => name.as_str(),
+            Self::Cookie(name) | Self::Query(name) | Self::Jwt(name) => name,
+            Self::ClientCert | Self::ForwardAuth => "",
+        }
+    }
+}
+
+impl fmt::Display for ScopeSource {
+    /// Uses the configuration syntax.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::ClientCert | Self::ForwardAuth => f.write_str(self.kind()),
+            Self::Header(_)
+            | Self::Cookie(_)
+            | Self::Query(_)
+            | Self::TrustedHeader(_)
+            | Self::Jwt(_) => {
+                write!(f, "{}:{}", self.kind(), self.name())
+            }
+        }
+    }
+}
+
+/// How to handle a request that has none of the credentials listed in `scope`.
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    strum::AsRefStr,
+    strum::EnumString,
+    strum::VariantNames,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Anonymous {
+    /// Respond with 400 `caller-unknown`.
+    #[default]
+    Reject,
+    /// Treat all such requests as one caller. Requests with a cookie are still rejected, because it
+    /// may identify a user.
+    Share,
+}
+
+/// The configurable parts of the request fingerprint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FingerprintRules {
+    /// How the body is normalized before hashing.
+    pub body: BodyFormat,
+    /// Parts of the body to exclude: JSON Pointers for `Json`, paths for `Xml`, field names for
+    /// `Form`.
+    pub ignore: Vec<String>,
+    /// Additional headers to include.
+    pub headers: Vec<HeaderName>,
+    /// Whether `Auto` recognizes JSON. It does not on a route with `request-hash`, where a retry
+    /// that crosses the size limit would get another key and execute again.
+    pub detects_json: bool,
+    /// `replay.echo`: the JSON field whose value may differ in a retry, and is put into its replay.
+    pub echo: Option<JsonPointer>,
+}
+
+/// How a body is compared.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames, strum::Display,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum BodyFormat {
+    /// `Multipart` for a multipart body, `Json` for a JSON object or array of up to 64 KiB, and
+    /// `Raw` for any other.
+    Auto,
+    /// Byte for byte.
+    Raw,
+    /// Ignores member order and whitespace. Numbers must match byte for byte.
+    Json,
+    /// Compares the bytes outside the ignored elements and attributes.
+    Xml,
+    /// Compares decoded fields, stably sorted by name.
+    Form,
+    /// Compares the parts and ignores the boundary.
+    Multipart,
+    /// Ignores the body.
+    None,
+}
+
+impl BodyFormat {
+    /// Returns whether bodies are expected to be in one format, which is normalized.
+    pub fn names_a_format(self) -> bool {
+        !matches!(self, Self::Auto | Self::Raw | Self::None)
+    }
+}
+
+/// How to handle a duplicate while the first request is executing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InFlight {
+    /// Respond with 409 immediately.
+    Reject,
+    /// Wait for the first request to finish.
+    Wait {
+        /// How long to wait before responding with 409.
+        timeout: Duration,
+    },
+}
+
+impl InFlight {
+    /// Returns how long a duplicate may wait, which is zero for `Reject`.
+    pub fn wait_timeout(self) -> Duration {
+        match self {
+            Self::Reject => Duration::ZERO,
+            Self::Wait { timeout } => timeout,
+        }
+    }
+}
+
+/// How to handle a retry when the outcome of the first request is unknown.
+#[derive(Clone, Debug, PartialEq, Eq, strum::AsRefStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum OnUnknown {
+    /// Respond with 409 `outcome-unknown`.
+    Hold,
+    /// Claim the key again and send the retry to the upstream.
+    Retry,
+    /// Query the upstream for the outcome.
+    Probe(ProbePlan),
+}
+
+/// How to handle a request when the store is unavailable and no claim was written.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr, strum::EnumString, strum::VariantNames,
+)]
+#[strum(serialize_all = "kebab-case")]
+pub enum OnStoreDown {
+    /// Respond with 503 `store-unavailable`.
+    Reject,
+    /// Forward the request unprotected, and mark the response as bypassed.
+    Bypass,
+}
+
+/// Header filtering and authorization for replayed responses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ReplayRules {
+    /// Headers to omit, in addition to the built-in list.
+    pub drop_headers: Vec<HeaderName>,
+    /// Headers to replay even though the built-in list omits them.
+    pub keep_headers: Vec<HeaderName>,
+    /// An optional upstream request that checks the caller's credentials before each replay.
+    pub authorize: Option<AuthorizeRequest>,
+}
+
+/// A bodiless request, such as `GET /me`, that checks a caller's credentials. A 2xx response
+/// accepts them.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{method} {target}")]
+pub struct AuthorizeRequest {
+    /// `GET` or `HEAD`.
+    pub method: Method,
+    /// Path and query.
+    pub target: PathAndQuery,
+}
+
+/// An entry of the `reference` setting. `FromStr` and `Display` use the configuration syntax.
+#[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum ReferenceSource {
+    /// A header, a query parameter or a field of the body.
+    Field(FieldSource),
+    /// `path`: the request path as sent, without the query.
+    #[display("path")]
+    Path,
+    /// `key`: the idempotency key, if the client sent one.
+    #[display("key")]
+    Key,
+}
+
+impl FromStr for ReferenceSource {
+    type Err = ParseSourceError;
+
+    fn from_str(text: &str) -> Result<Self, ParseSourceError> {
+        match text {
+            "path" => Ok(Self::Path),
+            "key" => Ok(Self::Key),
+            _ => text.parse().map(Self::Field),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderName;
+
+    use super::ScopeSource;
+
+    #[test]
+    fn scope_source_displays_in_config_syntax() {
+        let header = ScopeSource::Header(HeaderName::from_static("x-api-key"));
+        assert_eq!(header.to_string(), "header:x-api-key");
+        assert_eq!(
+            ScopeSource::Cookie("Session".into()).to_string(),
+            "cookie:Session"
+        );
+    }
+}

@@ -1,0 +1,292 @@
+//! Conditions on a request or response, as in `when`, `outcome.release_if` and
+//! `outcome.unknown_if`.
+
+use std::{fmt, str::FromStr};
+
+use crate::idempotency::message::{
+    ExtractError, FieldSource, Message, ParseSourceError,
+    fields::{Fields, Reading},
+};
+
+/// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this
+/// syntax.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The field to test.
+    pub field: FieldSource,
+    /// The exact value, which is never empty, or `None` to test for presence.
+    pub value: Option<String>,
+}
+
+impl Condition {
+    /// Returns whether the condition holds for `message`.
+    ///
+    /// # Errors
+    /// Fails if the field cannot be read.
+    pub fn holds(&self, message: &Message<'_>) -> Result<bool, ExtractError> {
+        let fields = Fields::read(message, [&self.field]);
+        self.holds_for(fields.get(&self.field))
+    }
+
+    /// Like [`holds`](Self::holds), for a field that has been read.
+    pub fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
+        let Some(expected) = &self.value else {
+            return reading.is_present;
+        };
+
+        match &reading.scalar {
+            Ok(found) => Ok(found.as_ref() == Some(expected)),
+            Err(error) => Err(*error),
+        }
+    }
+
+    /// Returns whether the two conditions require different values of one field.
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.field == other.field
+            && self.value.is_some()
+            && other.value.is_some()
+            && self.value != other.value
+    }
+
+    /// Returns whether `other` holds whenever this condition does. A JSON `false` has a value, but
+    /// counts as absent.
+    pub fn implies(&self, other: &Self) -> bool {
+        self == other
+            || (self.field == other.field
+                && other.value.is_none()
+                && self.value.as_deref() != Some("false"))
+    }
+}
+
+impl FromStr for Condition {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (field, value) = match text.split_once('=') {
+            Some((field, value)) => (field, Some(value)),
+            None => (text, None),
+        };
+
+        let is_padded = |text: &str| text.trim() != text;
+        if is_padded(field) || value.is_some_and(|value| value.is_empty() || is_padded(value)) {
+            return Err(
+                "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded"
+                    .to_owned(),
+            );
+        }
+
+        let field = match field.parse::<FieldSource>() {
+            Ok(field) => field,
+            Err(_) if field == "body" => FieldSource::Body,
+            Err(error @ ParseSourceError::UnknownKind) => {
+                return Err(format!("{error}, or `body` for a response"));
+            }
+            Err(error) => return Err(error.to_string()),
+        };
+        Ok(Self {
+            field,
+            value: value.map(str::to_owned),
+        })
+    }
+}
+
+impl fmt::Display for Condition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.field)?;
+        self.value
+            .iter()
+            .try_for_each(|value| write!(f, "={value}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderMap;
+
+    use super::{ExtractError::*, *};
+
+    fn holds(condition: &str, content: &str) -> Result<bool, ExtractError> {
+        let message = Message {
+            headers: &HeaderMap::new(),
+            query: content,
+            body: content.as_bytes(),
+        };
+        condition.parse::<Condition>().unwrap().holds(&message)
+    }
+
+    #[test]
+    fn value_is_compared_exactly() {
+        for (condition, content, expected) in [
+            ("json:/a=x=y", r#"{"a": "x\u003dy"}"#, Ok(true)),
+            ("json:/a=429", r#"{"a": 429}"#, Ok(true)),
+            ("json:/a=1.5", r#"{"a": 1.5}"#, Ok(true)),
+            ("json:/a=false", r#"{"a": false}"#, Ok(true)),
+            ("json:/a=x", r#"{"a": "X"}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": "xy"}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": ["x"]}"#, Ok(false)),
+            ("json:/a=null", r#"{"a": null}"#, Ok(false)),
+            ("json:/a=x", r#"{"a": "y", "a": "x"}"#, Err(Ambiguous)),
+            ("xml:/r/a=x", "<r><a> x </a></r>", Ok(true)),
+            ("xml:/r/a=x", "<r><a>x</a><a>x</a></r>", Err(Ambiguous)),
+            ("query:a=x y", "a=x+y", Ok(true)),
+            ("query:a=x", "a=x&a=x", Err(Ambiguous)),
+        ] {
+            assert_eq!(
+                holds(condition, content),
+                expected,
+                "{condition} in {content}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_null_false_and_an_empty_array_are_absent() {
+        for value in ["null", "false", "[]", "[ \n]"] {
+            assert_eq!(
+                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
+                Ok(false),
+                "{value}"
+            );
+        }
+        for value in ["true", "0", r#""""#, r#""false""#, "{}", "[null]", "[[]]"] {
+            assert_eq!(
+                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
+                Ok(true),
+                "{value}"
+            );
+        }
+        for (condition, content, expected) in [
+            ("json:/a", "{}", Ok(false)),
+            ("json:/a", r#"{"a": 1, "a": 1}"#, Err(Ambiguous)),
+            ("xml:/r/a", "<r><a/></r>", Ok(true)),
+            ("xml:/r/a", "<r><a><b/></a><a/></r>", Ok(true)),
+            ("xml:/r/a/b", "<r><a><b/></a><a/></r>", Err(Ambiguous)),
+            ("xml:/r/b", "<r><a><b/></a></r>", Ok(false)),
+            ("query:a", "a", Ok(true)),
+            ("query:a", "a=%FF", Ok(true)),
+            ("query:a", "a&a", Err(Ambiguous)),
+        ] {
+            assert_eq!(
+                holds(condition, content),
+                expected,
+                "{condition} in {content}"
+            );
+        }
+    }
+
+    #[test]
+    fn body_is_the_whole_trimmed_text() {
+        for (condition, content, expected) in [
+            ("body=fail", "fail", true),
+            ("body=fail", "\u{FEFF} fail\r\n", true),
+            ("body=not ok", "not ok", true),
+            ("body=fail", "failure", false),
+            ("body=fail", "FAIL", false),
+            ("body=fail", r#""fail""#, false),
+            ("body=fail", "", false),
+            ("body", "null", true),
+            ("body", " \n", false),
+        ] {
+            let found = holds(condition, content);
+            assert_eq!(found, Ok(expected), "{condition} in {content:?}");
+        }
+    }
+
+    #[test]
+    fn body_that_is_not_utf_8_cannot_be_compared() {
+        let condition: Condition = "body=no".parse().unwrap();
+        for (content_type, body, expected) in [
+            ("text/plain; charset=GBK", &b"no"[..], Ok(true)),
+            ("text/plain; charset=GBK", b"\xB7\xF1", Err(NotText)),
+            ("text/plain; charset=UTF-16LE", b"n\0o\0", Err(Encoded)),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert("content-type", content_type.parse().unwrap());
+            let message = Message {
+                headers: &headers,
+                query: "",
+                body,
+            };
+
+            assert_eq!(condition.holds(&message), expected, "{content_type}");
+        }
+    }
+
+    #[test]
+    fn only_an_unknown_kind_of_field_suggests_body() {
+        let error = |text: &str| text.parse::<Condition>().unwrap_err();
+        assert!(error("text=fail").contains("`body`"));
+        assert!(!error("json:a=fail").contains("`body`"));
+    }
+
+    #[test]
+    fn attribute_that_a_dtd_could_supply_is_unreadable() {
+        for (condition, root, expected) in [
+            ("xml:/r/@a=x", "<r a='x'/>", Ok(true)),
+            ("xml:/r/@a=x", "<r a='y'/>", Ok(false)),
+            ("xml:/r/@a=x", "<r/>", Err(DependsOnDtd)),
+            ("xml:/r/@a", "<r/>", Err(DependsOnDtd)),
+            ("xml:/r/@a=x", "<r p:a='y'/>", Err(DependsOnDtd)),
+            ("xml:/r/@a", "<r p:a='y'/>", Ok(true)),
+            // A DTD cannot supply an element.
+            ("xml:/r/e/@a", "<r/>", Ok(false)),
+            ("xml:/r/e", "<r/>", Ok(false)),
+        ] {
+            let content = format!("<!DOCTYPE r SYSTEM 'r.dtd'>{root}");
+            assert_eq!(
+                holds(condition, &content),
+                expected,
+                "{condition} in {root}"
+            );
+        }
+        assert_eq!(holds("xml:/r/@a", "<r/>"), Ok(false));
+    }
+
+    #[test]
+    fn contradiction_and_implication_need_the_same_field() {
+        for (one, other, contradicts, implies) in [
+            ("json:/a=x", "json:/a=y", true, false),
+            ("json:/a=x", "json:/a=x", false, true),
+            ("json:/a=x", "json:/a", false, true),
+            ("json:/a=false", "json:/a", false, false),
+            ("json:/a", "json:/a=x", false, false),
+            ("json:/a", "json:/a", false, true),
+            ("json:/a=x", "json:/b=y", false, false),
+            ("json:/a=x", "json:/b", false, false),
+        ] {
+            let [one, other] = [one, other].map(|text| text.parse::<Condition>().unwrap());
+            assert_eq!(
+                (one.contradicts(&other), one.implies(&other)),
+                (contradicts, implies),
+                "{one}, {other}"
+            );
+        }
+    }
+
+    #[test]
+    fn conditions_round_trip_and_invalid_ones_are_refused() {
+        for text in [
+            "json:/a",
+            "json:/a=x=y",
+            "header:a=\"b\"",
+            "xml:/a/@b=c:d",
+            "form:a",
+            "body",
+            "body=a=b",
+        ] {
+            assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
+        }
+        for text in [
+            "",
+            "json:/a=",
+            "json:/a = x",
+            "json:/a ",
+            "json:a=x",
+            "header:=x",
+            "a=x",
+            "body:a=x",
+        ] {
+            assert!(text.parse::<Condition>().is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,426 @@
+//! Decides which requests with `Idempotency-Cancel` are honoured.
+//!
+//! A *cancellation* is a retry that never executes. Where a retry would send the request, it
+//! completes its claim with [`StoredResponse::cancellation`], so that no request with the key can
+//! execute later.
+//!
+//! A missing record is taken as proof that the operation never ran. A request is therefore refused
+//! wherever an operation can run without leaving a record that the cancellation would find.
+//!
+//! [`StoredResponse::cancellation`]: crate::idempotency::StoredResponse::cancellation
+
+use http::{HeaderMap, HeaderName, header};
+
+use super::{
+    decide::{Admission, PassthroughReason},
+    rejection::{CancelRefusal, Rejection},
+};
+use crate::idempotency::{
+    identity::{caller::Caller, key::IdempotencyKey},
+    message::request::{is_same_name, remove_headers, trim_ows},
+    policy::{Mode, OnStoreDown, Policy, ScopeSource},
+};
+
+/// The name of the request header that asks for a cancellation.
+pub const CANCEL_HEADER: &str = "idempotency-cancel";
+
+/// What a protected request does once it has claimed its key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub enum Intent {
+    /// It is sent to the upstream.
+    #[default]
+    Execute,
+    /// It records that the operation must never be executed.
+    Cancel,
+}
+
+/// The `Idempotency-Cancel` header of a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CancelHeader {
+    Absent,
+    /// The header appears once, with the value `true`.
+    Valid,
+    /// The header is repeated, has another value, or is spelled with an underscore. Ignoring it
+    /// would execute an operation that the client wants to give up.
+    Invalid,
+}
+
+impl CancelHeader {
+    /// Reads the header and removes it from `headers`.
+    ///
+    /// The rest of the request is then the original one, so no setting can give a cancellation
+    /// another route, record ID or fingerprint, and no request to the upstream can carry the
+    /// header.
+    pub fn take(headers: &mut HeaderMap) -> Self {
+        let is_cancel_header = |name: &HeaderName| is_same_name(name.as_str(), CANCEL_HEADER);
+        if !headers.keys().any(is_cancel_header) {
+            return Self::Absent;
+        }
+
+        let lines: Vec<_> = headers
+            .iter()
+            .filter(|(name, _)| is_cancel_header(name))
+            .map(|(name, value)| (name.as_str(), trim_ows(value.as_bytes())))
+            .collect();
+        let is_valid = lines == [(CANCEL_HEADER, b"true".as_slice())];
+        remove_headers(headers, is_cancel_header);
+
+        if is_valid { Self::Valid } else { Self::Invalid }
+    }
+
+    /// Adjusts the `admission` of a request on a route with this `policy`, so that a request with
+    /// the header is never forwarded. A protected request must also pass [`Self::intent`].
+    pub fn admit(self, policy: &Policy, admission: Admission) -> Admission {
+        if self == Self::Absent {
+            return admission;
+        }
+
+        let refusal = match admission {
+            Admission::NeedsBody if policy.mode == Mode::Shadow => CancelRefusal::Shadow,
+            Admission::Shadow(_) => CancelRefusal::Shadow,
+            Admission::Reject(Rejection::KeyMissing) => CancelRefusal::NoKey,
+            Admission::Passthrough(reason) => match reason {
+                PassthroughReason::Off => CancelRefusal::Off,
+                PassthroughReason::NotObserved => CancelRefusal::Shadow,
+                PassthroughReason::Method | PassthroughReason::Preflight => CancelRefusal::Method,
+                PassthroughReason::Grpc => CancelRefusal::Grpc,
+                PassthroughReason::NoKey | PassthroughReason::Undecided => CancelRefusal::NoKey,
+            },
+            Admission::Protect(_) | Admission::Reject(_) | Admission::NeedsBody => {
+                return admission;
+            }
+        };
+        Admission::Reject(refusal.into())
+    }
+
+    /// Returns the rejection for a request whose caller could not be identified because of
+    /// `rejection`. An invalid token keeps its own rejection, so that the client refreshes it.
+    pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
+        if self != Self::Absent && rejection == Rejection::CallerUnknown {
+            CancelRefusal::UnverifiedCaller.into()
+        } else {
+            rejection
+        }
+    }
+
+    /// Returns whether a protected request of `caller` executes or cancels its operation.
+    ///
+    /// # Errors
+    /// Fails if the request asks for a cancellation that cannot be honoured.
+    pub fn intent(
+        self,
+        policy: &Policy,
+        key: &IdempotencyKey,
+        caller: &Caller,
+    ) -> Result<Intent, CancelRefusal> {
+        match self {
+            Self::Absent => return Ok(Intent::Execute),
+            Self::Invalid => return Err(CancelRefusal::InvalidHeader),
+            Self::Valid => {}
+        }
+
+        check_route(policy)?;
+        if key.is_request_hash() {
+            return Err(CancelRefusal::RequestHash);
+        }
+        if !caller.is_verified() && !caller.has_trusted_header() {
+            return Err(CancelRefusal::UnverifiedCaller);
+        }
+
+        Ok(Intent::Cancel)
+    }
+}
+
+/// Checks that a route with this `policy` honours at least some cancellations.
+///
+/// # Errors
+/// Returns the reason for which it refuses all of them.
+pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
+    match policy.mode {
+        Mode::Enforce => {}
+        Mode::Shadow => return Err(CancelRefusal::Shadow),
+        Mode::Off => return Err(CancelRefusal::Off),
+    }
+    if policy.key.fields().next().is_none() {
+        return Err(CancelRefusal::RequestHash);
+    }
+
+    // With either setting, an operation can have an effect and leave no record.
+    if policy.store_down == OnStoreDown::Bypass {
+        return Err(CancelRefusal::Bypass);
+    }
+    if policy.outcome.is_webhook() {
+        return Err(CancelRefusal::Webhook);
+    }
+
+    let sources = &policy.scope.sources;
+    if !sources.iter().any(verifies_caller) {
+        return Err(CancelRefusal::UnverifiedCaller);
+    }
+    if sources.iter().any(is_refreshable) {
+        return Err(CancelRefusal::UnstableCaller);
+    }
+
+    Ok(())
+}
+
+/// Returns whether a stranger cannot invent a value for `source`.
+fn verifies_caller(source: &ScopeSource) -> bool {
+    match source {
+        ScopeSource::Jwt(_)
+        | ScopeSource::ForwardAuth
+        | ScopeSource::ClientCert
+        | ScopeSource::TrustedHeader(_) => true,
+        ScopeSource::Header(_) | ScopeSource::Cookie(_) | ScopeSource::Query(_) => false,
+    }
+}
+
+/// Returns whether `source` is a token or a session, whose renewal changes the record ID.
+fn is_refreshable(source: &ScopeSource) -> bool {
+    match source {
+        ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
+            name == header::AUTHORIZATION || name == header::COOKIE
+        }
+        ScopeSource::Cookie(_) => true,
+        ScopeSource::Query(_)
+        | ScopeSource::Jwt(_)
+        | ScopeSource::ClientCert
+        | ScopeSource::ForwardAuth => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::HeaderValue;
+
+    use super::*;
+    use crate::idempotency::{
+        TokenRejection,
+        identity::caller::{UpstreamIdentity, VerifiedIdentity},
+        policy::{Anonymous, KeySource, Preset},
+        samples,
+    };
+
+    const USER: HeaderName = HeaderName::from_static("x-user");
+    const API_KEY: HeaderName = HeaderName::from_static("x-api-key");
+
+    fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        for (name, value) in lines {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        headers
+    }
+
+    fn with_scope(sources: &[ScopeSource]) -> Policy {
+        let mut policy = samples::policy();
+        policy.scope.sources = sources.to_vec();
+        policy.scope.anonymous = Anonymous::Share;
+        policy
+    }
+
+    fn key() -> IdempotencyKey {
+        IdempotencyKey::parse(b"k1", &samples::policy().key).unwrap()
+    }
+
+    fn caller(policy: &Policy, lines: &[(&'static str, &'static str)]) -> Caller {
+        let unverified = VerifiedIdentity::default();
+        Caller::identify(&policy.scope, &headers(lines), "", &unverified).unwrap()
+    }
+
+    #[test]
+    fn only_a_single_true_is_valid() {
+        let valid = (CANCEL_HEADER, "true");
+        let underscore = ("idempotency_cancel", "true");
+        let other = ("idempotency-key", "k1");
+
+        for (lines, expected) in [
+            (vec![other], CancelHeader::Absent),
+            (vec![valid, other], CancelHeader::Valid),
+            (vec![other, (CANCEL_HEADER, " true\t")], CancelHeader::Valid),
+            (vec![other, (CANCEL_HEADER, "false")], CancelHeader::Invalid),
+            (vec![other, (CANCEL_HEADER, "True")], CancelHeader::Invalid),
+            (vec![other, (CANCEL_HEADER, "")], CancelHeader::Invalid),
+            (vec![other, valid, valid], CancelHeader::Invalid),
+            (vec![other, underscore], CancelHeader::Invalid),
+            (vec![other, valid, underscore], CancelHeader::Invalid),
+        ] {
+            let mut request = headers(&lines);
+            assert_eq!(CancelHeader::take(&mut request), expected, "{lines:?}");
+            assert_eq!(request, headers(&[other]), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn request_that_would_be_forwarded_is_refused() {
+        let mut policy = samples::policy();
+        policy.mode = Mode::Shadow;
+        let passthrough = Admission::Passthrough;
+        let key_missing = Admission::Reject(Rejection::KeyMissing);
+
+        for (admission, refusal) in [
+            (Admission::Shadow(Ok(key())), CancelRefusal::Shadow),
+            (Admission::NeedsBody, CancelRefusal::Shadow),
+            (key_missing, CancelRefusal::NoKey),
+            (passthrough(PassthroughReason::NoKey), CancelRefusal::NoKey),
+            (passthrough(PassthroughReason::Off), CancelRefusal::Off),
+            (
+                passthrough(PassthroughReason::Method),
+                CancelRefusal::Method,
+            ),
+            (passthrough(PassthroughReason::Grpc), CancelRefusal::Grpc),
+        ] {
+            let unchanged = CancelHeader::Absent.admit(&policy, admission.clone());
+            assert_eq!(unchanged, admission);
+
+            for header in [CancelHeader::Valid, CancelHeader::Invalid] {
+                let adjusted = header.admit(&policy, admission.clone());
+                assert_eq!(adjusted, Admission::Reject(refusal.into()));
+            }
+        }
+    }
+
+    #[test]
+    fn other_admissions_of_an_enforcing_route_are_unchanged() {
+        for admission in [
+            Admission::Protect(key()),
+            Admission::NeedsBody,
+            Admission::Reject(Rejection::RequestTimeout),
+        ] {
+            let adjusted = CancelHeader::Valid.admit(&samples::policy(), admission.clone());
+            assert_eq!(adjusted, admission);
+        }
+    }
+
+    #[test]
+    fn missing_credentials_are_a_refusal_but_a_missing_token_is_not() {
+        let no_token = Rejection::CallerUnverified(TokenRejection::Missing);
+
+        assert_eq!(
+            CancelHeader::Valid.on_unidentified(Rejection::CallerUnknown),
+            CancelRefusal::UnverifiedCaller.into()
+        );
+        assert_eq!(
+            CancelHeader::Valid.on_unidentified(no_token.clone()),
+            no_token
+        );
+        assert_eq!(
+            CancelHeader::Absent.on_unidentified(Rejection::CallerUnknown),
+            Rejection::CallerUnknown
+        );
+    }
+
+    #[test]
+    fn scope_must_be_verified_and_stable() {
+        use CancelRefusal::{UnstableCaller, UnverifiedCaller};
+        use ScopeSource::{ClientCert, Cookie, ForwardAuth, Header, Jwt, Query, TrustedHeader};
+
+        for (sources, expected) in [
+            (vec![Jwt("sub".into())], Ok(())),
+            (vec![ForwardAuth], Ok(())),
+            (vec![TrustedHeader(USER)], Ok(())),
+            (vec![ClientCert, Header(API_KEY), Query("t".into())], Ok(())),
+            (vec![], Err(UnverifiedCaller)),
+            (
+                vec![Header(API_KEY), Query("t".into())],
+                Err(UnverifiedCaller),
+            ),
+            (
+                vec![ClientCert, Header(header::AUTHORIZATION)],
+                Err(UnstableCaller),
+            ),
+            (
+                vec![ClientCert, Header(header::COOKIE)],
+                Err(UnstableCaller),
+            ),
+            (vec![ClientCert, Cookie("sid".into())], Err(UnstableCaller)),
+            (
+                vec![TrustedHeader(header::AUTHORIZATION)],
+                Err(UnstableCaller),
+            ),
+        ] {
+            assert_eq!(check_route(&with_scope(&sources)), expected, "{sources:?}");
+        }
+    }
+
+    #[test]
+    fn route_must_record_every_execution() {
+        let refusal = |change: fn(&mut Policy)| {
+            let mut policy = with_scope(&[ScopeSource::ClientCert]);
+            change(&mut policy);
+            check_route(&policy).unwrap_err()
+        };
+
+        assert_eq!(
+            refusal(|policy| policy.mode = Mode::Shadow),
+            CancelRefusal::Shadow
+        );
+        assert_eq!(
+            refusal(|policy| policy.mode = Mode::Off),
+            CancelRefusal::Off
+        );
+        assert_eq!(
+            refusal(|policy| policy.key.sources = vec![KeySource::RequestHash]),
+            CancelRefusal::RequestHash
+        );
+        assert_eq!(
+            refusal(|policy| policy.store_down = OnStoreDown::Bypass),
+            CancelRefusal::Bypass
+        );
+        assert_eq!(
+            refusal(|policy| policy.outcome = Preset::Webhook.into()),
+            CancelRefusal::Webhook
+        );
+    }
+
+    #[test]
+    fn caller_of_this_request_must_be_verified() {
+        let policy = with_scope(&[
+            ScopeSource::TrustedHeader(USER),
+            ScopeSource::ForwardAuth,
+            ScopeSource::Header(API_KEY),
+        ]);
+        let intent = |caller: &Caller| CancelHeader::Valid.intent(&policy, &key(), caller);
+
+        let by_proxy = caller(&policy, &[("x-user", "alice")]);
+        assert_eq!(intent(&by_proxy), Ok(Intent::Cancel));
+
+        let verified = VerifiedIdentity {
+            upstream: Some(UpstreamIdentity::new("alice")),
+            ..VerifiedIdentity::default()
+        };
+        let by_upstream = Caller::identify(&policy.scope, &headers(&[]), "", &verified).unwrap();
+        assert_eq!(intent(&by_upstream), Ok(Intent::Cancel));
+
+        for lines in [vec![], vec![("x-user", " ")], vec![("x-api-key", "a")]] {
+            let stranger = caller(&policy, &lines);
+            assert_eq!(intent(&stranger), Err(CancelRefusal::UnverifiedCaller));
+        }
+    }
+
+    #[test]
+    fn intent_depends_on_the_header_the_key_and_the_route() {
+        let mut policy = with_scope(&[ScopeSource::TrustedHeader(USER)]);
+        let alice = caller(&policy, &[("x-user", "alice")]);
+        let hash = IdempotencyKey::request_hash(&[0; 32]);
+
+        assert_eq!(
+            CancelHeader::Invalid.intent(&policy, &key(), &alice),
+            Err(CancelRefusal::InvalidHeader)
+        );
+        assert_eq!(
+            CancelHeader::Valid.intent(&policy, &hash, &alice),
+            Err(CancelRefusal::RequestHash)
+        );
+
+        policy.store_down = OnStoreDown::Bypass;
+        assert_eq!(
+            CancelHeader::Valid.intent(&policy, &key(), &alice),
+            Err(CancelRefusal::Bypass)
+        );
+        assert_eq!(
+            CancelHeader::Absent.intent(&policy, &key(), &alice),
+            Ok(Intent::Execute)
+        );
+    }
+}

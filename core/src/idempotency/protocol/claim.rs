@@ -1,0 +1,352 @@
+//! A claim on an idempotency key, and the store writes that acquire, renew and end it.
+//! Operators refer to a claim by its [`Attempt`].
+
+use std::{str::FromStr, sync::Arc, time::Duration};
+
+use super::swap::Write;
+use crate::idempotency::{
+    identity::{
+        caller::{CallerTag, RecordId},
+        digest::Digest,
+        fingerprint::Fingerprint,
+        keyring::HashKey,
+    },
+    record::{
+        ClaimToken, Record, RouteName, State, UnknownReason, WallMillis,
+        details::RequestDetails,
+        response::{StoredResponse, is_success},
+    },
+};
+
+/// The data needed to claim a key for a request. Each claim attempt adds its own token to form a
+/// [`Claim`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClaimRequest {
+    /// See [`Claim::id`].
+    pub id: RecordId,
+    /// See [`Claim::fingerprint`].
+    pub fingerprint: Fingerprint,
+    /// See [`Claim::caller`].
+    pub caller: CallerTag,
+    /// See [`Claim::route`].
+    pub route: RouteName,
+    /// See [`Claim::started_at`].
+    pub started_at: WallMillis,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+    /// See [`Claim::window`].
+    pub window: Option<Duration>,
+    /// See [`Record::details`].
+    pub details: Option<Arc<RequestDetails>>,
+}
+
+impl ClaimRequest {
+    /// Creates a claim attempt. `token` must never have been used before. See also
+    /// [`Claim::previous`].
+    pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
+        let Self {
+            id,
+            fingerprint,
+            caller,
+            ref route,
+            started_at,
+            lease,
+            retention,
+            window,
+            ref details,
+        } = *self;
+        // A retry may omit headers, so fill in missing details from the record that it takes over.
+        let details = match (details, &previous) {
+            (Some(details), Some(previous)) => {
+                let earlier = previous.details.clone().unwrap_or_default();
+                Some(Arc::new(
+                    details.inheriting(&earlier, previous.first_attempt().started_at.0),
+                ))
+            }
+            (details, _) => details.clone(),
+        };
+        Claim {
+            id,
+            token,
+            fingerprint,
+            caller,
+            route: route.clone(),
+            started_at,
+            lease,
+            retention,
+            window,
+            details,
+            previous,
+        }
+    }
+
+    /// Replaces the record ID, fingerprint and caller tag with their HMACs. Apply this only once.
+    #[must_use]
+    pub fn keyed(self, hmac_key: &HashKey) -> Self {
+        Self {
+            id: self.id.keyed(hmac_key),
+            fingerprint: self.fingerprint.keyed(hmac_key),
+            caller: self.caller.keyed(hmac_key),
+            ..self
+        }
+    }
+}
+
+/// One attempt to claim a key. It builds every write for that claim, from acquisition to the final
+/// outcome.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// The ID of the record to claim.
+    pub id: RecordId,
+    /// The fencing token of this attempt.
+    pub token: ClaimToken,
+    /// The fingerprint of the request.
+    pub fingerprint: Fingerprint,
+    /// The caller tag: a hash of the credentials that the request carried.
+    pub caller: CallerTag,
+    /// The route that the request matched.
+    pub route: RouteName,
+    /// When the request arrived.
+    pub started_at: WallMillis,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+    /// For a `request-hash` key, the retention of the completed record. Other states keep
+    /// `retention`, so that neither a long execution nor an unknown outcome expires early.
+    pub window: Option<Duration>,
+    /// See [`Record::details`].
+    pub details: Option<Arc<RequestDetails>>,
+    /// The unknown-outcome record that this claim replaces. It is restored if the claim is
+    /// released.
+    pub previous: Option<Box<Record>>,
+}
+
+impl Claim {
+    /// Returns this claim's record in `state`.
+    pub fn record(&self, state: State) -> Record {
+        Record {
+            token: self.token,
+            fingerprint: self.fingerprint,
+            caller: self.caller,
+            lease: self.lease,
+            retention: self.retention,
+            started_at: self.started_at,
+            route: self.route.clone(),
+            details: match state {
+                State::Completed(_) => self
+                    .details
+                    .as_deref()
+                    .and_then(RequestDetails::after_completion),
+                State::Claimed | State::Unknown { .. } => self.details.clone(),
+            },
+            state,
+        }
+    }
+
+    /// Returns the write that acquires the claim.
+    pub fn acquire(&self) -> Write {
+        Write::Claim(self.record(State::Claimed))
+    }
+
+    /// Returns the write that renews the lease.
+    pub fn renew(&self) -> Write {
+        Write::Renew(self.record(State::Claimed))
+    }
+
+    /// Returns the write that ends the claim by storing the response, releasing the key or marking
+    /// the outcome unknown.
+    pub fn finish(&self, disposition: Disposition) -> Write {
+        match disposition {
+            Disposition::Complete(response) => {
+                let retention = self.window.unwrap_or(self.retention);
+                Write::Complete(Record {
+                    retention,
+                    ..self.record(State::Completed(response))
+                })
+            }
+            Disposition::Release => self.release(),
+            Disposition::Unknown { reason, response } => {
+                Write::MarkUnknown(self.record(State::Unknown { reason, response }))
+            }
+        }
+    }
+
+    /// Returns the write that releases a claim whose request was not executed. If the claim
+    /// replaced a record with an unknown outcome, the write restores that record.
+    pub fn release(&self) -> Write {
+        match &self.previous {
+            None => Write::Delete,
+            Some(previous) => Write::Restore(previous.to_unknown()),
+        }
+    }
+}
+
+/// The change to make to the record when an execution ends.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Disposition {
+    /// The request was executed or cancelled. Store this response.
+    Complete(StoredResponse),
+    /// The request was not executed. Release the claim.
+    Release,
+    /// The request may have been executed. Mark the outcome as unknown.
+    Unknown {
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// The upstream's response, if any, stored for the operator to inspect.
+        response: Option<StoredResponse>,
+    },
+}
+
+impl Disposition {
+    /// Returns whether this completes the record with a 2xx or 3xx.
+    pub fn stores_success(&self) -> bool {
+        match self {
+            Self::Complete(stored) => stored.status.is_some_and(is_success),
+            Self::Release | Self::Unknown { .. } => false,
+        }
+    }
+}
+
+/// A public identifier of a claim, which does not reveal its token.
+///
+/// A record ID stays the same when a key is released and executed again. An operator's verdict is
+/// about one attempt, so it must not be applied to a later attempt whose outcome is also unknown.
+///
+/// The prefix of its text form keeps a spreadsheet from converting it to a number or a date.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("at_{:x}_{token_hash:016x}", started_at.0)]
+pub struct Attempt {
+    started_at: WallMillis,
+    token_hash: u64,
+}
+
+/// The error returned when parsing a malformed [`Attempt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("`attempt` is not valid; copy it unchanged from the record")]
+pub struct InvalidAttempt;
+
+impl Attempt {
+    /// Returns the attempt of the record that has this token and start time.
+    pub fn new(token: ClaimToken, started_at: WallMillis) -> Self {
+        let mut digest = Digest::new("oncegate/attempt/v1");
+        digest.part(&token.0);
+        let [a, b, c, d, e, f, g, h, ..] = digest.finish();
+        Self {
+            started_at,
+            token_hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+        }
+    }
+
+    /// Returns whether both attempts have the same start time. Unlike equality, this still holds
+    /// after resolving a record has replaced its token. It relies on wall clocks, so use it only
+    /// for reporting.
+    pub fn is_same_request(self, other: Self) -> bool {
+        self.started_at == other.started_at
+    }
+}
+
+impl FromStr for Attempt {
+    type Err = InvalidAttempt;
+
+    fn from_str(text: &str) -> Result<Self, InvalidAttempt> {
+        let (time, hash) = text
+            .strip_prefix("at_")
+            .and_then(|rest| rest.split_once('_'))
+            .ok_or(InvalidAttempt)?;
+        let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| InvalidAttempt);
+        let attempt = Self {
+            started_at: WallMillis(number(time)?),
+            token_hash: number(hash)?,
+        };
+        if attempt.to_string() == text {
+            Ok(attempt)
+        } else {
+            Err(InvalidAttempt)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::idempotency::{StoredBody, samples};
+
+    #[test]
+    fn window_shortens_only_the_retention_of_a_completed_record() {
+        let window = Duration::from_secs(5);
+        let claim = Claim {
+            window: Some(window),
+            ..samples::claim(1, &samples::policy())
+        };
+        let response = StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::NotLoaded,
+        };
+        for (write, retention) in [
+            (claim.acquire(), claim.retention),
+            (claim.renew(), claim.retention),
+            (
+                claim.finish(Disposition::Unknown {
+                    reason: UnknownReason::Shutdown,
+                    response: None,
+                }),
+                claim.retention,
+            ),
+            (claim.finish(Disposition::Complete(response)), window),
+        ] {
+            assert_eq!(write.record().unwrap().retention, retention, "{write:?}");
+        }
+    }
+
+    #[test]
+    fn attempt_has_one_text_form() {
+        let attempt = Attempt {
+            started_at: WallMillis(0x1a),
+            token_hash: 0xb,
+        };
+        assert_eq!(attempt.to_string(), "at_1a_000000000000000b");
+        assert_eq!("at_1a_000000000000000b".parse(), Ok(attempt));
+        for text in [
+            "",
+            "at_1a",
+            "at_1a_b",
+            "at_1A_000000000000000b",
+            "at_+1a_000000000000000b",
+        ] {
+            assert_eq!(text.parse::<Attempt>(), Err(InvalidAttempt), "{text}");
+        }
+    }
+
+    #[test]
+    fn same_request_is_recognized_by_its_start_time() {
+        let attempt = |token, time| Attempt::new(ClaimToken([token; 16]), WallMillis(time));
+        assert_ne!(attempt(1, 7), attempt(2, 7));
+        assert!(attempt(1, 7).is_same_request(attempt(2, 7)));
+        assert!(!attempt(1, 7).is_same_request(attempt(1, 8)));
+    }
+
+    #[test]
+    fn only_a_completed_2xx_or_3xx_stores_a_success() {
+        let response = |status| StoredResponse {
+            status: http::StatusCode::from_u16(status).ok(),
+            headers: Vec::new(),
+            body: StoredBody::NotLoaded,
+        };
+
+        for (status, expected) in [(200, true), (303, true), (400, false), (500, false)] {
+            let completed = Disposition::Complete(response(status));
+            assert_eq!(completed.stores_success(), expected, "{status}");
+        }
+
+        let unknown = Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: Some(response(200)),
+        };
+        assert!(!unknown.stores_success());
+        assert!(!Disposition::Release.stores_success());
+    }
+}

@@ -1,0 +1,500 @@
+//! The idempotency rules, as pure functions whose results the proxy carries out.
+//!
+//! - [`admit`] decides whether a request is protected. Other modules share its header tests, such
+//!   as [`is_grpc`].
+//! - [`on_existing`] handles a request whose key already has a record.
+//! - [`on_outcome`] maps the result of the upstream call to a change of the record.
+//! - [`StoreFailure`] classifies a claim attempt that failed in the store.
+
+use std::time::Duration;
+
+use http::{HeaderMap, Method, StatusCode, header};
+
+use super::{
+    claim::Disposition,
+    rejection::{InvalidRequest, Overload, Rejection},
+    swap::Expect,
+};
+use crate::idempotency::{
+    RequestHead,
+    identity::{
+        caller::{CallerTag, is_caller_header},
+        fingerprint::{Fingerprint, selects_operation},
+        key::{IdempotencyKey, KeyError},
+        key_lookup::{KeyLookup, find_key},
+    },
+    message::{ExtractError, request::is_same_name},
+    policy::{
+        InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass,
+        response_conditions::ResponseFields, slash_redirect::is_slash_redirect,
+    },
+    record::{
+        State, StoredRecord, UnknownReason, WallMillis,
+        response::{StoredBody, StoredResponse},
+    },
+};
+
+/// How to handle a request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Admission {
+    /// Forward the request without idempotency protection.
+    Passthrough(PassthroughReason),
+    /// Protect the request with this key.
+    Protect(IdempotencyKey),
+    /// Reject the request.
+    Reject(Rejection),
+    /// Forward the request unprotected, in shadow mode. Contains the key or rejection that enforce
+    /// mode would produce.
+    Shadow(Result<IdempotencyKey, Rejection>),
+    /// The key depends on the body. Call [`admit`] again with the body.
+    NeedsBody,
+}
+
+/// The reason a request is forwarded without protection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PassthroughReason {
+    /// The route has `mode = "off"`.
+    Off,
+    /// The method is not in the route's `methods`.
+    Method,
+    /// A CORS preflight (Fetch §3.2.2), which browsers send without credentials or custom headers.
+    Preflight,
+    /// A gRPC request. gRPC streams its bodies and reports the outcome in trailers, so it is not
+    /// supported.
+    Grpc,
+    /// The request has no key and the route does not require one.
+    NoKey,
+    /// Like `NoKey`, but the route is not known, because a field in `when` cannot be read.
+    Undecided,
+    /// A shadow route might apply, but the proxy stopped waiting for the body that `when` needs.
+    NotObserved,
+}
+
+/// Decides whether a request is protected. `body` is `None` if the body has not been read yet.
+pub fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    match policy.mode {
+        Mode::Off => Admission::Passthrough(PassthroughReason::Off),
+        Mode::Enforce => admit_enforcing(policy, head, body),
+        Mode::Shadow => match admit_enforcing(policy, head, body) {
+            Admission::Protect(key) => Admission::Shadow(Ok(key)),
+            Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
+            admission @ (Admission::Passthrough(_)
+            | Admission::Shadow(_)
+            | Admission::NeedsBody) => admission,
+        },
+    }
+}
+
+fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let RequestHead {
+        method, headers, ..
+    } = *head;
+    if !policy.has_method(method) {
+        return Admission::Passthrough(PassthroughReason::Method);
+    }
+    if is_preflight(method, headers) {
+        return Admission::Passthrough(PassthroughReason::Preflight);
+    }
+    // Headers listed in `Connection` are not forwarded. Check this first, so that the code below
+    // never relies on a header that the upstream will not receive.
+    if connection_may_list(headers, |name| is_essential_header(policy, name)) {
+        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
+    }
+    let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
+    // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
+    // ambiguous.
+    if headers.get_all(header::CONTENT_TYPE).iter().count() > 1
+        && (policy.key.required || lookup != Ok(KeyLookup::Absent))
+    {
+        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http(
+            "more than one Content-Type header",
+        )));
+    }
+    if is_grpc(headers) {
+        return if policy.key.required {
+            Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc))
+        } else if policy.key.has_body_field() {
+            // An upstream that ignores `Content-Type` could find a key in the body.
+            Admission::Reject(Rejection::KeyInvalid(KeyError::Unreadable(
+                ExtractError::OtherFormat,
+            )))
+        } else {
+            Admission::Passthrough(PassthroughReason::Grpc)
+        };
+    }
+    match lookup {
+        // This covers caller headers that are not listed in `scope`, which matter only if the
+        // request has a key.
+        Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
+            Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
+        }
+        Ok(KeyLookup::Found(key, _)) => Admission::Protect(key),
+        Ok(KeyLookup::NeedsBody) => Admission::NeedsBody,
+        Ok(KeyLookup::Absent) if policy.key.required => Admission::Reject(Rejection::KeyMissing),
+        Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
+        Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
+    }
+}
+
+/// Returns whether the request is a CORS preflight (Fetch §3.2.2).
+pub fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
+    *method == Method::OPTIONS
+        && headers.contains_key(header::ORIGIN)
+        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Returns whether the content type is unambiguously gRPC (`application/grpc`,
+/// `application/grpc+proto`, `application/grpc-web` and so on).
+///
+/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce
+/// from them (RFC 9110 §5.3).
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    const PREFIX: &[u8] = b"application/grpc";
+    let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
+    let (Some(value), None) = (lines.next(), lines.next()) else {
+        return false;
+    };
+    let value = value.as_bytes().trim_ascii_start();
+    value
+        .get(..PREFIX.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
+        && !value.contains(&b',')
+}
+
+/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are
+/// passed in lowercase.
+///
+/// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
+pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+    headers.get_all(header::CONNECTION).iter().any(|line| {
+        line.as_bytes()
+            .split(|&byte| byte == b',')
+            .any(|name| predicate(&String::from_utf8_lossy(name.trim_ascii()).to_ascii_lowercase()))
+    })
+}
+
+/// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
+/// Routing searches it for every route that could match, and anyone can send it.
+pub fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+    const MAX_BYTES: usize = 256;
+
+    let mut length = 0;
+    for line in headers.get_all(header::CONNECTION) {
+        length += line.len();
+        if length > MAX_BYTES {
+            return true;
+        }
+        // Joining the lines would add a comma.
+        length += 1;
+    }
+
+    length != 0 && connection_lists(headers, predicate)
+}
+
+/// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
+/// fingerprint, routing or framing. A client must not be able to strip such a header by declaring
+/// it hop-by-hop.
+fn is_essential_header(policy: &Policy, name: &str) -> bool {
+    const ALWAYS: [&str; 5] = [
+        "host",
+        "content-length",
+        "transfer-encoding",
+        "content-type",
+        "content-encoding",
+    ];
+    let is_named = |essential: &str| is_same_name(essential, name);
+
+    let mut configured = policy.key.headers().chain(&policy.fingerprint.headers);
+    let is_in_scope = |source: &ScopeSource| match source {
+        ScopeSource::Header(header) | ScopeSource::TrustedHeader(header) => {
+            is_named(header.as_str())
+        }
+        ScopeSource::Cookie(_) => is_named("cookie"),
+        ScopeSource::Jwt(_) => is_named("authorization"),
+        ScopeSource::Query(_) | ScopeSource::ClientCert | ScopeSource::ForwardAuth => false,
+    };
+
+    ALWAYS.into_iter().any(is_named)
+        || selects_operation(name)
+        || configured.any(|header| is_named(header.as_str()))
+        || policy.scope.sources.iter().any(is_in_scope)
+}
+
+/// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the
+/// caller without reaching the upstream.
+fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
+    connection_lists(headers, |name| {
+        headers.contains_key(name)
+            && name
+                .parse::<http::HeaderName>()
+                .is_ok_and(|name| is_caller_header(&policy.scope, &name))
+    })
+}
+
+/// The next step after a claim attempt conflicts with the current record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Take over the record with this precondition. Its outcome is unknown, and the route allows
+    /// executing again.
+    TryClaim(Expect),
+    /// Wait for the execution in progress (`in_flight = "wait"`).
+    Wait,
+    /// Replay the stored response.
+    Replay(StoredResponse),
+    /// Reject the request.
+    Reject(Rejection),
+    /// The lease expired and the route does not allow executing again. Mark the record unknown,
+    /// then reject the request.
+    MarkUnknown,
+    /// The outcome is unknown. Query the upstream with the route's probe.
+    Probe {
+        /// How long the outcome has been unknown, or `None` unless `probe.settle` has passed. Until
+        /// then the upstream may still be processing the request, so a "not executed" result cannot
+        /// be trusted.
+        unknown_for: Option<Duration>,
+    },
+}
+
+/// Decides the next step for a request that found another request's record.
+///
+/// The caller tag, a hash of the credentials, is compared first, then the fingerprint. The record's
+/// state matters only if both match, except with `outcome = "webhook"`.
+pub fn on_existing(
+    policy: &Policy,
+    caller: CallerTag,
+    fingerprint: Fingerprint,
+    current: &StoredRecord,
+) -> Decision {
+    let record = &current.record;
+    if (record.caller != caller || record.fingerprint != fingerprint)
+        && let Some(decision) = on_differing_webhook(policy, current)
+    {
+        return decision;
+    }
+    if record.caller != caller {
+        return Decision::Reject(Rejection::CallerChanged);
+    }
+    if record.fingerprint != fingerprint {
+        return Decision::Reject(Rejection::KeyReused);
+    }
+    match &record.state {
+        State::Completed(response) if response.is_cancellation() => {
+            Decision::Reject(Rejection::Cancelled)
+        }
+        State::Completed(response) => match response.body {
+            // The status is `None` if an operator resolved the record without a response.
+            StoredBody::Full { .. } if response.status.is_some() => {
+                Decision::Replay(response.clone())
+            }
+            StoredBody::Full { .. } | StoredBody::NotStored(_) | StoredBody::NotLoaded => {
+                Decision::Reject(Rejection::ResponseNotStored {
+                    original_status: response.status,
+                })
+            }
+        },
+        State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
+        State::Claimed | State::Unknown { .. } => match &policy.unknown {
+            OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown,
+            OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown {
+                since: Some(record.started_at),
+            }),
+            OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+            // Do not mark an expired lease as unknown here: that write would restart the
+            // `probe.settle` period.
+            OnUnknown::Probe(plan) => {
+                let has_settled =
+                    |time: &Duration| plan.settle.is_some_and(|settle| *time >= settle);
+                Decision::Probe {
+                    unknown_for: current.unknown_for().filter(has_settled),
+                }
+            }
+        },
+    }
+}
+
+/// Handles a webhook delivery whose caller or fingerprint differs from that of the record. Returns
+/// `None` if the difference must be rejected as usual, as on other routes or once the upstream has
+/// responded to the earlier delivery.
+///
+/// Until then the earlier delivery may be forged, and must not block the real one. Nothing is
+/// replayed here.
+fn on_differing_webhook(policy: &Policy, current: &StoredRecord) -> Option<Decision> {
+    let record = &current.record;
+    match &record.state {
+        State::Completed(_)
+        | State::Unknown {
+            response: Some(_), ..
+        } => None,
+        State::Claimed | State::Unknown { .. } if !policy.outcome.is_webhook() => None,
+        State::Claimed if !current.is_outcome_unknown() => {
+            Some(on_in_flight(policy, record.started_at))
+        }
+        State::Claimed | State::Unknown { .. } => (policy.unknown == OnUnknown::Retry)
+            .then_some(Decision::TryClaim(Expect::OutcomeUnknown(record.token))),
+    }
+}
+
+/// Handles a duplicate of a request that is executing, or whose outcome has not been stored yet.
+fn on_in_flight(policy: &Policy, started_at: WallMillis) -> Decision {
+    match policy.in_flight {
+        InFlight::Wait { .. } => Decision::Wait,
+        InFlight::Reject => Decision::Reject(Rejection::InProgress { started_at }),
+    }
+}
+
+/// The state of another execution of the same key in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LocalExecution {
+    /// It holds the claim and is waiting for the upstream.
+    Executing,
+    /// It holds the claim and is writing its outcome.
+    Persisting,
+    /// It is still running, but its claim was replaced or deleted.
+    ClaimLost,
+}
+
+impl Decision {
+    /// Adjusts how a duplicate is handled while this instance is still executing the original
+    /// request, whose lease may have expired during a store outage.
+    ///
+    /// The duplicate never takes over the original's claim. If the original only has to store its
+    /// result, it is reported as in progress rather than unknown.
+    #[must_use]
+    pub fn with_local_execution(
+        self,
+        policy: &Policy,
+        current: &StoredRecord,
+        local: LocalExecution,
+    ) -> Self {
+        let is_in_progress = match &self {
+            Self::TryClaim(_) => true,
+            Self::MarkUnknown
+            | Self::Probe { .. }
+            | Self::Reject(Rejection::OutcomeUnknown { .. }) => local == LocalExecution::Persisting,
+            Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
+        };
+        if is_in_progress {
+            on_in_flight(policy, current.record.started_at)
+        } else {
+            self
+        }
+    }
+}
+
+/// The result of forwarding a request to the upstream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome<'a> {
+    /// The upstream sent a final status and headers. The body may be incomplete.
+    Responded {
+        /// The response status.
+        status: StatusCode,
+        /// All response headers, including those that are not stored.
+        headers: &'a HeaderMap,
+        /// The complete body without content coding, for `outcome.release_if` and
+        /// `outcome.unknown_if`. `None` if they do not read it, or if it is unreadable.
+        content: Option<&'a [u8]>,
+        /// The storable part of the response, with the same status.
+        response: StoredResponse,
+    },
+    /// The request provably never reached the upstream.
+    NotSent,
+    /// No final response arrived, and the upstream may have executed the request.
+    Lost(UnknownReason),
+}
+
+/// Decides how to record the outcome of executing `request`.
+///
+/// A response is classified by its status, even if its body is too large, streamed or incomplete.
+/// If that status is stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash
+/// redirect can override it.
+pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Disposition {
+    let (status, headers, content, response) = match outcome {
+        Outcome::NotSent => return Disposition::Release,
+        Outcome::Lost(reason) => {
+            return Disposition::Unknown {
+                reason,
+                response: None,
+            };
+        }
+        Outcome::Responded {
+            status,
+            headers,
+            content,
+            response,
+        } => (status, headers, content, response),
+    };
+    let fields = ResponseFields { headers, content };
+    let class = match policy.outcome.class(status, headers) {
+        StatusClass::Store => policy
+            .class_by_conditions(fields)
+            .or_else(|| may_hide_webhook_failure(policy, fields).then_some(StatusClass::Unknown))
+            .or_else(|| {
+                is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
+            })
+            .unwrap_or(StatusClass::Store),
+        class @ (StatusClass::Release | StatusClass::Unknown) => class,
+    };
+    match class {
+        StatusClass::Store => Disposition::Complete(response),
+        StatusClass::Release => Disposition::Release,
+        StatusClass::Unknown => Disposition::Unknown {
+            reason: UnknownReason::UpstreamStatus(status),
+            response: Some(response),
+        },
+    }
+}
+
+/// Returns whether a webhook handler reports failures in its body, and this body cannot be read.
+///
+/// Storing such a response could lose the event without a trace, because the sender would only be
+/// refused until it gives up. An unknown outcome is shown to an operator.
+fn may_hide_webhook_failure(policy: &Policy, response: ResponseFields<'_>) -> bool {
+    // Shadow mode never reads the body, and ignores the conditions on it.
+    if !policy.outcome.is_webhook() || policy.mode != Mode::Enforce {
+        return false;
+    }
+
+    // Many handlers acknowledge with a word such as `OK`, which cannot hide a JSON or XML field.
+    let is_plain_text = response
+        .content
+        .is_some_and(|content| !content.contains(&b'{') && !content.contains(&b'<'));
+
+    !is_plain_text && policy.rule_out_failure(response).is_err()
+}
+
+/// A store failure, classified by its effect on a claim attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreFailure {
+    /// Nothing was sent, because the store cannot be reached. It showed no record, and no
+    /// quarantine is running.
+    Unreachable,
+    /// No claim was created, for any other reason. For example, the store is full, read-only or
+    /// overloaded.
+    Refused,
+    /// The claim was written, but the store may have lost an earlier record of the key. It must be
+    /// released unused.
+    UnsafeClaim,
+    /// The claim may or may not have been written.
+    Indeterminate,
+    /// A record exists but cannot be decoded.
+    Unreadable,
+    /// A record exists, but its response does not fit in the available memory budget.
+    MemoryLimit,
+}
+
+impl StoreFailure {
+    /// Returns the rejection for a request whose claim attempt failed in this way.
+    #[must_use]
+    pub fn rejection(self) -> Rejection {
+        match self {
+            Self::MemoryLimit => Rejection::Overloaded(Overload::BodyMemory),
+            Self::Unreadable => Rejection::OutcomeUnknown { since: None },
+            Self::Unreachable | Self::Refused | Self::UnsafeClaim | Self::Indeterminate => {
+                Rejection::StoreUnavailable
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

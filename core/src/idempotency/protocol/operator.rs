@@ -1,0 +1,500 @@
+//! Rules for resolving and releasing records by hand, and for requests that finish after their
+//! record was resolved.
+//!
+//! To *resolve* an unknown outcome is to state whether the operation was executed. To *release* a
+//! record is to delete it. Completed and unknown records can be released, but a live claim or an
+//! unreadable record requires `force`.
+
+use super::swap::{Expect, Write};
+use crate::idempotency::record::{
+    ClaimToken, Record, Resolver, State, StoredRecord,
+    response::{NotStored, StoredBody, StoredResponse},
+};
+
+/// A change that an operator requests through the admin API.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum OperatorAction {
+    /// Sets the result of an operation whose outcome is unknown.
+    Resolve(Resolution),
+    /// Deletes the record, so that the key can execute again.
+    Release {
+        /// Whether to also release a live claim or an unreadable record.
+        force: bool,
+    },
+}
+
+/// The actual outcome of an operation, as determined by an operator.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    /// The upstream did not and will not execute the request. The key becomes free.
+    NotExecuted,
+    /// The upstream executed the request. Retries receive this response, or `response-not-stored`
+    /// if there is none.
+    Executed(Option<StoredResponse>),
+}
+
+/// The result of reading the record that an action applies to.
+#[derive(Clone, Copy, Debug)]
+pub enum Lookup<'a> {
+    /// There is no record.
+    NotFound,
+    /// The record cannot be decoded.
+    Unreadable,
+    /// The current record.
+    Record(&'a StoredRecord),
+}
+
+/// The reason an operator action is not allowed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ActionError {
+    /// There is no record.
+    NotFound,
+    /// The claim is live and its holder will store the outcome. Only a forced release is allowed.
+    InProgress,
+    /// The record is completed, so there is nothing to resolve.
+    AlreadyCompleted,
+    /// The record cannot be decoded. Only a forced release is allowed.
+    Unreadable,
+}
+
+/// Returns the swap that performs `action`.
+///
+/// A forced release of a live claim takes two calls. The first marks the record unknown, which
+/// stops its holder from renewing it, and the second deletes it.
+///
+/// `token` must be a fresh [`ClaimToken::for_resolver`]. It replaces the token of a resolved
+/// record. If the original request finishes later, its write therefore fails, and its result is
+/// compared with the operator's.
+///
+/// # Errors
+/// Fails if the record's state does not allow the action.
+pub fn decide(
+    action: &OperatorAction,
+    lookup: Lookup<'_>,
+    token: ClaimToken,
+) -> Result<(Expect, Write), ActionError> {
+    let current = match lookup {
+        Lookup::NotFound => return Err(ActionError::NotFound),
+        Lookup::Unreadable => {
+            return match action {
+                OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
+                OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
+                    Err(ActionError::Unreadable)
+                }
+            };
+        }
+        Lookup::Record(current) => current,
+    };
+    let record = &current.record;
+    // Each precondition matches the state that was read, so a response stored in the meantime is
+    // never overwritten.
+    let outcome_unknown = current.is_outcome_unknown();
+    match (action, &record.state) {
+        (OperatorAction::Resolve(Resolution::NotExecuted), _) if outcome_unknown => {
+            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
+        }
+        (OperatorAction::Resolve(Resolution::Executed(response)), _) if outcome_unknown => {
+            // If the operator supplied no response, store an empty one without a status, which is
+            // never replayed.
+            let response = response.clone().unwrap_or(StoredResponse {
+                status: None,
+                headers: Vec::new(),
+                body: StoredBody::NotStored(NotStored::Resolved),
+            });
+            Ok((
+                Expect::OutcomeUnknown(record.token),
+                Write::Complete(record.resolved(token, response)),
+            ))
+        }
+        (OperatorAction::Resolve(_), State::Completed(_)) => Err(ActionError::AlreadyCompleted),
+        (OperatorAction::Release { .. }, State::Completed(_)) => {
+            Ok((Expect::AnyState(record.token), Write::Delete))
+        }
+        (OperatorAction::Release { .. }, _) if outcome_unknown => {
+            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
+        }
+        // Only a live claim remains.
+        (OperatorAction::Release { force: true }, _) => Ok((
+            Expect::HeldBy(record.token),
+            Write::MarkUnknown(record.with_lease_expired()),
+        )),
+        (OperatorAction::Release { force: false } | OperatorAction::Resolve(_), _) => {
+            Err(ActionError::InProgress)
+        }
+    }
+}
+
+/// How a request's result compares with its record, when the record was resolved or claimed again
+/// before the request finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum LateOutcome {
+    /// The outcome does not contradict the record.
+    Consistent,
+    /// The request was not executed, but the record was resolved as executed. Retries receive the
+    /// wrong result.
+    WronglyMarkedExecuted(Resolver),
+    /// The request was executed, but its response differs from the one that an operator or probe
+    /// stored for replay.
+    ResponseDiffers(Resolver),
+    /// Another request claimed the key, and this one was or may have been executed too.
+    MayHaveRunTwice,
+    /// The request was executed, but a client has been told that the operation is cancelled.
+    WronglyCancelled,
+}
+
+/// Compares a claim holder's final `write` with the `current` record that it conflicted with.
+pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
+    // `Some` if an operator or probe completed the record as executed, and `None` if it belongs to
+    // a request.
+    let resolver = current.token.resolver();
+    match (write, resolver) {
+        // A cancellation executes nothing, and its client was not told that it succeeded.
+        (Write::Complete(record), _) if record.state.is_cancelled() => LateOutcome::Consistent,
+        (Write::Complete(_), _) if current.state.is_cancelled() => LateOutcome::WronglyCancelled,
+        (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),
+        // This request was not executed, so it cannot duplicate a later claim's execution.
+        (Write::Delete | Write::Restore(_) | Write::Claim(_) | Write::Renew(_), _) => {
+            LateOutcome::Consistent
+        }
+        // This request has no definite result, so it cannot contradict the operator or probe.
+        (Write::MarkUnknown(_), Some(_)) => LateOutcome::Consistent,
+        (Write::MarkUnknown(record), None) if record.token == current.token => {
+            LateOutcome::Consistent
+        }
+        (Write::Complete(record), Some(resolver)) => match (&record.state, &current.state) {
+            (State::Completed(actual), State::Completed(resolved))
+                if resolved.status.is_some() && !same_status_and_body(actual, resolved) =>
+            {
+                LateOutcome::ResponseDiffers(resolver)
+            }
+            _ => LateOutcome::Consistent,
+        },
+        (Write::MarkUnknown(_) | Write::Complete(_), None) => LateOutcome::MayHaveRunTwice,
+    }
+}
+
+/// Compares two responses. Headers are ignored, because an operator supplies at most one, and a
+/// probe's headers belong to a different resource.
+fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> bool {
+    let body = |response: &StoredResponse| match &response.body {
+        StoredBody::Full { bytes, .. } => Some(bytes.clone()),
+        StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
+    };
+    actual.status == resolved.status && body(actual) == body(resolved)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use http::StatusCode;
+
+    use super::*;
+    use crate::idempotency::{
+        Claim, Disposition, RecordSlot, StoreTime, SwapResult, UnknownReason,
+        samples::{claim, policy},
+    };
+
+    fn sample_claim() -> Claim {
+        claim(1, &policy())
+    }
+
+    fn operator_token() -> ClaimToken {
+        ClaimToken::for_resolver(Resolver::Operator, [7; 12])
+    }
+
+    fn response(status: u16, body: &'static str) -> StoredResponse {
+        StoredResponse {
+            status: StatusCode::from_u16(status).ok(),
+            headers: Vec::new(),
+            body: StoredBody::Full {
+                bytes: body.into(),
+                trailers: Vec::new(),
+            },
+        }
+    }
+
+    /// Returns a named record in each state.
+    fn stored_records() -> [(&'static str, StoredRecord); 4] {
+        let claim = sample_claim();
+        let stored = |state, idle| StoredRecord {
+            record: claim.record(state),
+            idle,
+        };
+        [
+            ("live", stored(State::Claimed, claim.lease)),
+            (
+                "lease expired",
+                stored(State::Claimed, claim.lease + Duration::from_millis(1)),
+            ),
+            (
+                "unknown",
+                stored(
+                    State::Unknown {
+                        reason: UnknownReason::ResponseLost,
+                        response: None,
+                    },
+                    Duration::ZERO,
+                ),
+            ),
+            (
+                "completed",
+                stored(State::Completed(response(201, "paid")), Duration::ZERO),
+            ),
+        ]
+    }
+
+    fn actions() -> [OperatorAction; 5] {
+        [
+            OperatorAction::Resolve(Resolution::NotExecuted),
+            OperatorAction::Resolve(Resolution::Executed(None)),
+            OperatorAction::Resolve(Resolution::Executed(Some(response(200, "confirmed")))),
+            OperatorAction::Release { force: false },
+            OperatorAction::Release { force: true },
+        ]
+    }
+
+    #[test]
+    fn allowed_actions_by_record_state() {
+        let resolvable = |name: &str| match name {
+            "live" => Err(ActionError::InProgress),
+            "completed" => Err(ActionError::AlreadyCompleted),
+            _ => Ok(()),
+        };
+        for (name, current) in stored_records() {
+            for action in actions() {
+                let expected = match &action {
+                    OperatorAction::Resolve(_) => resolvable(name),
+                    OperatorAction::Release { force: false } if name == "live" => {
+                        Err(ActionError::InProgress)
+                    }
+                    OperatorAction::Release { .. } => Ok(()),
+                };
+                let decided = decide(&action, Lookup::Record(&current), operator_token());
+                assert_eq!(
+                    decided.clone().map(|_| ()),
+                    expected,
+                    "{action:?} on {name}"
+                );
+                // An allowed action must succeed if the record has not changed.
+                if let Ok((expect, write)) = decided {
+                    let written_at = StoreTime(Duration::from_secs(1000));
+                    let now = StoreTime(written_at.0 + current.idle);
+                    let mut slot = RecordSlot::new(current.record.clone(), written_at);
+                    assert_eq!(
+                        slot.swap(expect, &write.clone(), now),
+                        SwapResult::Applied,
+                        "{action:?} on {name}"
+                    );
+                    let remaining = slot.get(now).map(|current| current.record);
+                    assert_eq!(remaining.as_ref(), write.record(), "{action:?} on {name}");
+                }
+            }
+        }
+        for action in actions() {
+            assert_eq!(
+                decide(&action, Lookup::NotFound, operator_token()),
+                Err(ActionError::NotFound)
+            );
+            let expected = match action {
+                OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
+                OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
+                    Err(ActionError::Unreadable)
+                }
+            };
+            assert_eq!(
+                decide(&action, Lookup::Unreadable, operator_token()),
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn action_does_not_overwrite_concurrent_completion() {
+        let claim = sample_claim();
+        for (name, current) in stored_records() {
+            if name == "completed" {
+                continue;
+            }
+            for action in actions() {
+                let Ok((expect, write)) =
+                    decide(&action, Lookup::Record(&current), operator_token())
+                else {
+                    continue;
+                };
+                let mut slot = RecordSlot::new(current.record.clone(), StoreTime::default());
+                let late = claim.finish(Disposition::Complete(response(201, "paid")));
+                assert_eq!(
+                    slot.swap(Expect::HeldBy(claim.token), &late, StoreTime::default()),
+                    SwapResult::Applied
+                );
+                let before = slot.clone();
+                let result = slot.swap(expect, &write, StoreTime::default());
+                assert!(
+                    matches!(result, SwapResult::Conflict { .. }),
+                    "{action:?} on {name}"
+                );
+                assert_eq!(slot, before);
+            }
+        }
+    }
+
+    #[test]
+    fn resolving_changes_only_token_and_state() {
+        let (_, unknown) = &stored_records()[2];
+        let decided = decide(
+            &OperatorAction::Resolve(Resolution::Executed(None)),
+            Lookup::Record(unknown),
+            operator_token(),
+        );
+        let Ok((_, Write::Complete(resolved))) = decided else {
+            panic!("{decided:?}")
+        };
+        assert_eq!(
+            Record {
+                token: sample_claim().token,
+                state: State::Claimed,
+                ..resolved.clone()
+            },
+            sample_claim().record(State::Claimed)
+        );
+        assert!(
+            resolved.token.resolver() == Some(Resolver::Operator)
+                && sample_claim().token.resolver().is_none()
+        );
+        let State::Completed(stored) = resolved.state else {
+            panic!("not completed")
+        };
+        assert_eq!(
+            (stored.status, stored.body),
+            (None, StoredBody::NotStored(NotStored::Resolved))
+        );
+    }
+
+    #[test]
+    fn late_outcome_is_compared_with_resolution() {
+        let claim = sample_claim();
+        let record_with = |token, state| Record {
+            token,
+            ..claim.record(state)
+        };
+        let resolved_with =
+            |status, body| record_with(operator_token(), State::Completed(response(status, body)));
+        let resolved_without_response = {
+            let action = OperatorAction::Resolve(Resolution::Executed(None));
+            let (_, unknown) = &stored_records()[2];
+            decide(&action, Lookup::Record(unknown), operator_token())
+                .unwrap()
+                .1
+                .record()
+                .unwrap()
+                .clone()
+        };
+        let reclaimed = record_with(ClaimToken([9; 16]), State::Claimed);
+        let re_executed = record_with(ClaimToken([9; 16]), State::Completed(response(201, "paid")));
+
+        let probed = claim.record(State::Claimed).resolved(
+            ClaimToken::for_resolver(Resolver::Probe, [7; 12]),
+            response(200, "is paid"),
+        );
+        // An aborted takeover does not contradict a resolution, which concerns the earlier
+        // execution.
+        let restored = Claim {
+            previous: Some(Box::new(reclaimed.clone())),
+            ..claim.clone()
+        }
+        .finish(Disposition::Release);
+
+        let completed = claim.finish(Disposition::Complete(response(201, "paid")));
+        let marked_unknown = claim.finish(Disposition::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        });
+        let released = claim.finish(Disposition::Release);
+        for (write, current, expected) in [
+            (
+                &completed,
+                &resolved_without_response,
+                LateOutcome::Consistent,
+            ),
+            (
+                &completed,
+                &resolved_with(201, "paid"),
+                LateOutcome::Consistent,
+            ),
+            (
+                &completed,
+                &resolved_with(201, "other"),
+                LateOutcome::ResponseDiffers(Resolver::Operator),
+            ),
+            (
+                &completed,
+                &resolved_with(402, "paid"),
+                LateOutcome::ResponseDiffers(Resolver::Operator),
+            ),
+            (&completed, &reclaimed, LateOutcome::MayHaveRunTwice),
+            (&completed, &re_executed, LateOutcome::MayHaveRunTwice),
+            (
+                &completed,
+                &probed,
+                LateOutcome::ResponseDiffers(Resolver::Probe),
+            ),
+            (&marked_unknown, &probed, LateOutcome::Consistent),
+            (
+                &released,
+                &probed,
+                LateOutcome::WronglyMarkedExecuted(Resolver::Probe),
+            ),
+            (&restored, &probed, LateOutcome::Consistent),
+            (&restored, &reclaimed, LateOutcome::Consistent),
+            (
+                &marked_unknown,
+                &resolved_without_response,
+                LateOutcome::Consistent,
+            ),
+            (
+                &marked_unknown,
+                &resolved_with(201, "paid"),
+                LateOutcome::Consistent,
+            ),
+            (&marked_unknown, &reclaimed, LateOutcome::MayHaveRunTwice),
+            (
+                &released,
+                &resolved_without_response,
+                LateOutcome::WronglyMarkedExecuted(Resolver::Operator),
+            ),
+            (
+                &released,
+                &resolved_with(201, "paid"),
+                LateOutcome::WronglyMarkedExecuted(Resolver::Operator),
+            ),
+            (&released, &reclaimed, LateOutcome::Consistent),
+            (&released, &re_executed, LateOutcome::Consistent),
+        ] {
+            assert_eq!(
+                classify_late_outcome(write, current),
+                expected,
+                "{write:?} found {current:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_late_execution_contradicts_a_cancellation() {
+        let other = claim(2, &policy());
+        let cancelled = other.record(State::Completed(StoredResponse::cancellation()));
+        let running = other.record(State::Claimed);
+        let execution = sample_claim().finish(Disposition::Complete(response(201, "paid")));
+        let cancellation =
+            sample_claim().finish(Disposition::Complete(StoredResponse::cancellation()));
+
+        for (write, current, expected) in [
+            (&execution, &cancelled, LateOutcome::WronglyCancelled),
+            (&Write::Delete, &cancelled, LateOutcome::Consistent),
+            (&cancellation, &cancelled, LateOutcome::Consistent),
+            (&cancellation, &running, LateOutcome::Consistent),
+        ] {
+            assert_eq!(classify_late_outcome(write, current), expected);
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! The reasons for rejecting a request. `proxy::error` converts them to HTTP responses.
+//!
+//! Two parts of those responses are computed here: the `Retry-After` value, and the Stripe-style
+//! `error` member that the proxy and the admin API both add to a problem's JSON body.
+
+use std::time::Duration;
+
+use http::StatusCode;
+use serde::Serialize;
+
+use crate::idempotency::{
+    identity::{caller::CallerError, key::KeyError},
+    record::WallMillis,
+};
+
+/// The reason a request is neither forwarded nor replayed.
+#[derive(Clone, Debug, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum Rejection {
+    /// The route requires a key and there is none.
+    KeyMissing,
+    /// The key is invalid or ambiguous, or the body that may contain it cannot be parsed.
+    KeyInvalid(KeyError),
+    /// The request has none of the credentials listed in `scope`, and the route does not accept it
+    /// as anonymous.
+    CallerUnknown,
+    /// The route requires a verified JWT, and the request has no acceptable one.
+    #[strum(serialize = "caller-unknown")]
+    CallerUnverified(TokenRejection),
+    /// The JWT verification keys are unavailable, or the `forward-auth` lookup failed.
+    IdentityUnavailable,
+    /// The key was first used with a different credential or tenant header.
+    CallerChanged,
+    /// The request is malformed, or ambiguous in a way that could hide the key or the caller.
+    RequestInvalid(InvalidRequest),
+    /// The body did not arrive in time.
+    RequestTimeout,
+    /// The body exceeds the route's size limit.
+    RequestTooLarge {
+        /// The route's `max_request_body`, in bytes.
+        limit: u64,
+    },
+    /// The key was already used for a different request.
+    KeyReused,
+    /// The first request is still executing.
+    InProgress {
+        /// When the first request arrived, by the claim holder's clock.
+        started_at: WallMillis,
+    },
+    /// The first request may have been executed, so it is not sent again.
+    OutcomeUnknown {
+        /// When the first request arrived, or `None` if the record is unreadable.
+        since: Option<WallMillis>,
+    },
+    /// The first request was executed, but its response was not stored.
+    ResponseNotStored {
+        /// The status of the first response, if known.
+        original_status: Option<StatusCode>,
+    },
+    /// The operation was cancelled, by this request or an earlier one, and was never executed.
+    Cancelled,
+    /// The request has an `Idempotency-Cancel` header that cannot be honoured.
+    CancelUnsupported(CancelRefusal),
+    /// The store is unavailable.
+    StoreUnavailable,
+    /// A resource limit was reached.
+    Overloaded(Overload),
+    /// The proxy is shutting down.
+    Draining,
+}
+
+/// The reason a request's JWT does not identify a caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TokenRejection {
+    /// The request has no Bearer token.
+    Missing,
+    /// Verification failed. The message never includes data from the token.
+    Invalid(&'static str),
+    /// The JWT lacks a claim that is listed in `scope`.
+    MissingClaim,
+}
+
+/// The way in which a request is malformed or ambiguous.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum InvalidRequest {
+    /// `Connection` lists the key header, a credential header from `scope`, `Host`, a framing
+    /// header, a fingerprinted header or one that `when` reads, or is too long to be searched.
+    HopByHopAbuse,
+    /// A header or cookie listed in `scope` appears more than once.
+    DuplicateCredential,
+    /// A method override header selects a method for which a route requires a key.
+    MethodOverride,
+    /// `application/grpc` on a route that requires a key.
+    Grpc,
+    /// The body is truncated or its framing is invalid.
+    BodyBroken,
+    /// The target, authority or framing is not valid HTTP. The message never includes data from the
+    /// client.
+    Http(&'static str),
+}
+
+/// The reason a cancellation cannot be honoured. The messages are sent to clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+pub enum CancelRefusal {
+    /// The header is repeated, misspelled or has another value.
+    #[display("the header must be sent once, exactly as `Idempotency-Cancel: true`")]
+    InvalidHeader,
+    /// The route has `mode = "off"`.
+    #[display("requests to this endpoint are not protected")]
+    Off,
+    /// The route has `mode = "shadow"`.
+    #[display("this endpoint is in shadow mode, which forwards every request")]
+    Shadow,
+    /// The route does not protect the method.
+    #[display("requests with this method are not protected")]
+    Method,
+    /// The request is gRPC.
+    #[display("gRPC requests are not protected")]
+    Grpc,
+    /// The request has no key.
+    #[display("the request has no idempotency key")]
+    NoKey,
+    /// The key is a `request-hash`, whose record lasts only for `key.window`.
+    #[display("the request is identified by its content instead of an idempotency key")]
+    RequestHash,
+    /// The route has `store_down = "bypass"`.
+    #[display(
+        "this endpoint executes requests without a record if the store is down (`store_down`)"
+    )]
+    Bypass,
+    /// The route has `outcome = "webhook"`.
+    #[display("this endpoint keeps no record of a failed attempt (the `webhook` preset)")]
+    Webhook,
+    /// Nothing has verified the caller.
+    #[display(
+        "the caller is not identified by `jwt:`, `forward-auth`, `client-cert` or `trusted-header:`"
+    )]
+    UnverifiedCaller,
+    /// A refreshed credential would give the cancellation another record ID than the operation.
+    #[display("`scope` lists `Authorization` or a cookie, which can change between attempts")]
+    UnstableCaller,
+}
+
+impl From<CancelRefusal> for Rejection {
+    fn from(refusal: CancelRefusal) -> Self {
+        Self::CancelUnsupported(refusal)
+    }
+}
+
+/// The limit that caused an `overloaded` rejection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Overload {
+    /// `limits.body_memory`.
+    BodyMemory,
+    /// `upstream.max_connections`.
+    UpstreamConnections,
+    /// The route's `max_executions`.
+    Executions,
+    /// `limits.new_keys_per_caller`.
+    NewKeys,
+    /// The request matches no route, and the rest of the store is reserved for requests that do.
+    StoreSpace,
+    /// The key was claimed several times, but each time too little of the lease was left to send
+    /// the request.
+    StaleClaims,
+}
+
+impl From<CallerError> for Rejection {
+    fn from(error: CallerError) -> Self {
+        match error {
+            CallerError::Unknown => Self::CallerUnknown,
+            CallerError::DuplicateCredential => {
+                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
+            }
+            CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
+        }
+    }
+}
+
+impl Rejection {
+    /// Returns the name used in logs and metrics, which matches the problem type sent to the
+    /// client.
+    pub fn label(&self) -> &'static str {
+        self.into()
+    }
+}
+
+/// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age
+/// itself, clamped between 1 and 30.
+pub fn retry_after(age: Duration) -> u64 {
+    age.as_secs().clamp(1, 30)
+}
+
+/// The `error` member of a problem response.
+///
+/// It repeats the problem in the shape of [Stripe's errors](https://docs.stripe.com/api/errors).
+/// stripe-node treats any JSON body without this member as a success, whatever its status.
+#[derive(Serialize)]
+pub struct SdkError<'a> {
+    #[serde(rename = "type")]
+    pub category: SdkCategory,
+    /// The problem type without its prefix.
+    pub code: &'a str,
+    pub message: &'a str,
+}
+
+/// The `type` of an [`SdkError`], which selects the exception that an SDK raises.
+#[derive(Serialize)]
+pub enum SdkCategory {
+    #[serde(rename = "idempotency_error")]
+    Idempotency,
+    #[serde(rename = "api_error")]
+    Api,
+    #[serde(rename = "invalid_request_error")]
+    InvalidRequest,
+}
+
+impl From<StatusCode> for SdkCategory {
+    fn from(status: StatusCode) -> Self {
+        if status.is_server_error() {
+            Self::Api
+        } else {
+            Self::InvalidRequest
+        }
+    }
+}

@@ -1,0 +1,460 @@
+//! The compare-and-swap operation, which is the only way to change a record.
+//!
+//! A swap is a precondition ([`Expect`]) and a change ([`Write`]). [`Transition::new`] is the state
+//! transition table. It reduces each swap to a [`Condition`], which is all that a backend
+//! evaluates. [`RecordSlot`] is the reference implementation of a backend. Route policy is applied
+//! separately, in [`decide`](super::decide).
+
+use std::time::Duration;
+
+use crate::idempotency::record::{ClaimToken, Record, State, StoreTime, StoredRecord};
+
+/// The precondition of a swap. If it does not hold, the result is [`SwapResult::Conflict`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Expect {
+    /// There is no record, or the record has expired.
+    Absent,
+    /// The record has this token. Used by the claim holder to renew or release its claim, or to
+    /// store the outcome.
+    HeldBy(ClaimToken),
+    /// The record has this token and its outcome is unknown at the time of the swap. Used to take
+    /// over a claim, mark an expired lease, or resolve a record.
+    OutcomeUnknown(ClaimToken),
+    /// Like `OutcomeUnknown`, and the outcome has been unknown for at least this long.
+    ///
+    /// Used to claim the key again after a probe reports "not executed". The minimum age excludes a
+    /// record that was marked unknown after the probe was sent.
+    UnknownFor(ClaimToken, Duration),
+    /// The record has this token, in any state including completed. Used only for an operator's
+    /// release.
+    AnyState(ClaimToken),
+    /// The stored bytes cannot be decoded, so there is no token. Used only for an operator's
+    /// release.
+    Unreadable,
+}
+
+/// The change that a swap makes. Records are always written whole.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Write {
+    /// Creates a claim. Valid with `Absent`, or with `OutcomeUnknown` or `UnknownFor` to replace a
+    /// record whose outcome is unknown.
+    Claim(Record),
+    /// Extends the lease. Valid with `HeldBy`, until the outcome becomes unknown.
+    Renew(Record),
+    /// Stores the response. Valid with `HeldBy` (even after the lease expired), or with
+    /// `OutcomeUnknown` to resolve the record.
+    Complete(Record),
+    /// Marks the outcome as unknown. Valid with `HeldBy`, or with `OutcomeUnknown` for an expired
+    /// lease.
+    MarkUnknown(Record),
+    /// Deletes the record.
+    ///
+    /// The claim holder uses `HeldBy` when the request was provably not executed. Such a write
+    /// never deletes a completed record. An operator uses `OutcomeUnknown`, `AnyState` or
+    /// `Unreadable`.
+    Delete,
+    /// Puts back the unknown-outcome record that a retry's claim replaced, when the retry was
+    /// provably not executed.
+    ///
+    /// Valid with `HeldBy`. Never overwrites a completed record and never creates a missing one.
+    Restore(Record),
+}
+
+impl Write {
+    /// Returns the record to write, or `None` for a deletion.
+    pub fn record(&self) -> Option<&Record> {
+        match self {
+            Self::Claim(record)
+            | Self::Renew(record)
+            | Self::Complete(record)
+            | Self::MarkUnknown(record)
+            | Self::Restore(record) => Some(record),
+            Self::Delete => None,
+        }
+    }
+
+    /// Returns the [size](crate::idempotency::StoredResponse::size) of the response to write, or 0
+    /// if there is none.
+    pub fn response_size(&self) -> usize {
+        self.record()
+            .and_then(|record| record.state.response())
+            .map_or(0, crate::idempotency::StoredResponse::size)
+    }
+
+    /// Returns whether the writer needs the response in `current` if this write conflicts with that
+    /// record.
+    ///
+    /// A retry needs the response to replay it. A request that finishes after another writer
+    /// completed its record needs it to compare the two responses. Other writers need only the
+    /// metadata, so a store may omit the response ([`StoredBody::NotLoaded`]).
+    ///
+    /// [`StoredBody::NotLoaded`]: crate::idempotency::StoredBody::NotLoaded
+    pub fn needs_response(&self, current: &Record) -> bool {
+        let is_completed = matches!(current.state, State::Completed(_));
+        match self {
+            // A claim that replaces an `Unknown` record also needs its response, in case it must
+            // restore that record.
+            Self::Claim(claim) => {
+                current.state.response().is_some()
+                    && claim.token != current.token
+                    && claim.caller == current.caller
+                    && claim.fingerprint == current.fingerprint
+            }
+            Self::Complete(late) => is_completed && late.token != current.token,
+            Self::Renew(_) | Self::MarkUnknown(_) | Self::Delete | Self::Restore(_) => false,
+        }
+    }
+
+    /// Returns whether this write releases a claim, by deleting it or restoring the previous
+    /// record.
+    pub fn is_release(&self) -> bool {
+        matches!(self, Self::Delete | Self::Restore(_))
+    }
+
+    /// Returns whether this `Delete` or `Restore` is no longer needed, because `current` shows that
+    /// the record is gone or already restored. Returns `false` for other writes.
+    pub fn is_already_released(&self, current: Option<&StoredRecord>) -> bool {
+        match (self, current) {
+            (Self::Delete | Self::Restore(_), None) => true,
+            (Self::Restore(previous), Some(current)) => previous.token == current.record.token,
+            (
+                Self::Claim(_)
+                | Self::Renew(_)
+                | Self::Complete(_)
+                | Self::MarkUnknown(_)
+                | Self::Delete,
+                _,
+            ) => false,
+        }
+    }
+}
+
+/// The result of a swap.
+#[expect(
+    clippy::large_enum_variant,
+    reason = "returned once per store round trip; boxing would cost more than the move"
+)]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SwapResult {
+    /// The write was applied, or it repeats a `Complete` write that was applied earlier.
+    Applied,
+    /// A `HeldBy` write found no record, because the store lost or expired it. The record was
+    /// written again.
+    Recreated,
+    /// The precondition or the record's state does not allow the write. Nothing changed.
+    Conflict {
+        /// The current record. The store may omit its response unless [`Write::needs_response`] is
+        /// true.
+        current: Option<StoredRecord>,
+    },
+}
+
+impl SwapResult {
+    /// Returns the result of a swap whose condition held although there was no record.
+    pub fn created(expect: Expect) -> Self {
+        if expect == Expect::Absent {
+            Self::Applied
+        } else {
+            Self::Recreated
+        }
+    }
+
+    /// Returns the result of a swap whose condition did not hold for `current`. A repeated
+    /// completion succeeds, and changes neither the stored response nor its expiry.
+    pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
+        let is_repeated = matches!(write, Write::Complete(_))
+            && current.as_ref().is_some_and(|StoredRecord { record, .. }| {
+                expect == Expect::HeldBy(record.token)
+                    && matches!(record.state, State::Completed(_))
+            });
+        if is_repeated {
+            Self::Applied
+        } else {
+            Self::Conflict { current }
+        }
+    }
+}
+
+/// What a record ID holds at one time on the store's clock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum RecordPhase {
+    /// No record, or an expired one.
+    Absent,
+    /// Like `Absent`, but the condition's token has a [tombstone](WriteKind::leaves_tombstone).
+    Released,
+    /// A claim whose last write is at most one lease old.
+    Running,
+    /// A claim whose last write is more than one lease old.
+    LeaseExpired,
+    /// A record in the state `Unknown`.
+    Unknown,
+    /// A record in the state `Completed`.
+    Completed,
+}
+
+/// The predicate under which a backend applies a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Condition {
+    /// The phases in which the write is allowed.
+    pub phases: &'static [RecordPhase],
+    /// The token that an existing record must have, or `None` for any.
+    pub token: Option<ClaimToken>,
+    /// How long an existing record must have been in the phase `LeaseExpired` or `Unknown`. Zero
+    /// for most writes.
+    pub min_unknown_for: Duration,
+}
+
+impl Condition {
+    /// Returns whether the write is allowed on an unexpired record that was last written `idle`
+    /// ago.
+    pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
+        let (phase, unknown_for) = match header.phase {
+            RecordPhase::Running if idle > header.lease => {
+                (RecordPhase::LeaseExpired, idle - header.lease)
+            }
+            RecordPhase::Unknown => (RecordPhase::Unknown, idle),
+            phase @ (RecordPhase::Absent
+            | RecordPhase::Released
+            | RecordPhase::Running
+            | RecordPhase::LeaseExpired
+            | RecordPhase::Completed) => (phase, Duration::ZERO),
+        };
+        self.phases.contains(&phase)
+            && self.token.is_none_or(|token| token == header.token)
+            && unknown_for >= self.min_unknown_for
+    }
+
+    /// Returns whether the write is allowed if there is no record.
+    pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
+        let phase = if self.token.is_some_and(has_tombstone) {
+            RecordPhase::Released
+        } else {
+            RecordPhase::Absent
+        };
+        self.phases.contains(&phase)
+    }
+}
+
+/// The fields of a record that a [`Condition`] and expiry depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
+    pub phase: RecordPhase,
+    /// See [`Record::token`].
+    pub token: ClaimToken,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+}
+
+impl From<&Record> for Header {
+    fn from(record: &Record) -> Self {
+        let phase = match record.state {
+            State::Claimed => RecordPhase::Running,
+            State::Unknown { .. } => RecordPhase::Unknown,
+            State::Completed(_) => RecordPhase::Completed,
+        };
+        Self {
+            phase,
+            token: record.token,
+            lease: record.lease,
+            retention: record.retention,
+        }
+    }
+}
+
+/// The purpose of a write.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteKind {
+    /// Claims a key that has no record.
+    Claim,
+    /// Replaces an unknown outcome with a new claim.
+    Takeover,
+    /// The holder extends its lease.
+    Renewal,
+    /// The holder stores its response.
+    Completion,
+    /// The holder stores an unknown outcome.
+    MarkUnknown,
+    /// The holder deletes its claim.
+    Release,
+    /// The holder of a takeover puts back the record that it replaced.
+    Restore,
+    /// Rewrites another request's expired claim as an unknown outcome.
+    MarkExpired,
+    /// A probe or an operator replaces an unknown outcome with a response.
+    Resolution,
+    /// An operator deletes a record that may belong to a running execution.
+    OperatorRelease,
+    /// An operator deletes a completed or unreadable record.
+    Purge,
+}
+
+impl WriteKind {
+    /// Returns whether the write allows a request to be sent. A store that is short of space or may
+    /// have lost records refuses only these writes.
+    pub fn starts_execution(self) -> bool {
+        matches!(self, Self::Claim | Self::Takeover)
+    }
+
+    /// Returns whether the write must survive a failover before it is acknowledged.
+    pub fn needs_replication(self) -> bool {
+        // A lost renewal is repeated anyway, and a lost deletion only leaves a record that blocks
+        // its key.
+        !matches!(
+            self,
+            Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge
+        )
+    }
+
+    /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone*
+    /// for the condition's token for as long as the old record would have existed, so that its
+    /// holder does not mistake a missing record for a lost one.
+    pub fn leaves_tombstone(self) -> bool {
+        matches!(
+            self,
+            Self::Takeover | Self::Resolution | Self::OperatorRelease
+        )
+    }
+}
+
+/// What a swap requires of a backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Transition {
+    /// When the write is applied.
+    pub when: Condition,
+    /// What the write is for.
+    pub kind: WriteKind,
+}
+
+impl Transition {
+    /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles
+    /// `Unreadable` itself.
+    pub fn new(expect: Expect, write: &Write) -> Self {
+        use RecordPhase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
+        use WriteKind as Kind;
+        let (kind, phases): (_, &[RecordPhase]) = match (expect, write) {
+            (Expect::Absent, Write::Claim(_)) => (Kind::Claim, &[Absent]),
+
+            // A cancellation never recreates its record. While the record was missing, another
+            // request may have executed, and its record may be gone too.
+            (Expect::HeldBy(_), Write::Complete(record)) if record.state.is_cancelled() => {
+                (Kind::Completion, &[Running, LeaseExpired, Unknown])
+            }
+
+            // `Absent` lets a holder recreate a record that the store has lost. If someone else
+            // released the claim (`Released`), the holder may only store the response, since that
+            // is the real outcome.
+            (Expect::HeldBy(_), Write::Renew(_)) => (Kind::Renewal, &[Running, Absent]),
+            (Expect::HeldBy(_), Write::MarkUnknown(_)) => {
+                (Kind::MarkUnknown, &[Running, LeaseExpired, Unknown, Absent])
+            }
+            (Expect::HeldBy(_), Write::Complete(_)) => (
+                Kind::Completion,
+                &[Running, LeaseExpired, Unknown, Absent, Released],
+            ),
+            (Expect::HeldBy(_), Write::Delete) => {
+                (Kind::Release, &[Running, LeaseExpired, Unknown])
+            }
+            (Expect::HeldBy(_), Write::Restore(_)) => {
+                (Kind::Restore, &[Running, LeaseExpired, Unknown])
+            }
+
+            // A record that is already marked unknown may contain the upstream's response, which
+            // the operator needs. Another instance must not overwrite it.
+            (Expect::OutcomeUnknown(_), Write::MarkUnknown(_)) => {
+                (Kind::MarkExpired, &[LeaseExpired])
+            }
+            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)) => {
+                (Kind::Takeover, &[LeaseExpired, Unknown])
+            }
+            (Expect::OutcomeUnknown(_), Write::Complete(_)) => {
+                (Kind::Resolution, &[LeaseExpired, Unknown])
+            }
+            (Expect::OutcomeUnknown(_), Write::Delete) => {
+                (Kind::OperatorRelease, &[LeaseExpired, Unknown])
+            }
+            (Expect::AnyState(_), Write::Delete) => (
+                Kind::OperatorRelease,
+                &[Running, LeaseExpired, Unknown, Completed],
+            ),
+            (_, _) => (Kind::Release, &[]),
+        };
+        let (token, min_unknown_for) = match expect {
+            Expect::Absent | Expect::Unreadable => (None, Duration::ZERO),
+            Expect::HeldBy(token) | Expect::OutcomeUnknown(token) | Expect::AnyState(token) => {
+                (Some(token), Duration::ZERO)
+            }
+            Expect::UnknownFor(token, min_age) => (Some(token), min_age),
+        };
+        Self {
+            when: Condition {
+                phases,
+                token,
+                min_unknown_for,
+            },
+            kind,
+        }
+    }
+}
+
+/// An ideal store for one record ID. The model checker runs on it, and every backend is tested
+/// against it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecordSlot {
+    /// The record, even if it has expired, and the time of its last write.
+    pub entry: Option<(Record, StoreTime)>,
+    /// The tokens that have a tombstone. A backend may forget them once their records would have
+    /// expired.
+    pub tombstones: Vec<ClaimToken>,
+}
+
+impl RecordSlot {
+    /// Creates a slot containing `record`.
+    pub fn new(record: Record, written_at: StoreTime) -> Self {
+        Self {
+            entry: Some((record, written_at)),
+            tombstones: Vec::new(),
+        }
+    }
+
+    /// Returns the record, unless it has expired by `now`.
+    pub fn get(&self, now: StoreTime) -> Option<StoredRecord> {
+        let (record, written_at) = self.entry.as_ref()?;
+        let idle = now.since(*written_at);
+        (idle < record.retention).then(|| StoredRecord {
+            record: record.clone(),
+            idle,
+        })
+    }
+
+    /// Applies `write` if `expect` holds at `now`.
+    ///
+    /// Every write restarts the record's retention period. `now` must not decrease between calls.
+    pub fn swap(&mut self, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
+        let (Transition { when, kind }, current) = (Transition::new(expect, write), self.get(now));
+        let is_allowed = match &current {
+            Some(current) => when.matches_record(&Header::from(&current.record), current.idle),
+            None => when.matches_absent(|token| self.tombstones.contains(&token)),
+        };
+        if !is_allowed {
+            return SwapResult::refused(expect, write, current);
+        }
+        if kind.leaves_tombstone()
+            && let Some(token) = when.token
+        {
+            self.tombstones.push(token);
+        }
+        self.entry = write.record().map(|record| (record.clone(), now));
+        if current.is_some() {
+            SwapResult::Applied
+        } else {
+            SwapResult::created(expect)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,481 @@
+//! The idempotency record, its three states, the types of its fields, and the summary that listings
+//! show.
+//!
+//! See [`swap`](super::protocol::swap) for the allowed transitions and [`codec`] for the storage
+//! format.
+
+pub mod codec;
+pub mod details;
+pub mod reference;
+pub mod response;
+
+use std::{sync::Arc, time::Duration};
+
+use http::StatusCode;
+
+use self::{details::RequestDetails, response::StoredResponse};
+use super::identity::{caller::CallerTag, fingerprint::Fingerprint, stamp::Stamp};
+
+/// A time on the store's clock, measured from a store-specific starting point. Leases and retention
+/// expire by this clock only.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct StoreTime(pub Duration);
+
+impl StoreTime {
+    /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
+    pub fn since(self, earlier: Self) -> Duration {
+        self.0.saturating_sub(earlier.0)
+    }
+}
+
+/// Wall-clock time in milliseconds since the Unix epoch. Leases and expiry never depend on it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct WallMillis(pub u64);
+
+impl WallMillis {
+    /// Returns the time elapsed since `earlier`, or zero if the clock went backwards.
+    pub fn since(self, earlier: Self) -> Duration {
+        Duration::from_millis(self.0.saturating_sub(earlier.0))
+    }
+}
+
+/// A random fencing token that identifies one claim. Every change to an existing record must
+/// present its token. `Debug` shows the first four bytes, which is enough to distinguish claims in
+/// a log.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, derive_more::Debug)]
+#[debug("token:{}", hex::encode(&_0[..4]))]
+pub struct ClaimToken(pub [u8; 16]);
+
+impl ClaimToken {
+    /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
+    pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
+        let mut token = [0; 16];
+        let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
+        prefix.copy_from_slice(&resolver.token_prefix());
+        rest.copy_from_slice(&random);
+        Self(token)
+    }
+
+    /// Returns the resolver, if the token was created by [`for_resolver`](Self::for_resolver).
+    pub fn resolver(self) -> Option<Resolver> {
+        [Resolver::Operator, Resolver::Probe]
+            .into_iter()
+            .find(|resolver| self.0.starts_with(&resolver.token_prefix()))
+    }
+}
+
+/// Whether an operator or a probe determined the result of a request whose outcome was unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::Display)]
+pub enum Resolver {
+    /// An operator, through the admin API.
+    #[strum(serialize = "an operator")]
+    Operator,
+    /// A probe of the upstream.
+    #[strum(serialize = "a probe")]
+    Probe,
+}
+
+impl Resolver {
+    /// Returns the prefix that marks this resolver's tokens. A random token matches it with
+    /// probability 2^-32, so it is used only for reporting and never for a safety decision.
+    fn token_prefix(self) -> [u8; 4] {
+        match self {
+            Self::Operator => *b"oper",
+            Self::Probe => *b"prob",
+        }
+    }
+}
+
+/// The configured name of a route. Cheap to clone.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display, derive_more::From)]
+#[from(&str)]
+pub struct RouteName(pub Arc<str>);
+
+impl RouteName {
+    /// The route name for requests that match no `[[route]]` and use `[defaults]`.
+    pub const DEFAULTS: &'static str = "_defaults";
+
+    /// The route name stored in shadow records, to distinguish them from enforced records.
+    pub const SHADOW: &'static str = "_shadow";
+
+    /// Returns whether this is the route name of a shadow record.
+    pub fn is_shadow(&self) -> bool {
+        &*self.0 == Self::SHADOW
+    }
+}
+
+/// The stored state of one operation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Record {
+    /// The claim's token. It is retained in every state, so that the request that made the claim
+    /// can still store a response after its lease has expired.
+    pub token: ClaimToken,
+    /// The fingerprint of the request.
+    pub fingerprint: Fingerprint,
+    /// The caller tag: a hash of the credentials that the request carried.
+    pub caller: CallerTag,
+    /// How long the claim stays valid without renewal. Other instances use this value, not their
+    /// own setting.
+    pub lease: Duration,
+    /// How long the record is stored after its last write. Other instances use this value, not
+    /// their own setting.
+    pub retention: Duration,
+    /// When the request arrived, by the claim holder's wall clock.
+    pub started_at: WallMillis,
+    /// The route that the request matched.
+    pub route: RouteName,
+    /// Describes the request to an operator. `None` in shadow mode, and for most completed records.
+    pub details: Option<Arc<RequestDetails>>,
+    /// The state of the operation.
+    pub state: State,
+}
+
+/// What a probe needs to know about a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FirstAttempt {
+    /// When it arrived, by the wall clock of the instance that received it.
+    pub started_at: WallMillis,
+    /// See [`RequestDetails::stamp`].
+    pub stamp: Option<Stamp>,
+}
+
+/// The state of an operation.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum State {
+    /// An instance is executing the request and renewing its lease.
+    Claimed,
+    /// The request was executed and produced this response, or was cancelled and has
+    /// [`StoredResponse::cancellation`].
+    Completed(StoredResponse),
+    /// The upstream may have executed the request. The claim holder, a probe or an operator can
+    /// resolve this state.
+    Unknown {
+        /// Why the outcome is unknown.
+        reason: UnknownReason,
+        /// An inconclusive upstream response, such as a 502, stored for the operator to inspect.
+        response: Option<StoredResponse>,
+    },
+}
+
+impl State {
+    /// Returns whether the record was completed by a cancellation.
+    pub fn is_cancelled(&self) -> bool {
+        match self {
+            Self::Completed(response) => response.is_cancellation(),
+            Self::Claimed | Self::Unknown { .. } => false,
+        }
+    }
+
+    /// Returns the stored response, if there is one.
+    pub fn response(&self) -> Option<&StoredResponse> {
+        match self {
+            Self::Claimed => None,
+            Self::Completed(response) => Some(response),
+            Self::Unknown { response, .. } => response.as_ref(),
+        }
+    }
+}
+
+/// Why the outcome of an operation is unknown.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::EnumDiscriminants)]
+#[strum_discriminants(
+    name(UnknownReasonKind),
+    doc = "An [`UnknownReason`] without its data."
+)]
+#[strum_discriminants(derive(strum::IntoStaticStr, strum::VariantArray, strum::VariantNames))]
+#[strum_discriminants(strum(serialize_all = "snake_case"))]
+pub enum UnknownReason {
+    /// The request was at least partly sent, and no complete response arrived.
+    ResponseLost,
+    /// `max_execution` elapsed before the upstream responded.
+    UpstreamTimeout,
+    /// The response, which had this status, does not show whether the request was executed.
+    UpstreamStatus(StatusCode),
+    /// The claim holder stopped renewing its lease because it crashed, hung or could not reach the
+    /// store.
+    LeaseExpired,
+    /// The proxy shut down before the upstream responded.
+    Shutdown,
+    /// The execution task failed because of a bug in oncegate.
+    InternalError,
+}
+
+impl UnknownReason {
+    /// Returns the name used in logs, metrics and the admin API.
+    pub fn label(self) -> &'static str {
+        UnknownReasonKind::from(self).into()
+    }
+}
+
+/// A record and the time since it was last written or renewed, by the store's clock.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct StoredRecord {
+    /// The record.
+    pub record: Record,
+    /// Time since the last write or renewal.
+    pub idle: Duration,
+}
+
+impl StoredRecord {
+    /// Returns whether the record is marked `Unknown`, or is a claim with an expired lease.
+    pub fn is_outcome_unknown(&self) -> bool {
+        self.record.is_outcome_unknown_after(self.idle)
+    }
+
+    /// Returns how long after it was read the record is certain not to expire.
+    pub fn min_time_to_live(&self) -> Duration {
+        /// Allows for drift between the local clock and the store's clock.
+        const TOLERANCE: Duration = Duration::from_secs(1);
+        self.record
+            .retention
+            .saturating_sub(self.idle)
+            .saturating_sub(TOLERANCE)
+    }
+
+    /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].
+    pub fn unknown_for(&self) -> Option<Duration> {
+        self.record.unknown_for(self.idle)
+    }
+}
+
+impl Record {
+    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
+    /// allocated.
+    pub fn detach_response(&mut self) {
+        if let State::Completed(response)
+        | State::Unknown {
+            response: Some(response),
+            ..
+        } = &mut self.state
+        {
+            response.detach();
+        }
+    }
+
+    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
+    /// expires when `idle` is strictly greater than its duration.
+    pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
+        self.unknown_for(idle).is_some()
+    }
+
+    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
+    /// neither has happened.
+    pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
+        match self.state {
+            State::Claimed if idle > self.lease => Some(idle - self.lease),
+            State::Unknown { .. } => Some(idle),
+            State::Claimed | State::Completed(_) => None,
+        }
+    }
+
+    /// Returns whether an outcome was stored, so that the record remains until it expires or an
+    /// operator releases it.
+    ///
+    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
+    /// the request was not sent, and delete the record.
+    pub fn has_recorded_outcome(&self) -> bool {
+        !matches!(
+            self.state,
+            State::Claimed
+                | State::Unknown {
+                    reason: UnknownReason::LeaseExpired,
+                    ..
+                }
+        )
+    }
+
+    /// Returns the time and stamp of the request that created the record, also after a takeover.
+    pub fn first_attempt(&self) -> FirstAttempt {
+        let details = self.details.as_deref();
+        let started_at = details
+            .and_then(|details| details.first_started_at)
+            .map_or(self.started_at, WallMillis);
+        FirstAttempt {
+            started_at,
+            stamp: details.and_then(|details| details.stamp),
+        }
+    }
+
+    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
+    #[must_use]
+    pub fn with_lease_expired(&self) -> Self {
+        Self {
+            state: State::Unknown {
+                reason: UnknownReason::LeaseExpired,
+                response: None,
+            },
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
+    pub(super) fn to_unknown(&self) -> Self {
+        match self.state {
+            State::Claimed => self.with_lease_expired(),
+            State::Completed(_) | State::Unknown { .. } => self.clone(),
+        }
+    }
+
+    /// Returns a copy completed with a `response` from an operator or probe.
+    ///
+    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
+    /// write fails because the token has changed, and its result is then compared with `response`.
+    #[must_use]
+    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
+        let details = self
+            .details
+            .as_deref()
+            .and_then(RequestDetails::after_completion);
+        Self {
+            token,
+            details,
+            state: State::Completed(response),
+            ..self.clone()
+        }
+    }
+}
+
+/// The metadata shown when listing records.
+///
+/// A summary can be decoded from a short prefix of a record (`codec::decode_summary`), so listing
+/// never loads response bodies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RecordSummary {
+    /// The state as stored. See [`effective_state`](Self::effective_state) to account for lease
+    /// expiry.
+    pub state: StateKind,
+    /// See [`Record::lease`].
+    pub lease: Duration,
+    /// See [`Record::retention`].
+    pub retention: Duration,
+    /// See [`Record::started_at`].
+    pub started_at: WallMillis,
+    /// See [`Record::route`].
+    pub route: RouteName,
+    /// See [`Record::token`].
+    pub token: ClaimToken,
+    /// See [`Record::caller`].
+    pub caller: CallerTag,
+    /// See [`Record::details`].
+    pub details: Option<Arc<RequestDetails>>,
+    /// Time since the last write or renewal, by the store's clock.
+    pub idle: Duration,
+}
+
+/// A [`State`] without its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum StateKind {
+    /// See [`State::Claimed`].
+    Claimed,
+    /// See [`State::Completed`].
+    Completed,
+    /// See [`State::Unknown`].
+    Unknown(UnknownReason),
+}
+
+impl StateKind {
+    /// Returns the name used in logs, the admin API and the CLI.
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl From<&State> for StateKind {
+    fn from(state: &State) -> Self {
+        match state {
+            State::Claimed => Self::Claimed,
+            State::Completed(_) => Self::Completed,
+            State::Unknown { reason, .. } => Self::Unknown(*reason),
+        }
+    }
+}
+
+impl RecordSummary {
+    /// Summarizes `record`, which was last written `idle` ago.
+    pub fn new(record: &Record, idle: Duration) -> Self {
+        Self {
+            state: StateKind::from(&record.state),
+            lease: record.lease,
+            retention: record.retention,
+            started_at: record.started_at,
+            route: record.route.clone(),
+            token: record.token,
+            caller: record.caller,
+            details: record.details.clone(),
+            idle,
+        }
+    }
+
+    /// Returns the state, treating a claim with an expired lease as unknown even if it has not been
+    /// marked so yet.
+    pub fn effective_state(&self) -> StateKind {
+        match self.state {
+            StateKind::Claimed if self.idle > self.lease => {
+                StateKind::Unknown(UnknownReason::LeaseExpired)
+            }
+            state @ (StateKind::Claimed | StateKind::Completed | StateKind::Unknown(_)) => state,
+        }
+    }
+}
+
+impl From<&StoredRecord> for RecordSummary {
+    fn from(stored: &StoredRecord) -> Self {
+        Self::new(&stored.record, stored.idle)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::idempotency::{
+        StoredBody, StoredResponse,
+        record::response::NotStored,
+        samples::{claim, policy},
+    };
+
+    fn records() -> Vec<Record> {
+        let claim = claim(1, &policy());
+        let response = StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::NotStored(NotStored::Resolved),
+        };
+        let unknown = State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
+        [State::Claimed, State::Completed(response), unknown]
+            .map(|state| claim.record(state))
+            .to_vec()
+    }
+
+    #[test]
+    fn effective_state_agrees_with_record() {
+        for record in records() {
+            for idle in [
+                Duration::ZERO,
+                record.lease,
+                record.lease + Duration::from_nanos(1),
+                record.retention,
+            ] {
+                let state = RecordSummary::new(&record, idle).effective_state();
+                assert_eq!(
+                    matches!(state, StateKind::Unknown(_)),
+                    record.is_outcome_unknown_after(idle),
+                    "{record:?} {idle:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn stored_state_ignores_lease_expiry() {
+        for record in records() {
+            assert_eq!(
+                RecordSummary::new(&record, record.retention).state,
+                StateKind::from(&record.state)
+            );
+        }
+    }
+}

@@ -1,0 +1,727 @@
+//! The binary record format.
+//!
+//! A record starts with a fixed-size header, so that a backend can evaluate a condition without
+//! decoding the rest:
+//!
+//! ```text
+//! 0..1      the oldest format version that can read the record
+//! 1..2      state: I (claimed), C (completed) or U (unknown)
+//! 2..18     claim token
+//! 18..26    lease in ms
+//! 26..34    retention in ms
+//! 34..50    record ID prefix
+//! 50..82    fingerprint
+//! 82..114   caller tag (a hash of the caller's credentials)
+//! 114..122  start time in ms since the Unix epoch
+//! 122..123  encoding of the response
+//! 123..     route name (length, UTF-8)
+//!           request details (length, fields), empty if there are none
+//! if C      response
+//! if U      unknown reason, then 0, or 1 and a response
+//! ```
+//!
+//! A response consists of the status (`u16`, 0 for none), the headers, the body kind and, for a
+//! full body, its bytes and trailers. Fixed-size integers are big-endian; lengths and counts are
+//! LEB128. Each plain record has exactly one representation. The time of the last write is not
+//! encoded: each backend tracks it separately.
+//!
+//! The format is frozen. A later release may append fields to the request details, which this one
+//! keeps without reading them. Any other change needs a higher first byte. See `docs/upgrading.md`.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Buf, Bytes};
+use http::{HeaderName, HeaderValue, Method, StatusCode};
+
+use super::{
+    ClaimToken, Record, RecordSummary, RouteName, State, StateKind, UnknownReason, WallMillis,
+    details::{MAX_REFERENCES, Reference, References, RequestDetails},
+    response::{HeaderList, NotStored, StoredBody, StoredResponse},
+};
+use crate::idempotency::{
+    identity::{
+        caller::{CallerTag, RecordId},
+        fingerprint::Fingerprint,
+        keyring::KeyId,
+        stamp::Stamp,
+    },
+    protocol::swap::{Header, RecordPhase},
+};
+
+/// The format version that this build writes, and the highest that it reads. `write.lua` repeats
+/// it.
+pub const VERSION: u8 = 1;
+
+/// Length in bytes of the fixed header, which a store may read without decoding the rest.
+pub const HEADER_LEN: usize = 123;
+
+/// A prefix length that is sufficient for [`decode_summary`], even with the longest encrypted
+/// references.
+pub const SUMMARY_LEN: usize = 4096;
+
+/// The room that [`SUMMARY_LEN`] leaves for [`RequestDetails::later_fields`], in bytes.
+pub const MAX_LATER_FIELDS_LEN: usize = 256;
+
+const ENCODING_OFFSET: usize = 122;
+const FINGERPRINT_OFFSET: usize = 50;
+
+/// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
+pub const ID_PREFIX_LEN: usize = 16;
+
+/// The maximum lease or retention, about 8,900 years. Longer durations are clamped.
+///
+/// A Lua number represents this value exactly, and adding it to a timestamp cannot overflow.
+pub const MAX_MILLIS: u64 = 1 << 48;
+
+/// The retention of a copied record whose header is invalid. Its expiry is not known, so it stays
+/// until it is released.
+pub const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
+
+/// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it:
+/// HTTP/1.1 is limited to 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
+const MAX_HEADERS: usize = 8192;
+
+/// An error from decoding a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// The record needs a reader of this later format version.
+    #[error("the record has format version {0}, which only a newer release of oncegate can read")]
+    Version(u8),
+    /// The record is truncated, has trailing bytes, or contains an invalid value.
+    #[error("the record is corrupt: {0}")]
+    Corrupt(&'static str),
+    /// The embedded ID prefix does not match the record ID.
+    #[error("the record was written for a different record ID")]
+    WrongId,
+    /// The response is encrypted with a key that is not configured.
+    #[error(
+        "the stored response is encrypted with key {0}, which is not listed in store.encryption_key"
+    )]
+    MissingKey(KeyId),
+    /// The encrypted response failed authentication.
+    #[error(
+        "cannot decrypt the stored response with key {0}: the record was modified or written for a \
+         different record ID"
+    )]
+    DecryptionFailed(KeyId),
+    /// The response is in plaintext, but the configuration requires encryption.
+    #[error(
+        "the stored response is not encrypted, but store.encryption_key is set (add an empty \
+         string to the end of that list to accept unencrypted records)"
+    )]
+    NotEncrypted,
+}
+
+/// How the response of a record is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
+#[repr(u8)]
+pub enum Encoding {
+    /// As described above. Also used if there is no response.
+    Plain = 0,
+    /// See `store::encoder`.
+    Encrypted = 1,
+    /// See `store::compress`.
+    Compressed = 2,
+}
+
+impl Encoding {
+    /// Reads the encoding from a record's header. Returns `None` if that is truncated or invalid.
+    pub fn of(record: &[u8]) -> Option<Self> {
+        Self::from_repr(*record.get(ENCODING_OFFSET)?)
+    }
+
+    /// Writes the encoding to a record's header.
+    pub fn set(self, record: &mut [u8]) {
+        if let Some(byte) = record.get_mut(ENCODING_OFFSET) {
+            *byte = self as u8;
+        }
+    }
+}
+
+/// Returns the part of `id` that is embedded in the record.
+pub fn id_prefix(id: &RecordId) -> &[u8] {
+    &id.0[..ID_PREFIX_LEN]
+}
+
+/// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
+pub fn millis(duration: Duration) -> u64 {
+    let rounded_up = duration.as_nanos().div_ceil(1_000_000);
+    u64::try_from(rounded_up)
+        .unwrap_or(MAX_MILLIS)
+        .clamp(1, MAX_MILLIS)
+}
+
+/// Encodes `record` for storage under `id`.
+pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
+    let details = record
+        .details
+        .as_deref()
+        .map(encode_details)
+        .unwrap_or_default();
+    // The constants allow for the route name and the length prefixes.
+    let response_len = record.state.response().map_or(0, |response| {
+        response.size() + 4 * response.headers.len() + 32
+    });
+    let mut out = Vec::with_capacity(HEADER_LEN + 64 + details.len() + response_len);
+    out.push(VERSION);
+    out.push(match record.state {
+        State::Claimed => STATE_CLAIMED,
+        State::Completed(_) => STATE_COMPLETED,
+        State::Unknown { .. } => STATE_UNKNOWN,
+    });
+    out.extend_from_slice(&record.token.0);
+    out.extend_from_slice(&millis(record.lease).to_be_bytes());
+    out.extend_from_slice(&millis(record.retention).to_be_bytes());
+    out.extend_from_slice(id_prefix(id));
+    out.extend_from_slice(&record.fingerprint.0);
+    out.extend_from_slice(&record.caller.0);
+    out.extend_from_slice(&record.started_at.0.to_be_bytes());
+    out.push(Encoding::Plain as u8);
+    put_bytes(&mut out, record.route.0.as_bytes());
+    put_bytes(&mut out, &details);
+    if let State::Unknown { reason, response } = &record.state {
+        put_unknown_reason(&mut out, *reason);
+        out.push(u8::from(response.is_some()));
+    }
+    if let Some(response) = record.state.response() {
+        put_response(&mut out, response);
+    }
+    out
+}
+
+/// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
+///
+/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
+/// length.
+///
+/// # Errors
+/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
+pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
+    let (record, kind, mut reader) = decode_metadata(id, bytes)?;
+    if Encoding::of(bytes) != Some(Encoding::Plain) {
+        return Err(INVALID_ENCODING);
+    }
+    let response = if reader.has_response(kind)? {
+        Some(reader.response()?)
+    } else {
+        None
+    };
+    if reader.rest.has_remaining() {
+        return Err(TRAILING_BYTES);
+    }
+    Ok(Record {
+        state: build_state(kind, response)?,
+        ..record
+    })
+}
+
+/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as
+/// [`StoredBody::NotLoaded`].
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid. Also fails if the record's state has no
+/// response: `prefix` must come from a longer value, and without a response the remaining bytes
+/// indicate corruption.
+pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+    let (record, kind, mut reader) = decode_metadata(id, prefix)?;
+    if !reader.has_response(kind)? {
+        return Err(TRAILING_BYTES);
+    }
+    let response = StoredResponse {
+        status: None,
+        headers: Vec::new(),
+        body: StoredBody::NotLoaded,
+    };
+    Ok(Record {
+        state: build_state(kind, Some(response))?,
+        ..record
+    })
+}
+
+/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
+/// response.
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid.
+pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
+    let (_, kind, mut reader) = decode_metadata(id, bytes)?;
+    Ok(reader
+        .has_response(kind)?
+        .then(|| bytes.len() - reader.rest.len()))
+}
+
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
+/// references.
+///
+/// `idle` is the time since the record's last write.
+///
+/// # Errors
+/// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
+pub fn decode_summary(
+    id: &RecordId,
+    bytes: &Bytes,
+    idle: Duration,
+) -> Result<RecordSummary, DecodeError> {
+    let (
+        Record {
+            lease,
+            retention,
+            started_at,
+            route,
+            token,
+            caller,
+            details,
+            ..
+        },
+        state,
+        _,
+    ) = decode_metadata(id, bytes)?;
+    Ok(RecordSummary {
+        state,
+        lease,
+        retention,
+        started_at,
+        route,
+        token,
+        caller,
+        details,
+        idle,
+    })
+}
+
+fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {
+    match kind {
+        StateKind::Claimed => Ok(State::Claimed),
+        StateKind::Completed => response.map(State::Completed).ok_or(TRUNCATED),
+        StateKind::Unknown(reason) => Ok(State::Unknown { reason, response }),
+    }
+}
+
+/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
+///
+/// # Errors
+/// Fails if those bytes are invalid, or belong to another record ID.
+pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
+    match bytes.first() {
+        None => return Err(DecodeError::Corrupt("empty value")),
+        Some(0) => return Err(DecodeError::Corrupt("invalid version")),
+        Some(&VERSION) => {}
+        Some(&later) => return Err(DecodeError::Version(later)),
+    }
+    let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
+    let phase = match fields.get_u8() {
+        STATE_CLAIMED => RecordPhase::Running,
+        STATE_COMPLETED => RecordPhase::Completed,
+        STATE_UNKNOWN => RecordPhase::Unknown,
+        _ => return Err(DecodeError::Corrupt("invalid state")),
+    };
+    let token = ClaimToken(fields.get_u128().to_be_bytes());
+    let mut duration = || match fields.get_u64() {
+        millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
+        _ => Err(DecodeError::Corrupt("duration out of range")),
+    };
+    let header = Header {
+        phase,
+        token,
+        lease: duration()?,
+        retention: duration()?,
+    };
+    if fields.starts_with(id_prefix(id)) {
+        Ok(header)
+    } else {
+        Err(DecodeError::WrongId)
+    }
+}
+
+/// Decodes the fields before the response. Returns the record with `State::Claimed` as a
+/// placeholder, the kind of its actual state, and a reader for the remaining bytes.
+fn decode_metadata(
+    id: &RecordId,
+    bytes: &Bytes,
+) -> Result<(Record, StateKind, Reader), DecodeError> {
+    let Header {
+        phase,
+        token,
+        lease,
+        retention,
+    } = decode_header(id, bytes)?;
+    let mut reader = Reader {
+        rest: bytes.slice(FINGERPRINT_OFFSET..),
+    };
+    let fingerprint = Fingerprint(reader.array()?);
+    let caller = CallerTag(reader.array()?);
+    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
+    Encoding::from_repr(reader.byte()?).ok_or(INVALID_ENCODING)?;
+    let route = reader.bytes()?;
+    let route =
+        std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
+    let route = RouteName::from(route);
+    let details = reader
+        .optional()?
+        .map(decode_details)
+        .transpose()?
+        .map(Arc::new);
+    let kind = match phase {
+        RecordPhase::Completed => StateKind::Completed,
+        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        // Of these, `decode_header` returns only `Running`.
+        RecordPhase::Absent
+        | RecordPhase::Released
+        | RecordPhase::Running
+        | RecordPhase::LeaseExpired => StateKind::Claimed,
+    };
+    let record = Record {
+        token,
+        fingerprint,
+        caller,
+        lease,
+        retention,
+        started_at,
+        route,
+        details,
+        state: State::Claimed,
+    };
+    Ok((record, kind, reader))
+}
+
+const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
+const INVALID_ENCODING: DecodeError = DecodeError::Corrupt("invalid encoding");
+
+pub const STATE_CLAIMED: u8 = b'I';
+const STATE_COMPLETED: u8 = b'C';
+const STATE_UNKNOWN: u8 = b'U';
+
+const BODY_FULL: u8 = 0;
+const BODY_TOO_LARGE: u8 = 1;
+const BODY_STREAMED: u8 = 2;
+const BODY_BROKEN: u8 = 3;
+const BODY_RESOLVED: u8 = 4;
+
+const REASON_RESPONSE_LOST: u8 = 1;
+const REASON_UPSTREAM_TIMEOUT: u8 = 2;
+const REASON_UPSTREAM_STATUS: u8 = 3;
+const REASON_LEASE_EXPIRED: u8 = 4;
+const REASON_SHUTDOWN: u8 = 5;
+const REASON_INTERNAL_ERROR: u8 = 6;
+
+fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
+    match reason {
+        UnknownReason::ResponseLost => out.push(REASON_RESPONSE_LOST),
+        UnknownReason::UpstreamTimeout => out.push(REASON_UPSTREAM_TIMEOUT),
+        UnknownReason::UpstreamStatus(status) => {
+            out.push(REASON_UPSTREAM_STATUS);
+            out.extend_from_slice(&status.as_u16().to_be_bytes());
+        }
+        UnknownReason::LeaseExpired => out.push(REASON_LEASE_EXPIRED),
+        UnknownReason::Shutdown => out.push(REASON_SHUTDOWN),
+        UnknownReason::InternalError => out.push(REASON_INTERNAL_ERROR),
+    }
+}
+
+fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
+    out.extend_from_slice(
+        &response
+            .status
+            .map_or(0, |status| status.as_u16())
+            .to_be_bytes(),
+    );
+    put_headers(out, &response.headers);
+    match &response.body {
+        StoredBody::Full { bytes, trailers } => {
+            out.push(BODY_FULL);
+            put_bytes(out, bytes);
+            put_headers(out, trailers);
+        }
+        StoredBody::NotStored(NotStored::TooLarge) => out.push(BODY_TOO_LARGE),
+        StoredBody::NotStored(NotStored::Streamed) => out.push(BODY_STREAMED),
+        // `NotLoaded` should never be written. If it is, it must not decode as a replayable
+        // response.
+        StoredBody::NotStored(NotStored::Broken) | StoredBody::NotLoaded => out.push(BODY_BROKEN),
+        StoredBody::NotStored(NotStored::Resolved) => out.push(BODY_RESOLVED),
+    }
+}
+
+fn put_headers(out: &mut Vec<u8>, headers: &HeaderList) {
+    put_length(out, headers.len());
+    for (name, value) in headers {
+        put_bytes(out, name.as_str().as_bytes());
+        put_bytes(out, value.as_bytes());
+    }
+}
+
+fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    put_length(out, bytes.len());
+    out.extend_from_slice(bytes);
+}
+
+fn put_length(out: &mut Vec<u8>, mut length: usize) {
+    while length >= 0x80 {
+        out.push((length & 0x7F) as u8 | 0x80);
+        length >>= 7;
+    }
+    out.push(length as u8);
+}
+
+/// A bounds-checked cursor over the remaining bytes.
+struct Reader {
+    rest: Bytes,
+}
+
+const TRUNCATED: DecodeError = DecodeError::Corrupt("unexpected end of data");
+
+impl Reader {
+    fn byte(&mut self) -> Result<u8, DecodeError> {
+        self.array().map(|[byte]| byte)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
+        let array = *self.rest.first_chunk::<N>().ok_or(TRUNCATED)?;
+        self.rest.advance(N);
+        Ok(array)
+    }
+
+    /// Reads a LEB128 length or count. Only the shortest encoding is accepted.
+    fn length(&mut self) -> Result<usize, DecodeError> {
+        const INVALID_LENGTH: DecodeError = DecodeError::Corrupt("invalid length");
+        let mut length: u64 = 0;
+        for shift in (0..64).step_by(7) {
+            let byte = self.byte()?;
+            let bits = u64::from(byte & 0x7F);
+            // Reject bits beyond the 64th, and a redundant final zero byte.
+            if (bits << shift) >> shift != bits || (byte == 0 && shift > 0) {
+                return Err(INVALID_LENGTH);
+            }
+            length |= bits << shift;
+            if byte & 0x80 == 0 {
+                return usize::try_from(length).map_err(|_| INVALID_LENGTH);
+            }
+        }
+        Err(INVALID_LENGTH)
+    }
+
+    fn bytes(&mut self) -> Result<Bytes, DecodeError> {
+        let length = self.length()?;
+        if length > self.rest.len() {
+            return Err(TRUNCATED);
+        }
+        Ok(self.rest.split_to(length))
+    }
+
+    /// Like `bytes`, where an empty value stands for `None`.
+    fn optional(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        self.bytes()
+            .map(|bytes| (!bytes.is_empty()).then_some(bytes))
+    }
+
+    fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
+        match u16::from_be_bytes(self.array()?) {
+            0 => Ok(None),
+            code if code < 200 => Err(DecodeError::Corrupt("status below 200")),
+            code => StatusCode::from_u16(code)
+                .map(Some)
+                .map_err(|_| DecodeError::Corrupt("status out of range")),
+        }
+    }
+
+    fn unknown_reason(&mut self) -> Result<UnknownReason, DecodeError> {
+        match self.byte()? {
+            REASON_RESPONSE_LOST => Ok(UnknownReason::ResponseLost),
+            REASON_UPSTREAM_TIMEOUT => Ok(UnknownReason::UpstreamTimeout),
+            REASON_UPSTREAM_STATUS => self
+                .status()?
+                .map(UnknownReason::UpstreamStatus)
+                .ok_or(DecodeError::Corrupt("missing upstream status")),
+            REASON_LEASE_EXPIRED => Ok(UnknownReason::LeaseExpired),
+            REASON_SHUTDOWN => Ok(UnknownReason::Shutdown),
+            REASON_INTERNAL_ERROR => Ok(UnknownReason::InternalError),
+            _ => Err(DecodeError::Corrupt(
+                "invalid reason for an unknown outcome",
+            )),
+        }
+    }
+
+    /// Returns whether a response follows. Only an unknown outcome has a flag byte for this.
+    fn has_response(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
+        let StateKind::Unknown(_) = kind else {
+            return Ok(kind == StateKind::Completed);
+        };
+        match self.byte()? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => Err(DecodeError::Corrupt("invalid response flag")),
+        }
+    }
+
+    fn response(&mut self) -> Result<StoredResponse, DecodeError> {
+        let status = self.status()?;
+        let headers = self.headers()?;
+        let body = match self.byte()? {
+            BODY_FULL => StoredBody::Full {
+                bytes: self.bytes()?,
+                trailers: self.headers()?,
+            },
+            BODY_TOO_LARGE => StoredBody::NotStored(NotStored::TooLarge),
+            BODY_STREAMED => StoredBody::NotStored(NotStored::Streamed),
+            BODY_BROKEN => StoredBody::NotStored(NotStored::Broken),
+            BODY_RESOLVED => StoredBody::NotStored(NotStored::Resolved),
+            _ => return Err(DecodeError::Corrupt("invalid body kind")),
+        };
+        Ok(StoredResponse {
+            status,
+            headers,
+            body,
+        })
+    }
+
+    /// Reads headers or trailers. They are validated like network input, so that an attacker with
+    /// write access to the store cannot inject a line break into a replay.
+    fn headers(&mut self) -> Result<HeaderList, DecodeError> {
+        // Each header takes at least three bytes. Check the count before allocating for it.
+        let count = self.length()?;
+        if count > self.rest.len() / 3 {
+            return Err(TRUNCATED);
+        }
+        if count > MAX_HEADERS {
+            return Err(DecodeError::Corrupt("too many headers"));
+        }
+        let mut headers = Vec::with_capacity(count);
+        for _ in 0..count {
+            const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
+            let name = HeaderName::from_lowercase(&self.bytes()?).map_err(|_| INVALID_NAME)?;
+            // `from_lowercase` accepts a double quote, which RFC 9110 §5.6.2 forbids.
+            if name.as_str().contains('"') {
+                return Err(INVALID_NAME);
+            }
+            let value = HeaderValue::from_maybe_shared(self.bytes()?)
+                .map_err(|_| DecodeError::Corrupt("invalid header value"))?;
+            headers.push((name, value));
+        }
+        Ok(headers)
+    }
+}
+
+const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request details");
+
+const REFERENCES_PLAIN: u8 = 0;
+const REFERENCES_ENCRYPTED: u8 = 1;
+
+/// Encodes the request details:
+/// ```text
+/// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ flag │ references │ later fields
+/// ```
+///
+/// Each part before the flag has a length prefix, and is empty if the value is absent. The flag
+/// says whether the references are encrypted. They have a length prefix too, as do the source and
+/// the value of each plain one.
+fn encode_details(details: &RequestDetails) -> Vec<u8> {
+    let mut out = Vec::with_capacity(128);
+    put_bytes(
+        &mut out,
+        details
+            .method
+            .as_ref()
+            .map_or("", Method::as_str)
+            .as_bytes(),
+    );
+    put_bytes(
+        &mut out,
+        details.request_id.as_deref().unwrap_or_default().as_bytes(),
+    );
+    put_bytes(&mut out, details.trace_id.as_slice().as_flattened());
+    put_bytes(
+        &mut out,
+        &details
+            .stamp
+            .map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat())
+            .unwrap_or_default(),
+    );
+    put_bytes(
+        &mut out,
+        details
+            .first_started_at
+            .map(u64::to_be_bytes)
+            .as_slice()
+            .as_flattened(),
+    );
+    let (flag, references) = match &details.references {
+        References::Plain(references) => (REFERENCES_PLAIN, &encode_references(references)),
+        References::Encrypted(bytes) => (REFERENCES_ENCRYPTED, bytes),
+    };
+    out.push(flag);
+    put_bytes(&mut out, references);
+    out.extend_from_slice(&details.later_fields);
+    out
+}
+
+fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
+    let mut reader = Reader { rest: bytes };
+    let method = reader
+        .optional()?
+        .map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS))
+        .transpose()?;
+    let request_id = reader.optional()?.map(|bytes| text(&bytes)).transpose()?;
+    let trace_id = reader.optional()?.as_deref().map(exact).transpose()?;
+    let stamp = reader.optional()?.as_deref().map(exact::<20>).transpose()?;
+    let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp {
+        uuid,
+        field_hash: [a, b, c, d],
+    });
+    let first_started_at = reader
+        .optional()?
+        .as_deref()
+        .map(exact)
+        .transpose()?
+        .map(u64::from_be_bytes);
+    let references = match reader.byte()? {
+        REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
+        REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
+        _ => return Err(INVALID_DETAILS),
+    };
+    if reader.rest.len() > MAX_LATER_FIELDS_LEN {
+        return Err(INVALID_DETAILS);
+    }
+    let later_fields = reader.rest.to_vec();
+    Ok(RequestDetails {
+        method,
+        request_id,
+        trace_id,
+        references,
+        stamp,
+        first_started_at,
+        later_fields,
+    })
+}
+
+fn exact<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {
+    bytes.try_into().map_err(|_| INVALID_DETAILS)
+}
+
+pub fn encode_references(references: &[Reference]) -> Vec<u8> {
+    let mut out = Vec::new();
+    for Reference { source, value } in references {
+        put_bytes(&mut out, source.as_bytes());
+        put_bytes(&mut out, value.as_bytes());
+    }
+    out
+}
+
+pub fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
+    let (mut reader, mut references) = (Reader { rest: bytes }, Vec::new());
+    while !reader.rest.is_empty() {
+        if references.len() == MAX_REFERENCES {
+            return Err(INVALID_DETAILS);
+        }
+        references.push(Reference {
+            source: text(&reader.bytes()?)?,
+            value: text(&reader.bytes()?)?,
+        });
+    }
+    Ok(references)
+}
+
+fn text(bytes: &[u8]) -> Result<String, DecodeError> {
+    String::from_utf8(bytes.to_vec()).map_err(|_| INVALID_DETAILS)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,128 @@
+//! The request details in a record, which let an operator or a probe find the operation in other
+//! systems.
+//!
+//! A probe depends on the stamp and the time of the first attempt. The other details come from the
+//! client, and no decision to execute or replay depends on them.
+
+use std::sync::Arc;
+
+use http::Method;
+
+use crate::idempotency::identity::stamp::Stamp;
+
+/// The maximum number of references in a record.
+pub const MAX_REFERENCES: usize = 8;
+
+/// The maximum length in bytes of [`Reference::source`].
+pub const MAX_SOURCE_LEN: usize = 128;
+
+/// The maximum length in bytes of [`Reference::value`].
+pub const MAX_VALUE_LEN: usize = 255;
+
+/// The [`Reference::source`] of the path that `keep_path` stores until the record is completed. It
+/// is empty, so that it differs from every entry of the `reference` setting.
+pub const KEPT_PATH: &str = "";
+
+/// Describes the request that claimed a record.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct RequestDetails {
+    /// The request method.
+    pub method: Option<Method>,
+    /// The `X-Request-Id` header, as in the access log: 1 to 128 bytes.
+    pub request_id: Option<String>,
+    /// The W3C trace ID, as in the access log.
+    pub trace_id: Option<[u8; 16]>,
+    /// The values selected by the route's `reference` and `keep_path` settings.
+    pub references: References,
+    /// The stamp, if every attempt carried it.
+    pub stamp: Option<Stamp>,
+    /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix
+    /// epoch.
+    pub first_started_at: Option<u64>,
+    /// The encoded fields that a later release added. They are copied to every record that replaces
+    /// this one.
+    pub later_fields: Vec<u8>,
+}
+
+/// The references of one record.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum References {
+    /// Readable references, at most [`MAX_REFERENCES`].
+    Plain(Vec<Reference>),
+    /// References encrypted by `store::encoder`. A store returns this variant only if it cannot
+    /// decrypt them.
+    Encrypted(Vec<u8>),
+}
+
+/// A business identifier taken from a request, such as an order ID. `Debug` omits the value, which
+/// must never be logged.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+pub struct Reference {
+    /// The entry in the `reference` setting, such as `json:/order_id`.
+    pub source: String,
+    /// The value. It can contain any character.
+    #[debug(skip)]
+    pub value: String,
+}
+
+impl RequestDetails {
+    /// Returns the details that a completed record keeps. Almost all records are completed, so they
+    /// keep only the configured references and the stamp, which are opt-in, and any later fields.
+    pub fn after_completion(&self) -> Option<Arc<Self>> {
+        let mut references = self.references.clone();
+        if let References::Plain(list) = &mut references {
+            list.retain(|reference| reference.source != KEPT_PATH);
+        }
+        let kept = Self {
+            references,
+            stamp: self.stamp,
+            later_fields: self.later_fields.clone(),
+            ..Self::default()
+        };
+        (kept != Self::default()).then(|| Arc::new(kept))
+    }
+
+    /// Fills in missing values from the record that a retry takes over. A retry need not repeat
+    /// every header.
+    #[must_use]
+    pub fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
+        let own = self.references.readable();
+        let is_missing = |old: &&Reference| own.iter().all(|new| new.source != old.source);
+        let references = own
+            .iter()
+            .chain(earlier.references.readable().iter().filter(is_missing));
+        Self {
+            method: self.method.clone(),
+            request_id: self
+                .request_id
+                .clone()
+                .or_else(|| earlier.request_id.clone()),
+            trace_id: self.trace_id.or(earlier.trace_id),
+            references: References::Plain(references.take(MAX_REFERENCES).cloned().collect()),
+            // The absence of a stamp proves something only if all attempts had the same one, in the
+            // same field.
+            stamp: earlier.stamp.filter(|first| {
+                self.stamp
+                    .is_some_and(|own| own.field_hash == first.field_hash)
+            }),
+            first_started_at: Some(first_started_at),
+            later_fields: earlier.later_fields.clone(),
+        }
+    }
+}
+
+impl References {
+    /// Returns the references, or an empty slice if they are encrypted.
+    pub fn readable(&self) -> &[Reference] {
+        match self {
+            Self::Plain(references) => references,
+            Self::Encrypted(_) => &[],
+        }
+    }
+}
+
+impl Default for References {
+    fn default() -> Self {
+        Self::Plain(Vec::new())
+    }
+}

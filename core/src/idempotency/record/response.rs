@@ -1,0 +1,511 @@
+//! Stored responses, and the rules for which headers are replayed.
+//!
+//! oncegate also stores its own metadata among a response's headers, such as [`TRACE_LINK_HEADER`].
+//! Their names start with [`METADATA_PREFIX`], so a later release can add some that this one does
+//! not replay.
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE};
+
+use crate::idempotency::policy::ReplayRules;
+
+/// Headers or trailers in order, including repeated names.
+pub type HeaderList = Vec<(HeaderName, HeaderValue)>;
+
+/// An upstream response as stored in a record. `Debug` keeps its contents out of logs.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+pub struct StoredResponse {
+    /// The status, or `None` if an operator resolved the record without a response.
+    pub status: Option<StatusCode>,
+    /// The headers to replay.
+    #[debug("{} lines", headers.len())]
+    pub headers: HeaderList,
+    /// The body.
+    pub body: StoredBody,
+}
+
+/// The body of a stored response.
+#[derive(Clone, PartialEq, Eq, Hash, derive_more::Debug)]
+pub enum StoredBody {
+    /// The complete body, as the upstream sent it.
+    #[debug("{} bytes, {} trailers", bytes.len(), trailers.len())]
+    Full {
+        /// The bytes, without transfer coding.
+        bytes: Bytes,
+        /// The trailers.
+        trailers: HeaderList,
+    },
+    /// The body was not stored, so the response cannot be replayed.
+    #[debug("NotStored({})", _0.label())]
+    NotStored(NotStored),
+    /// A refused write returned this record, and the store did not load the response because the
+    /// writer does not need it ([`Write::needs_response`]). The status and headers are missing too.
+    /// This variant is never written.
+    ///
+    /// [`Write::needs_response`]: crate::idempotency::Write::needs_response
+    NotLoaded,
+}
+
+/// The reason a response body was not stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "kebab-case")]
+pub enum NotStored {
+    /// The body exceeded `max_response_body` or the available memory budget, or the store was short
+    /// of space.
+    TooLarge,
+    /// The body was still arriving when the outcome was stored, for example after `max_execution`.
+    Streamed,
+    /// The body ended prematurely.
+    Broken,
+    /// An operator marked the operation as executed without supplying a response.
+    Resolved,
+}
+
+impl NotStored {
+    /// Returns the name used in logs and metrics.
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying
+/// them would save little memory.
+const MAX_DETACHED_BODY: usize = 64 << 10;
+
+impl StoredResponse {
+    /// Returns what is stored for an operation that was cancelled before it was executed.
+    ///
+    /// This release reads only the mark. The rest is a complete response, so that a release which
+    /// does not know the mark replays an error instead of reporting an execution.
+    pub fn cancellation() -> Self {
+        let mark = HeaderName::from_static(CANCELLED_HEADER);
+        let headers = vec![
+            (mark, HeaderValue::from_static("true")),
+            (CONTENT_TYPE, HeaderValue::from_static("text/plain")),
+        ];
+        let body = StoredBody::Full {
+            bytes: Bytes::from_static(b"The operation was cancelled.\n"),
+            trailers: Vec::new(),
+        };
+
+        Self {
+            status: Some(StatusCode::GONE),
+            headers,
+            body,
+        }
+    }
+
+    /// Returns whether this is a [`cancellation`](Self::cancellation). No response of the upstream
+    /// can be one, because [`is_replayable`] keeps the mark from being stored.
+    pub fn is_cancellation(&self) -> bool {
+        self.headers
+            .iter()
+            .any(|(name, _)| name == CANCELLED_HEADER)
+    }
+
+    /// Returns the total size in bytes of the headers, body and trailers.
+    pub fn size(&self) -> usize {
+        let size_of = |list: &HeaderList| {
+            list.iter()
+                .map(|(name, value)| name.as_str().len() + value.len())
+                .sum::<usize>()
+        };
+        match &self.body {
+            StoredBody::Full { bytes, trailers } => {
+                size_of(&self.headers) + bytes.len() + size_of(trailers)
+            }
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => size_of(&self.headers),
+        }
+    }
+
+    /// Copies header values and small bodies into their own allocations. Otherwise they would keep
+    /// the connection's entire read buffer alive.
+    pub fn detach(&mut self) {
+        let copy_values = |headers: &mut HeaderList| {
+            for (_, value) in headers {
+                // Cannot fail, because the bytes come from a valid header value.
+                if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+                    *value = copy;
+                }
+            }
+        };
+        copy_values(&mut self.headers);
+        if let StoredBody::Full { bytes, trailers } = &mut self.body {
+            copy_values(trailers);
+            if bytes.len() <= MAX_DETACHED_BODY {
+                *bytes = Bytes::copy_from_slice(bytes);
+            }
+        }
+    }
+}
+
+/// Returns the headers to store for replay, in order.
+///
+/// The `upstream` module must already have removed hop-by-hop headers.
+pub fn replayable_headers(headers: &HeaderMap, rules: &ReplayRules) -> HeaderList {
+    headers
+        .iter()
+        .filter(|(name, _)| is_replayable(name, rules))
+        .map(|(name, value)| (name.clone(), value.clone()))
+        .collect()
+}
+
+/// Returns whether the header `name` is included in replays.
+pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
+    // The proxy sets connection, framing and idempotency headers itself, so `keep_headers` cannot
+    // override this list.
+    const NEVER: [&str; 10] = [
+        "connection",
+        "keep-alive",
+        "proxy-connection",
+        "te",
+        "trailer",
+        "transfer-encoding",
+        "upgrade",
+        "content-length",
+        STATUS_HEADER,
+        REPLAYED_HEADER,
+    ];
+    if NEVER.contains(&name.as_str())
+        || name.as_str().starts_with(METADATA_PREFIX)
+        || rules.drop_headers.contains(name)
+    {
+        return false;
+    }
+    rules.keep_headers.contains(name) || !is_per_response(name.as_str())
+}
+
+/// Headers that start like this are never stored from the upstream and never replayed.
+const METADATA_PREFIX: &str = "oncegate.";
+
+/// The header name under which a record stores the original request's `traceparent`, so that a
+/// replay's span can link to that trace. If present, it is the first stored header.
+pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
+
+/// Inserts [`TRACE_LINK_HEADER`] as the first header.
+pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
+    headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
+}
+
+/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be
+/// treated as untrusted.
+pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
+    headers
+        .first()
+        .filter(|(name, _)| name == TRACE_LINK_HEADER)
+        .map(|(_, value)| value)
+}
+
+/// The header name under which a record stores a short hash of the request body, on a route that
+/// does not compare bodies. It is used only to report replays to a request with a different body.
+pub const BODY_HASH_HEADER: &str = "oncegate.body-hash";
+
+/// The header name under which a record stores a hash of the `replay.echo` value of the request to
+/// which the upstream responded.
+pub const ECHO_HASH_HEADER: &str = "oncegate.echo";
+
+/// The header name that marks a stored response whose content coding the first request did not
+/// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
+/// decodes it.
+pub const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
+
+/// The header name under which a record stores the reason phrase, unless that is the standard one
+/// for the status.
+pub const REASON_HEADER: &str = "oncegate.reason";
+
+/// The header name that marks a stored response as a [`StoredResponse::cancellation`].
+const CANCELLED_HEADER: &str = "oncegate.cancelled";
+
+/// The response header that reports how a request with an idempotency key was handled.
+pub const STATUS_HEADER: &str = "idempotency-status";
+/// The response header that marks a replay.
+pub const REPLAYED_HEADER: &str = "idempotent-replayed";
+
+/// Returns whether a header applies to a single response only, and would be wrong in a later
+/// replay.
+fn is_per_response(name: &str) -> bool {
+    const EXACT: [&str; 11] = [
+        "age",
+        "date",
+        "retry-after",
+        "traceparent",
+        "tracestate",
+        "server-timing",
+        "x-request-id",
+        "request-id",
+        "x-correlation-id",
+        "cf-ray",
+        "set-cookie",
+    ];
+    const PREFIXES: [&str; 3] = ["ratelimit", "x-ratelimit-", "x-amzn-"];
+    EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Returns whether `status` reports a success. A redirect does, because it is how a server answers
+/// a form that it has accepted.
+pub fn is_success(status: StatusCode) -> bool {
+    status.is_success() || status.is_redirection()
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http::{HeaderMap, HeaderName, HeaderValue};
+
+    use super::{
+        NotStored, StoredBody, StoredResponse, TRACE_LINK_HEADER, is_replayable,
+        replayable_headers, set_trace_link, trace_link,
+    };
+    use crate::idempotency::policy::ReplayRules;
+
+    fn name(name: &str) -> HeaderName {
+        name.parse().unwrap()
+    }
+
+    fn names(list: &[&str]) -> Vec<HeaderName> {
+        list.iter().map(|text| name(text)).collect()
+    }
+
+    fn replayed_by_default(header: &str) -> bool {
+        is_replayable(&name(header), &ReplayRules::default())
+    }
+
+    #[test]
+    fn per_response_headers_are_not_replayed() {
+        for header in [
+            "Age",
+            "Date",
+            "Retry-After",
+            "RateLimit",
+            "RateLimit-Limit",
+            "RateLimit-Policy",
+            "RateLimit-Remaining",
+            "RateLimit-Reset",
+            "X-RateLimit-Limit",
+            "X-RateLimit-Remaining",
+            "X-RateLimit-Reset-Requests",
+            "traceparent",
+            "tracestate",
+            "Server-Timing",
+            "X-Request-Id",
+            "Request-Id",
+            "X-Correlation-Id",
+            "X-Amzn-Trace-Id",
+            "X-Amzn-RequestId",
+            "CF-Ray",
+            "Set-Cookie",
+        ] {
+            assert!(!replayed_by_default(header), "{header}");
+        }
+    }
+
+    #[test]
+    fn hop_by_hop_and_framing_headers_are_never_replayed() {
+        for header in [
+            "Connection",
+            "Keep-Alive",
+            "Proxy-Connection",
+            "TE",
+            "Trailer",
+            "Transfer-Encoding",
+            "Upgrade",
+            "Content-Length",
+            "Idempotency-Status",
+            "Idempotent-Replayed",
+        ] {
+            assert!(!replayed_by_default(header), "{header}");
+            let keep = ReplayRules {
+                keep_headers: names(&[header]),
+                drop_headers: Vec::new(),
+                authorize: None,
+            };
+            assert!(!is_replayable(&name(header), &keep), "{header}");
+        }
+    }
+
+    #[test]
+    fn other_headers_are_replayed() {
+        for header in [
+            "Content-Type",
+            "Content-Encoding",
+            "Content-Language",
+            "Location",
+            "ETag",
+            "Last-Modified",
+            "Cache-Control",
+            "Vary",
+            "Link",
+            "WWW-Authenticate",
+            "Access-Control-Allow-Origin",
+            "Server",
+            "Via",
+            "X-Amz-Id-2",
+            "X-RateLimited",
+            "X-Rate",
+            "Aged",
+            "X-Request-Id-Hash",
+            "Set-Cookie2",
+            "CF-Cache-Status",
+            "Traceparent-Like",
+        ] {
+            assert!(replayed_by_default(header), "{header}");
+        }
+    }
+
+    #[test]
+    fn keep_headers_overrides_defaults() {
+        let rules = ReplayRules {
+            keep_headers: names(&["Set-Cookie", "X-RateLimit-Limit"]),
+            drop_headers: Vec::new(),
+            authorize: None,
+        };
+        assert!(is_replayable(&name("set-cookie"), &rules));
+        assert!(is_replayable(&name("x-ratelimit-limit"), &rules));
+        assert!(!is_replayable(&name("x-ratelimit-remaining"), &rules));
+    }
+
+    #[test]
+    fn drop_headers_overrides_defaults() {
+        let rules = ReplayRules {
+            keep_headers: Vec::new(),
+            drop_headers: names(&["ETag"]),
+            authorize: None,
+        };
+        assert!(!is_replayable(&name("etag"), &rules));
+        assert!(is_replayable(&name("location"), &rules));
+    }
+
+    #[test]
+    fn drop_headers_overrides_keep_headers() {
+        let rules = ReplayRules {
+            keep_headers: names(&["Set-Cookie", "ETag"]),
+            drop_headers: names(&["Set-Cookie", "ETag"]),
+            authorize: None,
+        };
+        assert!(!is_replayable(&name("set-cookie"), &rules));
+        assert!(!is_replayable(&name("etag"), &rules));
+    }
+
+    #[test]
+    fn header_order_and_repeats_are_preserved() {
+        let mut headers = HeaderMap::new();
+        for (header, value) in [
+            ("content-type", "text/plain"),
+            ("link", "<1>"),
+            ("set-cookie", "a=1"),
+            ("x-b", "\u{e9}"),
+            ("link", "<2>"),
+            ("x-request-id", "7"),
+            ("link", "<1>"),
+            ("x-a", ""),
+        ] {
+            headers.append(
+                name(header),
+                HeaderValue::from_bytes(value.as_bytes()).unwrap(),
+            );
+        }
+        let stored = replayable_headers(&headers, &ReplayRules::default());
+        let stored: Vec<(&str, &[u8])> = stored
+            .iter()
+            .map(|(name, value)| (name.as_str(), value.as_bytes()))
+            .collect();
+        assert_eq!(
+            stored,
+            [
+                ("content-type", &b"text/plain"[..]),
+                ("link", b"<1>"),
+                ("link", b"<2>"),
+                ("link", b"<1>"),
+                ("x-b", "\u{e9}".as_bytes()),
+                ("x-a", b""),
+            ]
+        );
+    }
+
+    #[test]
+    fn debug_output_omits_contents() {
+        let stored = StoredResponse {
+            status: None,
+            headers: vec![(name("location"), HeaderValue::from_static("/secret"))],
+            body: StoredBody::Full {
+                bytes: Bytes::from_static(b"secret"),
+                trailers: Vec::new(),
+            },
+        };
+        assert_eq!(
+            format!("{stored:?}"),
+            "StoredResponse { status: None, headers: 1 lines, body: 6 bytes, 0 trailers }"
+        );
+        assert_eq!(
+            format!("{:?}", StoredBody::NotStored(NotStored::Streamed)),
+            "NotStored(streamed)"
+        );
+    }
+
+    #[test]
+    fn trace_link_is_never_replayed() {
+        let header = HeaderName::from_static(TRACE_LINK_HEADER);
+        let rules = ReplayRules {
+            keep_headers: vec![header.clone()],
+            ..ReplayRules::default()
+        };
+        assert!(
+            !is_replayable(&header, &rules) && !is_replayable(&header, &ReplayRules::default())
+        );
+        // The upstream cannot forge a trace link either.
+        let forged =
+            HeaderMap::from_iter([(header.clone(), HeaderValue::from_static("00-forged"))]);
+        assert!(replayable_headers(&forged, &rules).is_empty());
+    }
+
+    #[test]
+    fn trace_link_must_be_first_header() {
+        let line = (name("x-a"), HeaderValue::from_static("1"));
+        let mut lines = vec![line.clone()];
+        assert_eq!(trace_link(&lines), None);
+        set_trace_link(&mut lines, HeaderValue::from_static("00-trace"));
+        assert_eq!(
+            trace_link(&lines),
+            Some(&HeaderValue::from_static("00-trace"))
+        );
+        lines.insert(0, line);
+        assert_eq!(trace_link(&lines), None);
+        assert_eq!(trace_link(&Vec::new()), None);
+    }
+
+    #[test]
+    fn detach_releases_shared_buffer() {
+        let buffer = Bytes::from(b"text/plain hello 42".to_vec());
+        let value = |range| HeaderValue::from_maybe_shared(buffer.slice(range)).unwrap();
+        let response = StoredResponse {
+            status: None,
+            headers: vec![(name("content-type"), value(0..10))],
+            body: StoredBody::Full {
+                bytes: buffer.slice(11..16),
+                trailers: vec![(name("x-sum"), value(17..19))],
+            },
+        };
+        let mut detached = response.clone();
+        detached.detach();
+        assert!(detached == response);
+        drop(response);
+        assert!(buffer.is_unique());
+    }
+
+    #[test]
+    fn upstream_cannot_forge_a_cancellation() {
+        let cancellation = StoredResponse::cancellation();
+        assert!(cancellation.is_cancellation());
+
+        let sent = HeaderMap::from_iter(cancellation.headers.clone());
+        let rules = ReplayRules {
+            keep_headers: sent.keys().cloned().collect(),
+            ..ReplayRules::default()
+        };
+        let forged = StoredResponse {
+            headers: replayable_headers(&sent, &rules),
+            ..cancellation
+        };
+        assert!(!forged.is_cancellation());
+    }
+}

@@ -1,0 +1,80 @@
+//! Decides which routes are still the same after the configuration has been reloaded.
+
+use super::{Route, RouteTable};
+
+impl RouteTable {
+    /// Returns the route of this table whose traffic is also evidence for `route` of the `reloaded`
+    /// table. Both must get the same requests, and find their keys and callers in the same way.
+    pub fn same_route(&self, route: &Route, reloaded: &Self) -> Option<&Route> {
+        let old = self.all().find(|old| old.name == route.name)?;
+
+        let has_same_rules = old.policy.mode == route.policy.mode
+            && old.policy.key == route.policy.key
+            && old.policy.scope == route.policy.scope;
+
+        let requests = |route: &Route| (route.matcher.clone(), route.policy.methods.clone());
+        let taken_by_others = |table: &Self, route: &Route| {
+            let others = table.all().filter(|other| other.takes_requests_from(route));
+            others.map(requests).collect::<Vec<_>>()
+        };
+        let has_same_requests = requests(old) == requests(route)
+            && taken_by_others(self, old) == taken_by_others(reloaded, route);
+
+        (has_same_rules && has_same_requests).then_some(old)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use http::Method;
+
+    use super::*;
+    use crate::{
+        idempotency::policy::{Mode, Uniqueness},
+        routes::samples::{route, table},
+    };
+
+    fn pay() -> Route {
+        route("pay", "/pay/{id}", &[Method::POST])
+    }
+
+    /// Returns whether the last of `routes` keeps the evidence of [`pay`].
+    fn keeps_evidence(routes: Vec<Route>) -> bool {
+        let old = table(vec![pay()]);
+        let reloaded = table(routes);
+
+        let route = reloaded.routes.last().unwrap();
+        old.same_route(route, &reloaded).is_some()
+    }
+
+    #[test]
+    fn evidence_ends_when_requests_keys_or_callers_change() {
+        let edits: [fn(&mut Route); 6] = [
+            |route| route.name = "renamed".into(),
+            |route| route.policy.mode = Mode::Shadow,
+            |route| route.policy.methods.push(Method::PUT),
+            |route| route.matcher.ignore_case = true,
+            |route| route.policy.key.required = true,
+            |route| route.policy.scope.uniqueness = Uniqueness::Global,
+        ];
+        for (index, edit) in edits.into_iter().enumerate() {
+            let mut edited = pay();
+            edit(&mut edited);
+            assert!(!keeps_evidence(vec![edited]), "edit {index}");
+        }
+
+        let overlapping = route("batch", "/pay/batch", &[Method::POST]);
+        assert!(!keeps_evidence(vec![overlapping, pay()]));
+    }
+
+    #[test]
+    fn evidence_outlasts_other_changes() {
+        let mut edited = pay();
+        edited.policy.retention = Duration::from_secs(1);
+        let unrelated = route("refund", "/refund", &[Method::POST]);
+
+        assert!(keeps_evidence(vec![unrelated, edited]));
+    }
+}

@@ -1,0 +1,55 @@
+//! Sample routes for tests. It is public for the same reason as [`crate::idempotency::samples`].
+
+use std::sync::Arc;
+
+use http::Method;
+
+use super::{Matcher, OwnFields, PathTemplate, Route, RouteTable};
+use crate::idempotency::{Policy, RouteName, policy::ScopeRules, samples};
+
+/// Returns a route for `methods` that does not require a key.
+///
+/// # Panics
+/// Panics if `path` is not a valid template.
+pub fn route(name: &str, path: &str, methods: &[Method]) -> Route {
+    let matcher = Matcher {
+        path: PathTemplate::parse(path).expect("a valid template"),
+        ..Matcher::any()
+    };
+    Route {
+        name: name.into(),
+        matcher,
+        policy: policy(methods),
+        index: 0,
+        own_fields: OwnFields::default(),
+    }
+}
+
+/// Returns a table with `routes`, and defaults for POST and PATCH.
+pub fn table(routes: Vec<Route>) -> RouteTable {
+    let defaults = Route {
+        name: RouteName::DEFAULTS.into(),
+        matcher: Matcher::any(),
+        policy: policy(&[Method::POST, Method::PATCH]),
+        index: routes.len(),
+        own_fields: OwnFields::default(),
+    };
+    let routes = routes
+        .into_iter()
+        .enumerate()
+        .map(|(index, route)| Arc::new(Route { index, ..route }))
+        .collect();
+    RouteTable {
+        routes,
+        defaults: Arc::new(defaults),
+        authority: "own.example:9000".to_owned(),
+    }
+}
+
+fn policy(methods: &[Method]) -> Policy {
+    Policy {
+        methods: methods.to_vec(),
+        scope: ScopeRules::default(),
+        ..samples::policy()
+    }
+}
