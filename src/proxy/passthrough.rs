@@ -17,7 +17,7 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use oncegate_core::idempotency::protocol::decide::connection_lists;
+use oncegate_core::idempotency::message::request::connection_lists;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 

@@ -10,9 +10,12 @@ use std::sync::Arc;
 use super::{Route, Routed};
 use crate::idempotency::{
     Admission, FieldSource, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
-    message::{ExtractError, fields::Fields, request::is_same_name},
+    message::{
+        ExtractError,
+        fields::Fields,
+        request::{connection_may_list, is_same_name},
+    },
     policy::{Mode, condition::Condition},
-    protocol::decide::connection_may_list,
 };
 
 const UNDECIDED: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(

@@ -15,7 +15,7 @@ use http::{
         ORIGIN, VARY,
     },
 };
-use oncegate_core::idempotency::{protocol::decide::is_preflight, record::response::STATUS_HEADER};
+use oncegate_core::idempotency::{message::request::is_preflight, record::response::STATUS_HEADER};
 
 use super::{IdempotencyStatus, problem::IsProblem};
 use crate::{

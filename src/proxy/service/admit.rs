@@ -6,8 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use oncegate_core::{
     idempotency::{
-        Admission, CancelHeader, PassthroughReason, Rejection, policy::Mode,
-        protocol::decide::is_grpc,
+        Admission, CancelHeader, PassthroughReason, Rejection, message::request::is_grpc,
+        policy::Mode,
     },
     routes::Route,
 };

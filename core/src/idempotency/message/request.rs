@@ -138,6 +138,71 @@ pub fn normalize_authority(authority: &str) -> Cow<'_, str> {
     }
 }
 
+/// Returns whether the request is a CORS preflight (Fetch §3.2.2).
+pub fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
+    *method == Method::OPTIONS
+        && headers.contains_key(header::ORIGIN)
+        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+}
+
+/// Returns whether the content type is unambiguously gRPC (`application/grpc`,
+/// `application/grpc+proto`, `application/grpc-web` and so on).
+///
+/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce
+/// from them (RFC 9110 §5.3).
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    const PREFIX: &[u8] = b"application/grpc";
+
+    let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
+    let Some(line) = lines.next() else {
+        return false;
+    };
+    let is_repeated = lines.next().is_some();
+    if is_repeated {
+        return false;
+    }
+
+    let content_type = line.as_bytes().trim_ascii_start();
+    let Some(start) = content_type.get(..PREFIX.len()) else {
+        return false;
+    };
+    start.eq_ignore_ascii_case(PREFIX) && !content_type.contains(&b',')
+}
+
+/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are
+/// passed in lowercase.
+///
+/// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
+pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+    for line in headers.get_all(header::CONNECTION) {
+        for item in line.as_bytes().split(|&byte| byte == b',') {
+            let name = String::from_utf8_lossy(item.trim_ascii()).to_ascii_lowercase();
+            if predicate(&name) {
+                return true;
+            }
+        }
+    }
+    false
+}
+
+/// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
+/// Routing searches it for every route that could match, and anyone can send it.
+pub fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
+    const MAX_BYTES: usize = 256;
+
+    let mut length = 0;
+    for line in headers.get_all(header::CONNECTION) {
+        length += line.len();
+        if length > MAX_BYTES {
+            return true;
+        }
+        // Joining the lines would add a comma.
+        length += 1;
+    }
+
+    length != 0 && connection_lists(headers, predicate)
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -1,14 +1,13 @@
 //! The idempotency rules, as pure functions whose results the proxy carries out.
 //!
-//! - [`admit`] decides whether a request is protected. Other modules share its header tests, such
-//!   as [`is_grpc`].
+//! - [`admit`] decides whether a request is protected.
 //! - [`on_existing`] handles a request whose key already has a record.
 //! - [`on_outcome`] maps the result of the upstream call to a change of the record.
 //! - [`StoreFailure`] classifies a claim attempt that failed in the store.
 
 use std::time::Duration;
 
-use http::{HeaderMap, Method, StatusCode, header};
+use http::{HeaderMap, StatusCode, header};
 
 use super::{
     claim::Disposition,
@@ -23,7 +22,10 @@ use crate::idempotency::{
         key::{IdempotencyKey, KeyError},
         key_lookup::{KeyLookup, find_key},
     },
-    message::{ExtractError, request::is_same_name},
+    message::{
+        ExtractError,
+        request::{connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name},
+    },
     policy::{
         InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass,
         response_conditions::ResponseFields, slash_redirect::is_slash_redirect,
@@ -134,61 +136,6 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
         Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
     }
-}
-
-/// Returns whether the request is a CORS preflight (Fetch §3.2.2).
-pub fn is_preflight(method: &Method, headers: &HeaderMap) -> bool {
-    *method == Method::OPTIONS
-        && headers.contains_key(header::ORIGIN)
-        && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
-}
-
-/// Returns whether the content type is unambiguously gRPC (`application/grpc`,
-/// `application/grpc+proto`, `application/grpc-web` and so on).
-///
-/// Repeated headers are ambiguous, as is a comma-separated list, which an intermediary may produce
-/// from them (RFC 9110 §5.3).
-pub fn is_grpc(headers: &HeaderMap) -> bool {
-    const PREFIX: &[u8] = b"application/grpc";
-    let mut lines = headers.get_all(header::CONTENT_TYPE).iter();
-    let (Some(value), None) = (lines.next(), lines.next()) else {
-        return false;
-    };
-    let value = value.as_bytes().trim_ascii_start();
-    value
-        .get(..PREFIX.len())
-        .is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
-        && !value.contains(&b',')
-}
-
-/// Returns whether any `Connection` header lists a name that satisfies `predicate`. Names are
-/// passed in lowercase.
-///
-/// The value is split as bytes, so that a non-ASCII byte cannot hide the other names.
-pub fn connection_lists(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
-    headers.get_all(header::CONNECTION).iter().any(|line| {
-        line.as_bytes()
-            .split(|&byte| byte == b',')
-            .any(|name| predicate(&String::from_utf8_lossy(name.trim_ascii()).to_ascii_lowercase()))
-    })
-}
-
-/// Like [`connection_lists`], but also returns `true` if `Connection` is too long to be searched.
-/// Routing searches it for every route that could match, and anyone can send it.
-pub fn connection_may_list(headers: &HeaderMap, predicate: impl Fn(&str) -> bool) -> bool {
-    const MAX_BYTES: usize = 256;
-
-    let mut length = 0;
-    for line in headers.get_all(header::CONNECTION) {
-        length += line.len();
-        if length > MAX_BYTES {
-            return true;
-        }
-        // Joining the lines would add a comma.
-        length += 1;
-    }
-
-    length != 0 && connection_lists(headers, predicate)
 }
 
 /// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
