@@ -31,7 +31,7 @@ use std::{
 use bytes::Bytes;
 use oncegate_core::idempotency::{
     ClaimToken, Expect, Record, RecordId, RecordPhase, StoredRecord, SwapResult, Write, WriteKind,
-    protocol::swap::{Condition, Transition},
+    protocol::swap::{Predicate, Transition},
 };
 use tokio::{sync::Notify, time::timeout};
 
@@ -320,7 +320,7 @@ impl Store {
     pub async fn purge(&self, id: &RecordId, token: ClaimToken) -> Result<bool, StoreError> {
         self.check_not_moved()?;
 
-        let when = Condition {
+        let when = Predicate {
             phases: &[RecordPhase::Completed],
             token: Some(token),
             min_unknown_for: Default::default(),

@@ -22,7 +22,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::idempotency::{
     ClaimToken, Record, RecordId, WriteKind,
-    protocol::swap::Condition,
+    protocol::swap::Predicate,
     record::codec::{self, DecodeError},
 };
 
@@ -104,7 +104,7 @@ pub trait Backend: Send + Sync + 'static {
 pub enum When<'a> {
     /// The row, or its absence, matches. A row whose [header](codec::decode_header) is invalid
     /// matches nothing, except that a backend may let the holder of its token overwrite it.
-    Matches(&'a Condition),
+    Matches(&'a Predicate),
     /// The row exists, and [`Part::Head`] would return these bytes. Used only to delete an
     /// unreadable row.
     HasHead(&'a [u8]),
@@ -121,10 +121,10 @@ impl When<'_> {
         has_tombstone: impl FnOnce(ClaimToken) -> bool,
     ) -> bool {
         match (self, current) {
-            (Self::Matches(condition), None) => condition.matches_absent(has_tombstone),
-            (Self::Matches(condition), Some(row)) => {
+            (Self::Matches(predicate), None) => predicate.matches_absent(has_tombstone),
+            (Self::Matches(predicate), Some(row)) => {
                 match (codec::decode_header(id, &row.bytes), row.idle) {
-                    (Ok(header), Ok(idle)) => condition.matches_record(&header, idle),
+                    (Ok(header), Ok(idle)) => predicate.matches_record(&header, idle),
                     (Err(_), _) | (_, Err(_)) => false,
                 }
             }
@@ -135,7 +135,7 @@ impl When<'_> {
     /// Returns the token that an existing row must have.
     pub fn token(self) -> Option<ClaimToken> {
         match self {
-            Self::Matches(condition) => condition.token,
+            Self::Matches(predicate) => predicate.token,
             Self::HasHead(_) => None,
         }
     }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use oncegate_core::idempotency::{
     Expect, Intent, Overload, Record, RecordId, Rejection, StoreFailure, StoredResponse,
     SwapResult, UnknownReason, Write,
-    protocol::acquire::{Acquire, Conditions, Event, ProbeOutcome, Step},
+    protocol::acquire::{Acquire, Event, ProbeOutcome, Situation, Step},
     record::{FirstAttempt, Resolver},
 };
 use tokio::time::Instant;
@@ -132,7 +132,7 @@ impl<'a> Acquirer<'a> {
 
     fn next(&mut self, event: Event) -> Step {
         let (proxy, request) = (&self.operation.context.proxy, &self.operation.claim_request);
-        let conditions = Conditions {
+        let situation = Situation {
             elapsed: self.take_elapsed(),
             policy: &self.operation.route.policy,
             request,
@@ -140,7 +140,7 @@ impl<'a> Acquirer<'a> {
             exceeded_limit: self.exceeded_limit(),
         };
         let is_absent = event == Event::Found(None);
-        let step = self.machine.next(event, &conditions);
+        let step = self.machine.next(event, &situation);
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %request.id,

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::idempotency::{
-    Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Condition,
+    Record, RecordId, RecordPhase, State, UnknownReason, WriteKind, protocol::swap::Predicate,
     record::codec,
 };
 
@@ -37,7 +37,7 @@ impl Backend for Failpoints {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        let When::Matches(condition) = when else {
+        let When::Matches(predicate) = when else {
             return self.0.write(id, when, change).await;
         };
         // An operator's decision has the same failpoints whether it stores a response or deletes
@@ -48,7 +48,7 @@ impl Backend for Failpoints {
             change.kind
         };
         failpoint::hit(Point::Store(kind, Stage::Before));
-        let result = self.write_with_defects(id, *condition, change).await;
+        let result = self.write_with_defects(id, *predicate, change).await;
         failpoint::hit(Point::Store(kind, Stage::Sent));
         if let Ok(Written::Created | Written::Changed) = result {
             failpoint::hit(Point::Store(kind, Stage::After));
@@ -99,10 +99,10 @@ impl Failpoints {
     async fn write_with_defects(
         &self,
         id: &RecordId,
-        when: Condition,
+        when: Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        let forward = async |when: Condition, row: Option<NewRow<'_>>| {
+        let forward = async |when: Predicate, row: Option<NewRow<'_>>| {
             self.0
                 .write(
                     id,
@@ -152,7 +152,7 @@ impl Failpoints {
                     RecordPhase::Completed,
                 ];
                 forward(
-                    Condition {
+                    Predicate {
                         phases,
                         token: None,
                         ..when

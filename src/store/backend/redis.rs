@@ -33,7 +33,7 @@ use std::{pin::pin, sync::Arc};
 use async_trait::async_trait;
 use bytes::Bytes;
 use oncegate_core::idempotency::{
-    ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Condition, record::codec,
+    ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec,
 };
 use redis::Cmd;
 use tokio::{runtime::Handle, time::Instant};
@@ -94,7 +94,7 @@ impl RedisBackend {
         &self,
         key: &RecordKey<'_>,
         route: Route<'_>,
-        when: &Condition,
+        when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         for _ in 0..MAX_VERIFICATIONS {
@@ -209,7 +209,7 @@ impl RedisBackend {
         &self,
         key: &RecordKey<'_>,
         route: Route<'_>,
-        when: &Condition,
+        when: &Predicate,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);

@@ -12,7 +12,7 @@ use futures_util::future::try_join_all;
 use oncegate_core::idempotency::{
     CallerTag, ClaimToken, Fingerprint, Record, RecordId, RecordPhase, State, UnknownReason,
     WallMillis, WriteKind,
-    protocol::swap::Condition,
+    protocol::swap::Predicate,
     record::codec::{self, SUMMARY_LEN, UNREADABLE_RETENTION},
 };
 use tokio::sync::Semaphore;
@@ -33,7 +33,7 @@ const MAX_LISTED_CONFLICTS: usize = 100;
 /// How often a running claim is read again.
 const CLAIM_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const IF_ABSENT: Condition = Condition {
+const IF_ABSENT: Predicate = Predicate {
     phases: &[RecordPhase::Absent],
     token: None,
     min_unknown_for: Duration::ZERO,
@@ -257,7 +257,7 @@ impl<'a> Copier<'a> {
         }
 
         // If the copy stayed unknown, a takeover could execute an operation that has completed.
-        let if_still_unknown = Condition {
+        let if_still_unknown = Predicate {
             phases: &[RecordPhase::Unknown],
             token: Some(record.token),
             min_unknown_for: Duration::ZERO,
@@ -272,7 +272,7 @@ impl<'a> Copier<'a> {
     async fn write_if(
         &self,
         id: &RecordId,
-        condition: &Condition,
+        predicate: &Predicate,
         kind: WriteKind,
         row: &NewRow<'_>,
     ) -> Result<Written, MigrateError> {
@@ -281,7 +281,7 @@ impl<'a> Copier<'a> {
             row: Some(row.clone()),
         };
         let backend = &self.destination.backend;
-        let written = backend.write(id, When::Matches(condition), &change).await;
+        let written = backend.write(id, When::Matches(predicate), &change).await;
         written.map_err(|error| self.destination.failed(error))
     }
 

@@ -9,7 +9,7 @@ use oncegate_core::idempotency::{
     RequestHead, StoreFailure, StoredResponse, SwapResult,
     policy::OnUnknown,
     protocol::{
-        acquire::{self, Acquire, Conditions, ProbeOutcome},
+        acquire::{self, Acquire, ProbeOutcome, Situation},
         decide::{self, LocalExecution},
     },
 };
@@ -74,7 +74,7 @@ impl Protocol {
                 fingerprint = current.record.fingerprint;
             }
         }
-        let conditions = Conditions {
+        let situation = Situation {
             policy: &self.policy,
             request: &ClaimRequest {
                 id,
@@ -91,7 +91,7 @@ impl Protocol {
             local: self.local_execution(world, attempt),
             exceeded_limit: None,
         };
-        let step = world.machine(attempt).next(event, &conditions);
+        let step = world.machine(attempt).next(event, &situation);
         if let Some(holder) = holder {
             self.check_mismatch(world, token, holder, &step);
         }

@@ -132,7 +132,7 @@ pub enum ProbeOutcome {
 /// The inputs to a transition other than the event. The driver samples them for each call to
 /// [`Acquire::next`].
 #[derive(Clone, Copy, Debug)]
-pub struct Conditions<'a> {
+pub struct Situation<'a> {
     /// The route's policy.
     pub policy: &'a Policy,
     /// The operation to claim.
@@ -223,15 +223,15 @@ impl Acquire {
     }
 
     /// Returns the next step, given the result of the previous one.
-    pub fn next(&mut self, event: Event, now: &Conditions<'_>) -> Step {
-        self.advance_time(now.elapsed);
+    pub fn next(&mut self, event: Event, situation: &Situation<'_>) -> Step {
+        self.advance_time(situation.elapsed);
         match (std::mem::take(&mut self.pending), event) {
             (_, Event::Start) if self.starts < MAX_STARTS => {
                 self.starts += 1;
                 // Forget any outcome seen so far. This request may itself have taken over that
                 // record and released it, so a missing record would not indicate data loss.
                 self.outcome_ttl = Duration::ZERO;
-                self.claim_or_read(now)
+                self.claim_or_read(situation)
             }
             (_, Event::Start) => Step::Reject(Rejection::Overloaded(Overload::StaleClaims)),
 
@@ -241,9 +241,9 @@ impl Acquire {
             (
                 Pending::Claim | Pending::Takeover | Pending::Read(_),
                 Event::Found(Some(current)),
-            ) => self.on_record(*current, now),
+            ) => self.on_record(*current, situation),
             // The write's precondition failed, but there is no record now.
-            (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(now),
+            (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(situation),
 
             // The claim was written, but must not be used. `UnsafeClaim`: the store may have lost
             // an earlier record.
@@ -255,7 +255,7 @@ impl Acquire {
                 self.release(AfterRelease::Overloaded(limit))
             }
             (Pending::Release(then), Event::Done) => match then {
-                AfterRelease::Retry => self.retry(now),
+                AfterRelease::Retry => self.retry(situation),
                 AfterRelease::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
                 AfterRelease::Unavailable => Step::Reject(Rejection::StoreUnavailable),
             },
@@ -266,20 +266,20 @@ impl Acquire {
                 self.renewals += 1;
                 self.issue(Pending::Renew, Step::Renew)
             }
-            (Pending::Read(then), Event::Found(None)) => self.on_absent(then, now),
+            (Pending::Read(then), Event::Found(None)) => self.on_absent(then, situation),
 
             // The completed record of a `request-hash` key lasts only for `window`. After a wait
             // that long, the first request may have completed and its record expired unnoticed, so
             // claiming could execute it again.
             (Pending::Wait { started_at }, Event::Done)
-                if now
+                if situation
                     .request
                     .window
-                    .is_some_and(|window| now.elapsed >= window) =>
+                    .is_some_and(|window| situation.elapsed >= window) =>
             {
                 Step::Reject(Rejection::InProgress { started_at })
             }
-            (Pending::Renew | Pending::Wait { .. }, Event::Done) => self.claim_or_read(now),
+            (Pending::Renew | Pending::Wait { .. }, Event::Done) => self.claim_or_read(situation),
             (Pending::Wait { started_at }, Event::WaitRefused) => {
                 Step::Reject(Rejection::InProgress { started_at })
             }
@@ -294,15 +294,15 @@ impl Acquire {
                     unknown_for,
                 },
                 Event::Probed(outcome),
-            ) => self.on_probe(outcome, record, unknown_for, now),
+            ) => self.on_probe(outcome, record, unknown_for, situation),
             (Pending::Resolve, Event::Done)
             | (
                 Pending::MarkExpired { .. } | Pending::Probe { .. } | Pending::Resolve,
                 Event::Conflict,
-            ) => self.retry(now),
+            ) => self.retry(situation),
 
             (Pending::Claim, Event::StoreFailed(StoreFailure::Unreachable))
-                if self.may_bypass(now) =>
+                if self.may_bypass(situation) =>
             {
                 Step::Bypass
             }
@@ -323,15 +323,17 @@ impl Acquire {
     /// Returns whether the request may be forwarded unprotected while the store is unreachable.
     /// There must be no sign of an earlier attempt: no record, no conflict with one, and no request
     /// in this process that started executing the key while the claim was pending.
-    fn may_bypass(&self, now: &Conditions<'_>) -> bool {
-        let is_new_key = !self.has_seen_record && self.conflicts == 0 && now.local.is_none();
-        self.intent == Intent::Execute && now.policy.store_down == OnStoreDown::Bypass && is_new_key
+    fn may_bypass(&self, situation: &Situation<'_>) -> bool {
+        let is_new_key = !self.has_seen_record && self.conflicts == 0 && situation.local.is_none();
+        self.intent == Intent::Execute
+            && situation.policy.store_down == OnStoreDown::Bypass
+            && is_new_key
     }
 
     /// Claims the key if this request may create a record. Otherwise only reads the record, so that
     /// a stored response can still be replayed.
-    fn claim_or_read(&mut self, now: &Conditions<'_>) -> Step {
-        let is_running_here = match now.local {
+    fn claim_or_read(&mut self, situation: &Situation<'_>) -> Step {
+        let is_running_here = match situation.local {
             Some(LocalExecution::Executing | LocalExecution::Persisting) => true,
             // An operator who releases a running request allows a second execution, but does not
             // undo the first.
@@ -342,7 +344,7 @@ impl Acquire {
         let if_absent = if is_running_here {
             // Do not claim a key this process is executing, even if the store lost its record.
             IfAbsent::InProgress
-        } else if let Some(limit) = now.exceeded_limit {
+        } else if let Some(limit) = situation.exceeded_limit {
             IfAbsent::Overloaded(limit)
         } else if self.has_seen_outcome() {
             // A claim would succeed if the store has lost that outcome, so check that it is still
@@ -361,12 +363,12 @@ impl Acquire {
     }
 
     /// Counts a conflict and tries again, unless that was the last attempt.
-    fn retry(&mut self, now: &Conditions<'_>) -> Step {
+    fn retry(&mut self, situation: &Situation<'_>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
             Step::Reject(Rejection::StoreUnavailable)
         } else {
-            self.claim_or_read(now)
+            self.claim_or_read(situation)
         }
     }
 
@@ -385,19 +387,21 @@ impl Acquire {
     }
 
     /// Handles a record that another request wrote.
-    fn on_record(&mut self, current: StoredRecord, now: &Conditions<'_>) -> Step {
+    fn on_record(&mut self, current: StoredRecord, situation: &Situation<'_>) -> Step {
         let mut decision = decide::on_existing(
-            now.policy,
-            now.request.caller,
-            now.request.fingerprint,
+            situation.policy,
+            situation.request.caller,
+            situation.request.fingerprint,
             &current,
         );
-        if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) = now.local {
+        if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) =
+            situation.local
+        {
             // This process is still running the original request, so even an expired claim must not
             // be taken over.
-            decision = decision.with_local_execution(now.policy, &current, local);
+            decision = decision.with_local_execution(situation.policy, &current, local);
         }
-        self.observe(&current, now);
+        self.observe(&current, situation);
         let started_at = current.record.started_at;
         match decision {
             Decision::Replay(response) => Step::Replay(response),
@@ -405,7 +409,7 @@ impl Acquire {
             Decision::Wait if !self.wait_remaining.is_zero() => {
                 // A completed `request-hash` record lasts only for `window`, so read it several
                 // times in that period.
-                let limit = now
+                let limit = situation
                     .request
                     .window
                     .map_or(Duration::MAX, |window| window / 4);
@@ -419,10 +423,10 @@ impl Acquire {
             // so it must not do that to a record of another route, which may not allow executing
             // again.
             Decision::TryClaim(_)
-                if current.record.route != now.request.route
-                    && current.record.fingerprint != now.request.fingerprint =>
+                if current.record.route != situation.request.route
+                    && current.record.fingerprint != situation.request.fingerprint =>
             {
-                let is_same_caller = current.record.caller == now.request.caller;
+                let is_same_caller = current.record.caller == situation.request.caller;
                 Step::Reject(if is_same_caller {
                     Rejection::KeyReused
                 } else {
@@ -458,7 +462,7 @@ impl Acquire {
         outcome: ProbeOutcome,
         record: Box<Record>,
         unknown_for: Option<Duration>,
-        now: &Conditions<'_>,
+        situation: &Situation<'_>,
     ) -> Step {
         match (outcome, unknown_for) {
             (ProbeOutcome::Executed(response), _) => {
@@ -468,13 +472,13 @@ impl Acquire {
             // "Not executed" is final only after `probe.settle`, and if this process is not still
             // sending the request.
             (ProbeOutcome::NotExecuted, Some(unknown_for))
-                if now.local.is_none() && !self.is_executed =>
+                if situation.local.is_none() && !self.is_executed =>
             {
                 // `UnknownFor` requires that the outcome has been unknown for `min_age`. A write
                 // resets that age, so the claim fails if the record was rewritten during the probe.
                 // The verdict may be wrong, as when a router answers 404 for an application that is
                 // down, so a release restores the record.
-                let min_age = unknown_for + now.elapsed.saturating_sub(CLOCK_TOLERANCE);
+                let min_age = unknown_for + situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
                 self.take_over(Expect::UnknownFor(record.token, min_age), Some(record))
             }
             (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => {
@@ -484,14 +488,14 @@ impl Acquire {
         }
     }
 
-    fn on_absent(&mut self, then: IfAbsent, now: &Conditions<'_>) -> Step {
+    fn on_absent(&mut self, then: IfAbsent, situation: &Situation<'_>) -> Step {
         match then {
             // The record was released or lost. Treating the key as new could execute the operation
             // twice.
             _ if self.has_seen_outcome() => Step::Reject(Rejection::StoreUnavailable),
-            IfAbsent::Claim => self.retry(now),
+            IfAbsent::Claim => self.retry(situation),
             IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
-                started_at: now.request.started_at,
+                started_at: situation.request.started_at,
             }),
             IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
         }
@@ -504,14 +508,14 @@ impl Acquire {
 
     /// Notes that the key has a record, and how long it must still exist. For a claim that is zero,
     /// because its holder may release it at any time.
-    fn observe(&mut self, current: &StoredRecord, now: &Conditions<'_>) {
+    fn observe(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
         self.has_seen_record = true;
         let ttl = if current.record.has_recorded_outcome() {
             current.min_time_to_live()
         } else {
             Duration::ZERO
         };
-        self.outcome_ttl = ttl.saturating_sub(now.elapsed);
+        self.outcome_ttl = ttl.saturating_sub(situation.elapsed);
     }
 
     fn advance_time(&mut self, elapsed: Duration) {
@@ -559,7 +563,7 @@ mod tests {
         response: None,
     };
 
-    /// A state machine and the conditions that it runs under.
+    /// A state machine and the situation that it runs in.
     #[derive(Clone)]
     struct Request {
         machine: Acquire,
@@ -633,7 +637,7 @@ mod tests {
             };
             self.machine.next(
                 event,
-                &Conditions {
+                &Situation {
                     policy,
                     request,
                     elapsed,

@@ -1,7 +1,7 @@
 //! The compare-and-swap operation, which is the only way to change a record.
 //!
 //! A swap is a precondition ([`Expect`]) and a change ([`Write`]). [`Transition::new`] is the state
-//! transition table. It reduces each swap to a [`Condition`], which is all that a backend
+//! transition table. It reduces each swap to a [`Predicate`], which is all that a backend
 //! evaluates. [`RecordSlot`] is the reference implementation of a backend. Route policy is applied
 //! separately, in [`decide`](super::decide).
 
@@ -150,7 +150,7 @@ pub enum SwapResult {
 }
 
 impl SwapResult {
-    /// Returns the result of a swap whose condition held although there was no record.
+    /// Returns the result of a swap whose predicate held although there was no record.
     pub fn created(expect: Expect) -> Self {
         if expect == Expect::Absent {
             Self::Applied
@@ -159,7 +159,7 @@ impl SwapResult {
         }
     }
 
-    /// Returns the result of a swap whose condition did not hold for `current`. A repeated
+    /// Returns the result of a swap whose predicate did not hold for `current`. A repeated
     /// completion succeeds, and changes neither the stored response nor its expiry.
     pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
         let is_repeated = matches!(write, Write::Complete(_))
@@ -181,7 +181,7 @@ impl SwapResult {
 pub enum RecordPhase {
     /// No record, or an expired one.
     Absent,
-    /// Like `Absent`, but the condition's token has a [tombstone](WriteKind::leaves_tombstone).
+    /// Like `Absent`, but the predicate's token has a [tombstone](WriteKind::leaves_tombstone).
     Released,
     /// A claim whose last write is at most one lease old.
     Running,
@@ -195,7 +195,7 @@ pub enum RecordPhase {
 
 /// The predicate under which a backend applies a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Condition {
+pub struct Predicate {
     /// The phases in which the write is allowed.
     pub phases: &'static [RecordPhase],
     /// The token that an existing record must have, or `None` for any.
@@ -205,7 +205,7 @@ pub struct Condition {
     pub min_unknown_for: Duration,
 }
 
-impl Condition {
+impl Predicate {
     /// Returns whether the write is allowed on an unexpired record that was last written `idle`
     /// ago.
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
@@ -236,7 +236,7 @@ impl Condition {
     }
 }
 
-/// The fields of a record that a [`Condition`] and expiry depend on.
+/// The fields of a record that a [`Predicate`] and expiry depend on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
     /// The phase at the time of the write: `Running`, `Unknown` or `Completed`.
@@ -310,7 +310,7 @@ impl WriteKind {
     }
 
     /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone*
-    /// for the condition's token for as long as the old record would have existed, so that its
+    /// for the predicate's token for as long as the old record would have existed, so that its
     /// holder does not mistake a missing record for a lost one.
     pub fn leaves_tombstone(self) -> bool {
         matches!(
@@ -324,7 +324,7 @@ impl WriteKind {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Transition {
     /// When the write is applied.
-    pub when: Condition,
+    pub when: Predicate,
     /// What the write is for.
     pub kind: WriteKind,
 }
@@ -390,7 +390,7 @@ impl Transition {
             Expect::UnknownFor(token, min_age) => (Some(token), min_age),
         };
         Self {
-            when: Condition {
+            when: Predicate {
                 phases,
                 token,
                 min_unknown_for,

@@ -1,6 +1,6 @@
 //! The binary record format.
 //!
-//! A record starts with a fixed-size header, so that a backend can evaluate a condition without
+//! A record starts with a fixed-size header, so that a backend can evaluate a predicate without
 //! decoding the rest:
 //!
 //! ```text

@@ -13,7 +13,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use oncegate_core::idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Condition};
+use oncegate_core::idempotency::{ClaimToken, RecordId, StoreTime, protocol::swap::Predicate};
 use tokio::sync::oneshot;
 
 use super::{
@@ -52,7 +52,7 @@ pub(super) struct WriteRequest {
     id: RecordId,
     /// `None` for [`When::HasHead`], which instead requires the first bytes of the stored row to
     /// equal `head`.
-    condition: Option<Condition>,
+    predicate: Option<Predicate>,
     head: Vec<u8>,
     /// `None` deletes the row.
     row: Option<Bytes>,
@@ -73,8 +73,8 @@ impl WriteRequest {
         claim_deadline: Option<Instant>,
         reply_to: ReplySender<Written>,
     ) -> Self {
-        let (condition, head) = match when {
-            When::Matches(condition) => (Some(*condition), Vec::new()),
+        let (predicate, head) = match when {
+            When::Matches(predicate) => (Some(*predicate), Vec::new()),
             When::HasHead(head) => (None, head.to_vec()),
         };
         let (row, tombstone) = (
@@ -83,7 +83,7 @@ impl WriteRequest {
         );
         Self {
             id: *id,
-            condition,
+            predicate,
             head,
             row,
             tombstone,
@@ -96,7 +96,7 @@ impl WriteRequest {
 /// Staged changes, and the replies to send once they are durable.
 #[derive(Default)]
 struct Batch {
-    /// Each new row, or `None` to delete it, and the time at which its condition held.
+    /// Each new row, or `None` to delete it, and the time at which its predicate held.
     rows: BTreeMap<RecordId, (Option<Bytes>, StoreTime)>,
     bytes: usize,
     replies: Vec<(ReplySender<Written>, Written)>,
@@ -264,12 +264,12 @@ impl Writer {
         }
     }
 
-    /// Returns the result that the write would have, without applying it. A claim whose condition
+    /// Returns the result that the write would have, without applying it. A claim whose predicate
     /// holds still fails if the store is low on space or `claim_deadline` has passed.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
         let WriteRequest {
             id,
-            condition,
+            predicate,
             head,
             claim_deadline,
             ..
@@ -280,7 +280,7 @@ impl Writer {
                 self.freeze(&message);
                 StoreError::Frozen(message)
             })?;
-        let when = condition
+        let when = predicate
             .as_ref()
             .map_or(When::HasHead(head), When::Matches);
         let written = self.tombstones.evaluate(id, when, current);

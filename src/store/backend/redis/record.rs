@@ -19,7 +19,7 @@ use std::{
 
 use oncegate_core::idempotency::{
     RecordId, RecordPhase,
-    protocol::swap::Condition,
+    protocol::swap::Predicate,
     record::codec::{self, DecodeError},
 };
 use redis::{Cmd, Pipeline, Value, pipe};
@@ -199,7 +199,7 @@ impl<'a> RecordKey<'a> {
     pub(super) async fn write(
         &self,
         route: Route<'_>,
-        when: &Condition,
+        when: &Predicate,
         change: &Change<'_>,
     ) -> Result<WrittenOn, StoreError> {
         let (row, retention_ms) = change.row.as_ref().map_or((&[][..], 0), |row| {

@@ -1,5 +1,5 @@
 #!lua flags=allow-oom
--- Writes or deletes a record if a condition holds by the Redis clock. See Condition in idempotency/swap.rs.
+-- Writes or deletes a record if a predicate holds by the Redis clock. See Predicate in protocol/swap.rs.
 --
 -- The record is written last, so an error means that it did not change. The allow-oom flag lets running executions
 -- store their outcomes when Redis is full; new claims use a plain SET, which Redis then rejects.
