@@ -265,6 +265,8 @@ struct Line<'a> {
     route: std::borrow::Cow<'a, str>,
     /// For a warning, the mode of its route.
     mode: &'a str,
+    /// For a suspected duplicate, whether the API answered with a redirect.
+    redirected: bool,
     /// For an ignored key, the name of its header.
     header: &'a str,
     verdict: &'a str,
@@ -426,7 +428,10 @@ impl LogTotals {
                 // Unrecognized verdicts, which other oncegate versions may write, are ignored.
                 stats.add(event.verdict, &event.reason, event.first, event.status);
             } else if event.target == SUSPECTED_LOG_TARGET {
-                self.route(&event, event.mode).suspected_duplicates += 1;
+                // A redirect may be a refusal, so it is not evidence of a problem.
+                if !event.redirected {
+                    self.route(&event, event.mode).suspected_duplicates += 1;
+                }
             } else if event.target == KEY_IGNORED_LOG_TARGET {
                 let route = self.route(&event, event.mode);
                 route.ignored_keys.add(event.header);

@@ -6,6 +6,7 @@
 
 mod evidence;
 mod traffic;
+mod unread_key;
 
 use std::sync::Arc;
 
@@ -21,10 +22,13 @@ use oncegate_core::{
 pub(super) use self::{
     evidence::Evidence,
     traffic::{count_reply, count_request, count_success, find_key_header},
+    unread_key::UnreadKey,
 };
 use super::{ConfigSnapshot, Proxy, protect::probe::check::History};
 use crate::{
-    report::{ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, requests},
+    report::{
+        ALL_OFF, ALL_OFF_REMEDY, Finding, Report, Requests, RouteReport, SUSPECTED_REMEDY, requests,
+    },
     runtime::boot_time::BootTime,
     telemetry::{metrics::RouteEvent, timestamp},
 };
@@ -94,7 +98,8 @@ impl Proxy {
             report.notes.push(note);
         }
 
-        report.add_suspected_duplicates(metrics.count(RouteEvent::SuspectedDuplicate));
+        report.add_suspected_duplicates(metrics.tally.suspected_duplicates.get());
+        add_redirected_duplicates(&mut report, metrics.tally.redirected_duplicates.get());
         let cases = metrics.tally.recent_keys.lock().cases();
         add_new_key_retries(&mut report, cases);
 
@@ -161,6 +166,22 @@ impl Proxy {
         }
         report
     }
+}
+
+/// Adds the suspected duplicates that involve a redirect, if there are any. They are only a note,
+/// because a stranger who is sent to a login page can cause them.
+fn add_redirected_duplicates(report: &mut RouteReport, count: u64) {
+    if count == 0 {
+        return;
+    }
+
+    let message = format!(
+        "at least {} may have executed again with the same key, under another credential; the \
+         API answered with a redirect, which can be a success or a refusal",
+        requests(count)
+    );
+    let note = Finding::new("suspected-duplicates", message).remedy(SUSPECTED_REMEDY);
+    report.notes.push(note);
 }
 
 /// Adds the executions that seem to have been retried with a new key, if there are any.

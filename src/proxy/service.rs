@@ -170,11 +170,16 @@ pub(crate) async fn respond(
         Admission::Passthrough(_) => {
             let upload = Resumed::new(buffered, upload).boxed_unsync();
             let (response, _) = passthrough::forward(&mut context, upload, upgrade, access).await;
-            if let Some(header) = unread_key {
-                let evidence = config.evidence(&route);
-                evidence.record_unread_key(&route, &header, response.status());
-            }
-            return response;
+            let Some(header) = unread_key else {
+                return response;
+            };
+
+            let unread_key = report::UnreadKey {
+                evidence: Arc::clone(config.evidence(&route)),
+                route,
+                header,
+            };
+            return unread_key.observe(response);
         }
     };
     let reply = match result {

@@ -45,6 +45,26 @@ struct Execution {
     record: [u8; 4],
     ended_at: WallMillis,
     ending: Ending,
+    is_redirected: bool,
+}
+
+/// How strongly two executions suggest a duplicate, from weakest to strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Suspicion {
+    /// One of them got a 3xx. That can be a success, or a refusal that leads to a login page.
+    Redirected,
+    /// Nothing suggests that the API refused either of them.
+    Accepted,
+}
+
+impl Suspicion {
+    fn of(first: &Execution, second: &Execution) -> Self {
+        if first.is_redirected || second.is_redirected {
+            Self::Redirected
+        } else {
+            Self::Accepted
+        }
+    }
 }
 
 /// How an execution that may have had an effect has ended.
@@ -150,29 +170,41 @@ impl RecentExecutions {
             record: [a, b, c, d],
             ended_at: timestamp::now(),
             ending,
+            is_redirected: is_redirected(disposition),
         };
-        let is_suspected = self.insert(execution, claim.started_at, claim.retention);
-        if !is_suspected {
+        let Some(suspicion) = self.insert(execution, claim.started_at, claim.retention) else {
             return;
-        }
+        };
 
         let metrics = config.route_metrics(route);
         metrics.record(RouteEvent::SuspectedDuplicate);
+        let tally = match suspicion {
+            Suspicion::Redirected => &metrics.tally.redirected_duplicates,
+            Suspicion::Accepted => &metrics.tally.suspected_duplicates,
+        };
+        let earlier_count = tally.inc();
+
         // A route's first one is always logged, so that `oncegate report --log` finds every
         // affected route.
-        if self.warnings.allow() || metrics.count(RouteEvent::SuspectedDuplicate) == 1 {
+        let is_within_limit = self.warnings.allow();
+        if is_within_limit || earlier_count == 0 {
             tracing::warn!(
                 target: SUSPECTED_LOG_TARGET, record_id = %claim.id, route = %route.name,
-                mode = route.policy.mode.as_str(),
+                mode = route.policy.mode.as_str(), redirected = suspicion == Suspicion::Redirected,
                 "suspected duplicate: the same key and request executed again under another \
                  credential; {SUSPECTED_REMEDY}"
             );
         }
     }
 
-    /// Adds `new`. Returns whether it and an earlier execution under another record ID are a
-    /// suspected duplicate.
-    fn insert(&self, new: Execution, started_at: WallMillis, retention: Duration) -> bool {
+    /// Adds `new`. Returns a suspicion if it seems to repeat an earlier execution under another
+    /// record ID.
+    fn insert(
+        &self,
+        new: Execution,
+        started_at: WallMillis,
+        retention: Duration,
+    ) -> Option<Suspicion> {
         use Ending::{Succeeded, Unconfirmed, Unknown};
 
         let is_duplicate = |old: &Execution| {
@@ -190,13 +222,26 @@ impl RecentExecutions {
         };
 
         let mut bucket = self.buckets[new.request.0 as usize % BUCKETS].lock();
-        let is_suspected = bucket.iter().any(is_duplicate);
+        let duplicates = bucket.iter().filter(|old| is_duplicate(old));
+        let strongest = duplicates.map(|old| Suspicion::of(old, &new)).max();
+
         if bucket.len() == BUCKET_SIZE {
             bucket.pop_front();
         }
         bucket.push_back(new);
-        is_suspected
+        strongest
     }
+}
+
+fn is_redirected(disposition: &Disposition) -> bool {
+    let response = match disposition {
+        Disposition::Complete(response) => Some(response),
+        Disposition::Unknown { response, .. } => response.as_ref(),
+        Disposition::Release => None,
+    };
+
+    let status = response.and_then(|response| response.status);
+    status.is_some_and(|status| status.is_redirection())
 }
 
 #[cfg(test)]
@@ -222,8 +267,11 @@ mod tests {
             record: [record; 4],
             ended_at,
             ending,
+            is_redirected: false,
         };
-        table.insert(execution, WallMillis(time[0]), RETENTION)
+        table
+            .insert(execution, WallMillis(time[0]), RETENTION)
+            .is_some()
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::{
 /// Counts a request that has been routed and admitted.
 ///
 /// If the request is forwarded for lack of a key, returns the header in which it seems to have one.
-/// The caller must pass that to `Evidence::record_unread_key`, with the response's status.
+/// The caller must then let an [`UnreadKey`](super::UnreadKey) observe the response.
 pub(in crate::proxy) fn count_request(
     context: &RequestContext,
     route: &Route,

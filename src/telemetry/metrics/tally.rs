@@ -13,7 +13,11 @@ pub(crate) struct RouteTally {
     pub(crate) without_key: Counter,
     pub(crate) references: MissingFields,
     pub(crate) stamps: MissingFields,
-    /// Shadow mode uses this member too.
+    /// The suspected duplicates in which neither attempt was redirected. Shadow mode uses this
+    /// member and the following ones too.
+    pub(crate) suspected_duplicates: Counter,
+    /// The other suspected duplicates.
+    pub(crate) redirected_duplicates: Counter,
     pub(crate) recent_keys: Mutex<RecentKeys>,
 }
 

@@ -333,6 +333,94 @@ fn refused_strangers_cause_no_problem() {
 }
 
 #[test]
+fn stranger_who_is_redirected_causes_a_note_and_no_problem() {
+    let upstream = api_that_refuses_strangers();
+    let proxy = pay_route(&upstream, "").start();
+    proxy.send(&Req::pay("good")).expect(201, "", "executed");
+
+    for token in ["302", "303"] {
+        let stranger = Req::post("/pay").auth(token).key("k");
+        proxy.send(&stranger);
+    }
+    proxy.wait_log_text("oncegate::suspected_duplicates");
+
+    let route = first_route(&proxy);
+    assert_eq!(route["protection"], "protected", "{route}");
+    assert_eq!(route["notes"][0]["kind"], "suspected-duplicates", "{route}");
+
+    let log = proxy.config.dir().join("copy.log");
+    std::fs::write(&log, proxy.log_lines().join("\n")).unwrap();
+    let from_log = run_cli(&["report", "--log", log.to_str().unwrap()]);
+    assert!(!from_log.stdout.contains("executed again"), "{from_log:?}");
+
+    // The redirects under the same key do not hide a real duplicate.
+    for token in ["old", "new"] {
+        let client = Req::post("/pay").auth(token).key("k");
+        proxy.send(&client).expect(201, "", "executed");
+    }
+    proxy.wait_until("a problem", || protection(&proxy) == "problem");
+    assert_eq!(upstream.executions_total(), 3);
+}
+
+/// Starts an API that always answers with 200, and reports an error unless the caller is `a`. The
+/// header `X-Framing` selects the framing of the response.
+fn api_that_refuses_inside_a_200() -> Upstream {
+    Upstream::start(Script::on_request(|exchange| {
+        let mut body = br#"{"errors":["denied"]}"#.to_vec();
+        if exchange.request.header("authorization") == Some("Bearer a") {
+            exchange.execute();
+            body = br#"{"data":1}"#.to_vec();
+        }
+
+        let headers = [("Content-Type", "application/json")];
+        match exchange.request.header("x-framing") {
+            Some("chunked") => {
+                exchange.chunked(200, &headers);
+                exchange.chunk(&body[..5]);
+                exchange.chunk(&body[5..]);
+                exchange.last_chunk(&[]);
+            }
+            Some("long") => {
+                body.resize(100_000, b' ');
+                exchange.respond(200, &headers, &body);
+            }
+            _ => exchange.respond(200, &headers, &body),
+        }
+    }))
+}
+
+#[test]
+fn ignored_key_counts_only_if_no_condition_reports_a_failure() {
+    for condition in [
+        "unknown_if = ['json:/errors']",
+        "release_if = ['json:/errors/0=denied']",
+    ] {
+        let upstream = api_that_refuses_inside_a_200();
+        let proxy = pay_route(&upstream, &format!("outcome.{condition}")).start();
+        proxy.send(&Req::pay("good")).expect(200, "", "executed");
+
+        let send = |token: &str, framing: &str| {
+            let request = Req::post("/pay")
+                .auth(token)
+                .header("X-Idempotency-Key", "k")
+                .header("X-Framing", framing);
+            assert_eq!(proxy.send(&request).status, 200);
+        };
+
+        for framing in ["length", "chunked"].repeat(3) {
+            send("stranger", framing);
+        }
+        send("a", "length");
+        send("a", "chunked");
+        assert_eq!(protection(&proxy), "protected", "{condition}");
+
+        send("a", "long");
+        assert_eq!(first_route(&proxy)["problems"][0]["kind"], "key-ignored");
+        assert_eq!(upstream.executions_total(), 4);
+    }
+}
+
+#[test]
 fn invented_names_do_not_make_the_report_grow() {
     let upstream = Upstream::payments();
     let proxy = pay_route(&upstream, "host = 'pay.example'").start();

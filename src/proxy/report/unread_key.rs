@@ -1,0 +1,155 @@
+//! Decides whether the API accepted a request that seems to have a key which its route did not
+//! read.
+//!
+//! Some APIs refuse a request inside a 200. Anyone can send such a request, so it must not give the
+//! route a problem. If the route has conditions that recognize those refusals, the response is
+//! therefore copied while it streams to the client, and counted when it ends.
+
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Response, StatusCode};
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use oncegate_core::{idempotency::policy::response_conditions::ResponseFields, routes::Route};
+
+use super::Evidence;
+use crate::{
+    BoxError,
+    proxy::{body::Body, reply::content_coding},
+};
+
+/// A longer body counts as an acceptance. The limit is low because the copy is outside the memory
+/// budget.
+const MAX_REFUSAL_BYTES: usize = 16 << 10;
+
+/// A request that is forwarded unprotected, although it seems to have a key.
+pub(in crate::proxy) struct UnreadKey {
+    pub(in crate::proxy) route: Arc<Route>,
+    pub(in crate::proxy) evidence: Arc<Evidence>,
+    /// The header that seems to have the key.
+    pub(in crate::proxy) header: HeaderName,
+}
+
+impl UnreadKey {
+    /// Counts the request unless `response` refuses it. The client receives the same response.
+    pub(in crate::proxy) fn observe(self, response: Response<Body>) -> Response<Body> {
+        let status = response.status();
+
+        let needs_body = status.is_success() && self.route.policy.outcome_reads_body();
+        if !needs_body || response.body().is_end_stream() {
+            self.count_unless_refused(status, response.headers(), Some(&[]));
+            return response;
+        }
+
+        let copy = ResponseCopy {
+            request: self,
+            status,
+            headers: response.headers().clone(),
+            body: Vec::new(),
+        };
+        response.map(|inner| {
+            let copy = Some(copy);
+            ObservedBody { inner, copy }.boxed_unsync()
+        })
+    }
+
+    /// `content` is the whole decoded body, or `None` if that is not available.
+    fn count_unless_refused(self, status: StatusCode, headers: &HeaderMap, content: Option<&[u8]>) {
+        let fields = ResponseFields { headers, content };
+        let is_refused = self.route.policy.class_by_conditions(fields).is_some();
+
+        if !is_refused {
+            self.evidence
+                .record_unread_key(&self.route, &self.header, status);
+        }
+    }
+}
+
+/// The part of a response that has been forwarded so far.
+struct ResponseCopy {
+    request: UnreadKey,
+    status: StatusCode,
+    headers: HeaderMap,
+    body: Vec<u8>,
+}
+
+impl ResponseCopy {
+    fn count_complete(self) {
+        let content = content_coding::decode_small(&self.headers, &self.body.into());
+        self.request
+            .count_unless_refused(self.status, &self.headers, content.as_deref());
+    }
+
+    fn count_too_long(self) {
+        self.request
+            .count_unless_refused(self.status, &self.headers, None);
+    }
+}
+
+/// Forwards a body unchanged. A body that fails or is dropped early is not counted, because a
+/// stranger could otherwise hide a refusal by disconnecting.
+struct ObservedBody {
+    inner: Body,
+    /// `None` once the response has been counted, or can no longer be.
+    copy: Option<ResponseCopy>,
+}
+
+impl ObservedBody {
+    fn copy_frame(&mut self, frame: &Frame<Bytes>) {
+        let Some(mut copy) = self.copy.take() else {
+            return;
+        };
+
+        if let Some(data) = frame.data_ref() {
+            if copy.body.len() + data.len() > MAX_REFUSAL_BYTES {
+                copy.count_too_long();
+                return;
+            }
+            copy.body.extend_from_slice(data);
+        }
+
+        // hyper does not poll again after the last frame.
+        if frame.is_trailers() || self.inner.is_end_stream() {
+            copy.count_complete();
+        } else {
+            self.copy = Some(copy);
+        }
+    }
+}
+
+impl http_body::Body for ObservedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let next = ready!(Pin::new(&mut self.inner).poll_frame(context));
+
+        match &next {
+            Some(Ok(frame)) => self.copy_frame(frame),
+            Some(Err(_)) => self.copy = None,
+            None => {
+                if let Some(copy) = self.copy.take() {
+                    copy.count_complete();
+                }
+            }
+        }
+
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.inner.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.inner.size_hint()
+    }
+}
