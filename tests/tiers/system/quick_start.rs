@@ -41,7 +41,11 @@ pub(crate) fn start_example_api() -> (KillOnDrop, String) {
 #[test]
 fn commands_print_the_documented_output() {
     let (_api, api_url) = start_example_api();
-    let start = code_blocks("README.md", "sh")[0].replace("http://127.0.0.1:9000", &api_url);
+    let start = code_blocks("README.md", "sh")
+        .into_iter()
+        .find(|block| block.starts_with("cargo run -- run "))
+        .expect("the README has a command that starts the proxy")
+        .replace("http://127.0.0.1:9000", &api_url);
     let mut args: Vec<_> = start
         .strip_prefix("cargo run -- ")
         .unwrap()
