@@ -166,17 +166,7 @@ impl ScopeRules {
 }
 
 /// The set of requests within which an idempotency key is unique.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    PartialEq,
-    Eq,
-    strum::EnumString,
-    strum::VariantNames,
-    strum::Display,
-)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum Uniqueness {
     /// The same key from two callers names two records.
@@ -184,6 +174,17 @@ pub enum Uniqueness {
     Caller,
     /// The key alone names the record. Any caller but the first gets 409 `caller-changed`.
     Global,
+}
+
+impl fmt::Display for Uniqueness {
+    /// Uses the configuration syntax. The ID settings store these names, so they must never change.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self {
+            Self::Caller => "caller",
+            Self::Global => "global",
+        };
+        f.pad(name)
+    }
 }
 
 /// How to ask the upstream who the caller is.
@@ -214,8 +215,7 @@ pub struct CallerHeaders {
 }
 
 /// An entry of the `scope` setting: a part of a request that identifies the caller.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "kebab-case")]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ScopeSource {
     /// `header:NAME`: a credential in a request header.
     Header(HeaderName),
@@ -241,9 +241,17 @@ impl ScopeSource {
     }
 
     /// Returns the part before the colon in the configuration, such as `header`. It is hashed into
-    /// record IDs.
+    /// record IDs and stored in the ID settings, so it must never change.
     pub fn kind(&self) -> &'static str {
-        self.into()
+        match self {
+            Self::Header(_) => "header",
+            Self::Cookie(_) => "cookie",
+            Self::Query(_) => "query",
+            Self::TrustedHeader(_) => "trusted-header",
+            Self::Jwt(_) => "jwt",
+            Self::ClientCert => "client-cert",
+            Self::ForwardAuth => "forward-auth",
+        }
     }
 
     /// Returns the header, cookie, parameter or JWT claim name. Header names are lowercase.
@@ -312,9 +320,7 @@ pub struct FingerprintRules {
 }
 
 /// How a body is compared.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames, strum::Display,
-)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::VariantNames)]
 #[strum(serialize_all = "kebab-case")]
 pub enum BodyFormat {
     /// `Multipart` for a multipart body, `Json` for a JSON object or array of up to 64 KiB, and
@@ -338,6 +344,22 @@ impl BodyFormat {
     /// Returns whether bodies are expected to be in one format, which is normalized.
     pub fn names_a_format(self) -> bool {
         !matches!(self, Self::Auto | Self::Raw | Self::None)
+    }
+}
+
+impl fmt::Display for BodyFormat {
+    /// Uses the configuration syntax. The ID settings store these names, so they must never change.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let name = match self {
+            Self::Auto => "auto",
+            Self::Raw => "raw",
+            Self::Json => "json",
+            Self::Xml => "xml",
+            Self::Form => "form",
+            Self::Multipart => "multipart",
+            Self::None => "none",
+        };
+        f.pad(name)
     }
 }
 
