@@ -28,7 +28,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use http::{Request, Response, header};
+use http::{Request, Response, StatusCode, header};
 use http_body_util::combinators::UnsyncBoxBody;
 use oncegate_core::idempotency::RouteName;
 use tokio::time::{timeout, timeout_at};
@@ -110,10 +110,10 @@ impl Settings {
     /// Returns the `Host` for a request that has none, or with [`HostPolicy::Upstream`]: that of
     /// the first URL.
     pub fn authority(&self) -> String {
-        self.targets
-            .first()
-            .map(Target::authority)
-            .unwrap_or_default()
+        match self.targets.first() {
+            Some(target) => target.authority(),
+            None => String::new(),
+        }
     }
 
     /// Returns the host (or socket path) and port for trace attributes, or the list if there are
@@ -124,14 +124,10 @@ impl Settings {
                 (host.clone(), Some(*port))
             }
             [Target::Unix(path)] => (path.display().to_string(), None),
-            targets => (
-                targets
-                    .iter()
-                    .map(Target::to_string)
-                    .collect::<Vec<_>>()
-                    .join(","),
-                None,
-            ),
+            targets => {
+                let urls: Vec<_> = targets.iter().map(Target::to_string).collect();
+                (urls.join(","), None)
+            }
         }
     }
 }
@@ -148,11 +144,13 @@ impl Target {
 }
 
 fn format_authority(host: &str, port: u16, default_port: u16) -> String {
-    let host = if host.contains(':') {
+    let is_ipv6 = host.contains(':');
+    let host = if is_ipv6 {
         format!("[{host}]")
     } else {
         host.to_owned()
     };
+
     if port == default_port {
         host
     } else {
@@ -210,7 +208,7 @@ pub struct Upstream {
 /// Which idle connections a checkout may reuse before it opens a new one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Freshness {
-    /// Any that its pool offers.
+    /// Reuse any connection that the pool offers.
     Any,
     /// Like `Any`, but an HTTP/2 connection must have received data within `idle_reuse`.
     Recent,
@@ -229,11 +227,23 @@ pub enum Purpose {
     Upgrade,
 }
 
+/// What one checkout requires of its connection.
+#[derive(Clone, Copy, Debug)]
+struct Requirements {
+    purpose: Purpose,
+    /// When the checkout began.
+    started: Instant,
+    /// How long a pooled HTTP/2 connection may have been idle. The HTTP/1.1 pool has its own,
+    /// stricter rule. `None` forbids the reuse of both kinds.
+    max_idle: Option<Duration>,
+}
+
 /// An HTTP/1.1 connection or an HTTP/2 stream, reserved for one request.
 #[derive(Debug)]
+#[must_use]
 pub struct Connection {
     inner: ConnectionKind,
-    reused: bool,
+    is_reused: bool,
     endpoint: Arc<Endpoint>,
 }
 
@@ -310,15 +320,11 @@ impl Upstream {
     /// Creates a client. Connections are opened on demand. Host names are looked up in tasks on the
     /// current runtime.
     pub fn new(settings: Settings) -> Self {
-        let (endpoints, permits) = (
-            Endpoints::new(&settings),
-            Permits::new(settings.max_connections),
-        );
         Self {
-            settings,
-            endpoints,
+            endpoints: Endpoints::new(&settings),
+            permits: Permits::new(settings.max_connections),
             uploads: Arc::default(),
-            permits,
+            settings,
         }
     }
 
@@ -345,30 +351,40 @@ impl Upstream {
 
     /// Returns a connection to the next address in turn, reusing a pooled one or connecting within
     /// `connect_timeout`. If that address is unreachable, tries the others.
+    ///
+    /// # Errors
+    /// Fails if no address provides a connection in time.
     pub async fn checkout(
         &self,
         freshness: Freshness,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
         let started = Instant::now();
-        let reuse_within = match freshness {
+        let max_idle = match freshness {
             Freshness::Any => Some(http1::IDLE_TIMEOUT),
             Freshness::Recent => Some(self.settings.idle_reuse),
             Freshness::New => None,
         };
+
         let first = self.endpoints.next(started);
-        if let (Some(endpoint), Some(max_idle)) = (&first, reuse_within)
+        if let Some(endpoint) = &first
+            && let Some(max_idle) = max_idle
             && !endpoint.is_down()
-            && let Some(inner) = endpoint.take_idle(purpose, started, max_idle)
+            && let Some(idle) = endpoint.take_idle(purpose, started, max_idle)
         {
-            return Ok(Connection {
-                inner,
-                reused: true,
-                endpoint: Arc::clone(endpoint),
-            });
+            return Ok(Connection::reused(idle, endpoint));
         }
-        // Boxed to keep this future small: most requests reuse a connection.
-        Box::pin(self.connect(first, purpose, started, reuse_within)).await
+
+        // Most requests reuse a connection, so the box keeps their future small.
+        Box::pin(self.connect_to_any(
+            first,
+            Requirements {
+                purpose,
+                started,
+                max_idle,
+            },
+        ))
+        .await
     }
 
     /// Records the `result` of [`Connection::send`], so that an address whose application is dead
@@ -380,119 +396,151 @@ impl Upstream {
         result: Result<&Response<UpstreamBody>, &SendError>,
     ) {
         let has_failed = match result {
-            Ok(response) => match response.status().as_u16() {
-                502 | 504 => true,
-                503 => !response.headers().contains_key(header::RETRY_AFTER),
-                _ => false,
-            },
+            Ok(response) => is_gateway_error(response),
             Err(error) => match error.state {
                 SendState::HeadIncomplete | SendState::ResponseLost => true,
                 // The request is sent again, so nothing was lost.
                 SendState::NeverWritten | SendState::Refused => return,
             },
         };
+
         if has_failed {
-            self.endpoints.record_failure(endpoint, Instant::now())
+            self.endpoints.record_failure(endpoint, Instant::now());
         } else {
-            endpoint.record_success()
+            endpoint.record_success();
         }
     }
 
     /// Opens a new connection to `endpoint` only, for a request that may already have reached it.
+    ///
+    /// # Errors
+    /// Fails if `endpoint` provides no connection within `connect_timeout`.
     pub async fn reconnect(
         &self,
         endpoint: &Arc<Endpoint>,
         purpose: Purpose,
     ) -> Result<Connection, ConnectError> {
-        let reuse_within = None;
-        let connecting = endpoint.connect(
-            &self.settings,
-            &self.uploads,
+        let requirements = Requirements {
             purpose,
-            Instant::now(),
-            reuse_within,
-        );
-        let result = timeout(self.settings.connect_timeout, connecting).await;
-        let inner = result.unwrap_or(Err(ConnectError::ConnectTimeout))?;
-        Ok(Connection {
-            inner,
-            reused: false,
-            endpoint: Arc::clone(endpoint),
-        })
+            started: Instant::now(),
+            max_idle: None,
+        };
+        self.connect_to(endpoint, requirements, self.settings.connect_timeout)
+            .await
     }
 
     /// Tries each address until one provides a connection, starting with `first`. Connecting sends
-    /// no request bytes. `reuse_within` is how long a pooled connection may have been idle, or
-    /// `None` to reuse none.
-    async fn connect(
+    /// no request bytes.
+    async fn connect_to_any(
         &self,
         first: Option<Arc<Endpoint>>,
-        purpose: Purpose,
-        started: Instant,
-        reuse_within: Option<Duration>,
+        requirements: Requirements,
     ) -> Result<Connection, ConnectError> {
-        let deadline = tokio::time::Instant::from_std(started) + self.settings.connect_timeout;
-        let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref())).await;
-        let candidates = candidates.unwrap_or(Err(ConnectError::ConnectTimeout))?;
+        let started = tokio::time::Instant::from_std(requirements.started);
+        let deadline = started + self.settings.connect_timeout;
+        let candidates = timeout_at(deadline, self.endpoints.candidates(first.as_ref()))
+            .await
+            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
+
         let mut failure = None;
         for (index, endpoint) in candidates.iter().enumerate() {
-            let left = deadline.saturating_duration_since(tokio::time::Instant::now());
-            if left.is_zero() {
+            let time_left = deadline.saturating_duration_since(tokio::time::Instant::now());
+            if time_left.is_zero() {
                 break;
             }
-            // If `first` is down, it was chosen because it is due for a retry. That must test
-            // connecting too.
-            let is_retry = index == 0 && first.is_some() && endpoint.is_down();
-            let reuse_within = if is_retry { None } else { reuse_within };
-            if let Some(max_idle) = reuse_within
-                && let Some(inner) = endpoint.take_idle(purpose, Instant::now(), max_idle)
+
+            // If `first` is down, it was chosen because it is due for a retry. Only a new
+            // connection shows whether it is reachable again.
+            let mut requirements = requirements;
+            if index == 0 && first.is_some() && endpoint.is_down() {
+                requirements.max_idle = None;
+            }
+            if let Some(max_idle) = requirements.max_idle
+                && let Some(idle) =
+                    endpoint.take_idle(requirements.purpose, Instant::now(), max_idle)
             {
-                return Ok(Connection {
-                    inner,
-                    reused: true,
-                    endpoint: Arc::clone(endpoint),
-                });
+                return Ok(Connection::reused(idle, endpoint));
             }
-            // Leave half of the time for the next address, unless it is known to be down and this
-            // one is not.
-            let has_fallback = candidates
-                .get(index + 1)
-                .is_some_and(|next| !next.is_down() || endpoint.is_down());
-            let connecting = endpoint.connect(
-                &self.settings,
-                &self.uploads,
-                purpose,
-                started,
-                reuse_within,
-            );
-            let result = timeout(if has_fallback { left / 2 } else { left }, connecting).await;
-            let result = result.unwrap_or(Err(ConnectError::ConnectTimeout));
-            // Never mark the only address as down, but do record its recovery.
+
+            let time_limit = time_for_attempt(endpoint, candidates.get(index + 1), time_left);
+            let result = self.connect_to(endpoint, requirements, time_limit).await;
+
+            // The only address is never marked as down, but its recovery is recorded.
             if candidates.len() > 1 || endpoint.is_down() {
-                endpoint.record_attempt(result.as_ref().err(), Instant::now());
-            }
-            match result {
-                Ok(inner) => {
-                    return Ok(Connection {
-                        inner,
-                        reused: false,
-                        endpoint: Arc::clone(endpoint),
-                    });
+                match &result {
+                    Ok(_) => endpoint.record_reachable(),
+                    Err(error) => endpoint.record_unreachable(error, Instant::now()),
                 }
-                // Keep the earlier error. A refusal says little, because it may come from an unused
-                // IPv6 address.
+            }
+
+            match result {
+                Ok(connection) => return Ok(connection),
+                // The earlier error says more, because a refusal may come from an unused IPv6
+                // address.
                 Err(ConnectError::Connect(_)) if failure.is_some() => {}
                 Err(error) => failure = Some(error),
             }
         }
+
         Err(failure.unwrap_or(ConnectError::ConnectTimeout))
+    }
+
+    async fn connect_to(
+        &self,
+        endpoint: &Arc<Endpoint>,
+        requirements: Requirements,
+        time_limit: Duration,
+    ) -> Result<Connection, ConnectError> {
+        let connecting = endpoint.connect(&self.settings, &self.uploads, requirements);
+        let inner = timeout(time_limit, connecting)
+            .await
+            .map_err(|_elapsed| ConnectError::ConnectTimeout)??;
+
+        Ok(Connection {
+            inner,
+            is_reused: false,
+            endpoint: Arc::clone(endpoint),
+        })
+    }
+}
+
+/// Returns whether `response` probably comes from a gateway whose application is not running. A 503
+/// with `Retry-After` is taken to come from the application itself.
+fn is_gateway_error(response: &Response<UpstreamBody>) -> bool {
+    match response.status() {
+        StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,
+        StatusCode::SERVICE_UNAVAILABLE => !response.headers().contains_key(header::RETRY_AFTER),
+        _ => false,
+    }
+}
+
+/// Returns how long connecting to `endpoint` may take. Half of the time is left for the `next`
+/// address, unless that is down and `endpoint` is not.
+fn time_for_attempt(
+    endpoint: &Endpoint,
+    next: Option<&Arc<Endpoint>>,
+    time_left: Duration,
+) -> Duration {
+    let has_fallback = next.is_some_and(|next| !next.is_down() || endpoint.is_down());
+    if has_fallback {
+        time_left / 2
+    } else {
+        time_left
     }
 }
 
 impl Connection {
+    fn reused(inner: ConnectionKind, endpoint: &Arc<Endpoint>) -> Self {
+        Self {
+            inner,
+            is_reused: true,
+            endpoint: Arc::clone(endpoint),
+        }
+    }
+
     /// Returns whether the connection was reused from a pool.
     pub fn is_reused(&self) -> bool {
-        self.reused
+        self.is_reused
     }
 
     /// Returns the address that the connection leads to, for [`Upstream::record_result`] and
@@ -502,7 +550,6 @@ impl Connection {
     }
 
     /// Attaches `permit`, which is held until the connection is available for reuse or closed.
-    #[must_use]
     pub fn with_permit(mut self, permit: &UpstreamPermit) -> Self {
         match &mut self.inner {
             ConnectionKind::Http1(checkout) => checkout.tracker().hold_permit(permit.clone()),
@@ -533,12 +580,11 @@ impl Connection {
         self,
         request: impl Into<Box<Request<RequestBody>>>,
     ) -> impl Future<Output = Result<Response<UpstreamBody>, SendError>> {
-        let (
-            Self {
-                inner, endpoint, ..
-            },
-            mut request,
-        ) = (self, request.into());
+        let Self {
+            inner, endpoint, ..
+        } = self;
+        let mut request = request.into();
+
         // `Host` was set for the first URL, before an address was chosen. Replace it if this
         // address has its own.
         if let Some(host) = &endpoint.host
@@ -546,6 +592,7 @@ impl Connection {
         {
             value.clone_from(host);
         }
+
         async move {
             match inner {
                 ConnectionKind::Http1(checkout) => checkout.send(request).await,
@@ -560,10 +607,10 @@ impl Connection {
 /// # Errors
 /// Returns the reason the connection failed.
 pub(crate) async fn check_connectivity(settings: &Settings) -> Result<(), ConnectError> {
-    Upstream::new(settings.clone())
-        .checkout(Freshness::New, Purpose::Streamed)
-        .await
-        .map(drop)
+    let upstream = Upstream::new(settings.clone());
+    let connection = upstream.checkout(Freshness::New, Purpose::Streamed).await?;
+    drop(connection);
+    Ok(())
 }
 
 #[cfg(test)]

@@ -76,16 +76,18 @@ impl Body for TrackedBody {
         if frame.is_none() || self.inner.is_end_stream() {
             self.mark_ended();
         }
+
         let Some(Ok(frame)) = frame else {
             return Poll::Ready(frame);
         };
-        Poll::Ready(Some(Ok(match frame.into_trailers() {
+        let filtered = match frame.into_trailers() {
             Ok(trailers) => {
                 self.mark_ended();
                 Frame::trailers(trailers::filter_request(trailers, &self.nominated))
             }
             Err(data) => data,
-        })))
+        };
+        Poll::Ready(Some(Ok(filtered)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -105,10 +107,10 @@ impl Body for TrackedBody {
 /// # Errors
 /// Returns an error if the body was truncated.
 pub(crate) fn check_http2_end(body: &impl Body) -> Result<(), BoxError> {
-    if !body.is_end_stream() {
-        Err("the HTTP/2 stream was reset before the end of the body".into())
-    } else {
+    if body.is_end_stream() {
         Ok(())
+    } else {
+        Err("the HTTP/2 stream was reset before the end of the body".into())
     }
 }
 
@@ -121,15 +123,20 @@ pub struct UpstreamBody {
     inner: Incoming,
     /// The connection or stream that carries the response. `None` once the body has ended or
     /// failed.
-    held: Option<ConnectionKind>,
+    connection: Option<ConnectionKind>,
+    /// The names that the response's `Connection` header listed, to remove from the trailers.
     nominated: NominatedHeaders,
 }
 
 impl UpstreamBody {
-    pub(super) fn new(inner: Incoming, held: ConnectionKind, nominated: NominatedHeaders) -> Self {
+    pub(super) fn new(
+        inner: Incoming,
+        connection: ConnectionKind,
+        nominated: NominatedHeaders,
+    ) -> Self {
         let mut body = Self {
             inner,
-            held: Some(held),
+            connection: Some(connection),
             nominated,
         };
         if body.inner.is_end_stream() {
@@ -143,7 +150,7 @@ impl UpstreamBody {
     pub(super) fn detached(inner: Incoming) -> Self {
         Self {
             inner,
-            held: None,
+            connection: None,
             nominated: NominatedHeaders::default(),
         }
     }
@@ -153,17 +160,18 @@ impl UpstreamBody {
     /// so that slow clients cannot exhaust the permits.
     #[must_use]
     pub fn release_permit(mut self) -> Self {
-        match &mut self.held {
-            Some(ConnectionKind::Http1(checkout)) => drop(checkout.tracker().take_permit()),
+        match &mut self.connection {
+            Some(ConnectionKind::Http1(checkout)) => checkout.tracker().release_permit(),
             Some(ConnectionKind::Http2(stream)) => stream.permit = None,
             None => {}
         }
         self
     }
 
+    /// Gives up the connection after the body has been read to its end.
     fn finish(&mut self) {
         // An HTTP/2 connection stays in its pool while it has streams.
-        if let Some(ConnectionKind::Http1(checkout)) = self.held.take() {
+        if let Some(ConnectionKind::Http1(checkout)) = self.connection.take() {
             checkout.finish();
         }
     }
@@ -183,25 +191,27 @@ impl Body for UpstreamBody {
                 if self.inner.is_end_stream() {
                     self.finish();
                 }
-                Poll::Ready(Some(Ok(match frame.into_trailers() {
+
+                let filtered = match frame.into_trailers() {
                     Ok(trailers) => {
                         Frame::trailers(trailers::filter_response(trailers, &self.nominated))
                     }
                     Err(data) => data,
-                })))
+                };
+                Poll::Ready(Some(Ok(filtered)))
             }
             Some(Err(error)) => {
-                self.held = None;
+                self.connection = None;
                 Poll::Ready(Some(Err(error.into())))
             }
             None => {
-                // If `held` is `None`, the body has already ended and is not checked for truncation
-                // again.
-                let is_http2 = matches!(self.held, Some(ConnectionKind::Http2(_)));
+                // A body that has already ended has no connection, and is not checked again.
+                let is_http2 = matches!(self.connection, Some(ConnectionKind::Http2(_)));
                 if is_http2 && let Err(error) = check_http2_end(&self.inner) {
-                    self.held = None;
+                    self.connection = None;
                     return Poll::Ready(Some(Err(error)));
                 }
+
                 self.finish();
                 Poll::Ready(None)
             }

@@ -5,6 +5,7 @@
 
 use std::{io, path::Path, time::Duration};
 
+use rustix::net::sockopt;
 use tokio::{
     net::{TcpStream, UnixStream},
     time::sleep,
@@ -25,47 +26,82 @@ const BACKLOG_RETRY_DELAY: Duration = Duration::from_millis(5);
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
+/// A socket on which no HTTP has been spoken yet.
+pub(super) struct Dialed {
+    pub(super) socket: Box<dyn Socket>,
+    /// Whether the TLS handshake selected HTTP/2.
+    pub(super) negotiated_http2: bool,
+}
+
+impl Dialed {
+    fn without_tls(socket: impl Socket + 'static) -> Self {
+        Self {
+            socket: Box::new(socket),
+            negotiated_http2: false,
+        }
+    }
+}
+
 /// Connects to `endpoint`. For a TLS target, also performs the handshake, offering the `alpn`
-/// protocols. Returns the socket, and whether HTTP/2 was negotiated.
+/// protocols.
 pub(super) async fn dial(
     endpoint: &Endpoint,
     settings: &Settings,
     alpn: &[&[u8]],
-) -> Result<(Box<dyn Socket>, bool), ConnectError> {
-    let stream = match (&endpoint.target, endpoint.address) {
-        (Target::Unix(path), _) => return Ok((Box::new(connect_unix(path).await?), false)),
-        (Target::Tcp { .. } | Target::Tls { .. }, Some(address)) => local_ports::connect(address)
-            .await
-            .map_err(ConnectError::Connect)?,
-        // Only the endpoint of a Unix socket is created without an address.
-        (target, None) => return Err(ConnectError::Resolve(format!("{target} has no address"))),
-    };
-    set_socket_options(&stream);
+) -> Result<Dialed, ConnectError> {
+    match &endpoint.target {
+        Target::Unix(path) => connect_unix(path).await.map(Dialed::without_tls),
+        Target::Tcp { .. } => connect_tcp(endpoint).await.map(Dialed::without_tls),
+        Target::Tls { host, .. } => {
+            let stream = connect_tcp(endpoint).await?;
+            start_tls(stream, host, settings, alpn).await
+        }
+    }
+}
 
-    let Target::Tls { host, .. } = &endpoint.target else {
-        return Ok((Box::new(stream), false));
+async fn connect_tcp(endpoint: &Endpoint) -> Result<TcpStream, ConnectError> {
+    // Only the endpoint of a Unix socket is created without an address.
+    let Some(address) = endpoint.address else {
+        let reason = format!("{} has no address", endpoint.target);
+        return Err(ConnectError::Resolve(reason));
     };
+
+    let stream = local_ports::connect(address)
+        .await
+        .map_err(ConnectError::Connect)?;
+    set_socket_options(&stream);
+    Ok(stream)
+}
+
+async fn start_tls(
+    stream: TcpStream,
+    host: &str,
+    settings: &Settings,
+    alpn: &[&[u8]],
+) -> Result<Dialed, ConnectError> {
     // Configuration validation always sets `tls` for an https URL.
     let Some(client) = &settings.tls else {
-        return Err(ConnectError::Tls(
-            "upstream.tls is not configured".to_owned(),
-        ));
+        let reason = "upstream.tls is not configured".to_owned();
+        return Err(ConnectError::Tls(reason));
     };
 
     let stream = client.connect(host, stream, alpn).await.map_err(|error| {
-        ConnectError::Tls(
-            tls::explain_error(&error, "upstream.tls").unwrap_or_else(|| error.to_string()),
-        )
+        let explanation = tls::explain_error(&error, "upstream.tls");
+        ConnectError::Tls(explanation.unwrap_or_else(|| error.to_string()))
     })?;
-    let negotiated_http2 = stream.get_ref().1.alpn_protocol() == Some(tls::ALPN_H2);
-    Ok((Box::new(stream), negotiated_http2))
+
+    let (_tcp, session) = stream.get_ref();
+    Ok(Dialed {
+        negotiated_http2: session.alpn_protocol() == Some(tls::ALPN_H2),
+        socket: Box::new(stream),
+    })
 }
 
 async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {
     loop {
         match UnixStream::connect(path).await {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                sleep(BACKLOG_RETRY_DELAY).await
+                sleep(BACKLOG_RETRY_DELAY).await;
             }
             result => return result.map_err(ConnectError::Connect),
         }
@@ -77,8 +113,10 @@ async fn connect_unix(path: &Path) -> Result<UnixStream, ConnectError> {
 fn set_socket_options(stream: &TcpStream) {
     let _ = stream.set_nodelay(true);
     limit_unsent_bytes(stream);
-    if rustix::net::sockopt::set_socket_keepalive(stream, true).is_ok() {
-        let _ = rustix::net::sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
-        let _ = rustix::net::sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL);
+
+    let keepalive = sockopt::set_socket_keepalive(stream, true);
+    if keepalive.is_ok() {
+        let _ = sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE);
+        let _ = sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL);
     }
 }

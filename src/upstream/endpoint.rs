@@ -14,9 +14,10 @@ use http::HeaderValue;
 use parking_lot::Mutex;
 
 use super::{
-    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Settings, Target, connect,
+    ConnectError, ConnectionKind, HostPolicy, HttpVersion, Purpose, Requirements, Settings, Target,
+    connect,
     http1::{self, Http1Checkout, Http1Connection, Uploads, pool::Pool},
-    http2::{Http2Connection, Http2Pool},
+    http2::{Http2Connection, Http2Pool, Http2Stream},
 };
 use crate::tls;
 
@@ -36,10 +37,12 @@ pub(super) enum Health {
     Unreachable,
 }
 
+/// A period in which an address is down.
 #[derive(Debug)]
 struct Outage {
     health: Health,
     started: Instant,
+    /// When one request may next try the address.
     retry_at: Instant,
 }
 
@@ -78,12 +81,16 @@ impl Endpoint {
         settings: &Settings,
     ) -> Arc<Self> {
         let has_own_host = settings.host == HostPolicy::Upstream && settings.targets.len() > 1;
+        let host = if has_own_host {
+            HeaderValue::try_from(target.authority()).ok()
+        } else {
+            None
+        };
+
         Arc::new(Self {
             target: target.clone(),
             address,
-            host: HeaderValue::try_from(target.authority())
-                .ok()
-                .filter(|_| has_own_host),
+            host,
             http: settings.http,
             pool: Arc::new(Pool::new(target, address, settings.idle_reuse)),
             http2_protected: Http2Pool::default(),
@@ -100,39 +107,45 @@ impl Endpoint {
     }
 
     pub(super) fn health(&self) -> Health {
-        self.outage
-            .lock()
-            .as_ref()
-            .map_or(Health::Up, |outage| outage.health)
+        match &*self.outage.lock() {
+            Some(outage) => outage.health,
+            None => Health::Up,
+        }
     }
 
     /// Returns whether the caller should try this address although it is down. Only one caller gets
     /// `true` per delay.
+    #[must_use]
     pub(super) fn claim_retry(&self, now: Instant) -> bool {
-        let mut outage = self.outage.lock();
-        let Some(outage) = outage.as_mut().filter(|outage| outage.retry_at <= now) else {
+        let mut guard = self.outage.lock();
+        let Some(outage) = guard.as_mut() else {
             return false;
         };
-        outage.retry_at = now
-            + now
-                .duration_since(outage.started)
-                .clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
+        if now < outage.retry_at {
+            return false;
+        }
+
+        let down_for = now.duration_since(outage.started);
+        outage.retry_at = now + down_for.clamp(MIN_RETRY_DELAY, MAX_RETRY_DELAY);
         true
     }
 
-    /// Records the result of an attempt to connect, and logs a change.
-    pub(super) fn record_attempt(&self, error: Option<&ConnectError>, now: Instant) {
-        let Some(error) = error else {
-            return self.end_outage(Health::Unreachable);
-        };
-        if self.begin_outage(Health::Unreachable, now) {
+    /// Records that an attempt to connect succeeded.
+    pub(super) fn record_reachable(&self) {
+        self.end_outage(Health::Unreachable);
+    }
+
+    /// Records that an attempt to connect failed.
+    pub(super) fn record_unreachable(&self, error: &ConnectError, now: Instant) {
+        let was_up = self.begin_outage(Health::Unreachable, now);
+        if was_up {
             tracing::warn!(address = %self, %error, "skipping an unreachable upstream address");
         }
     }
 
     /// Records a response that shows that the application is running.
     pub(super) fn record_success(&self) {
-        // Usually nothing changes, so avoid writes to memory that all workers share.
+        // Usually nothing changes. The check then avoids writes to memory that all workers share.
         if self.failures.load(Relaxed) > 0 || self.is_down() {
             self.failures.store(0, Relaxed);
             self.end_outage(Health::Failing);
@@ -144,23 +157,27 @@ impl Endpoint {
         self.failures.fetch_add(1, Relaxed).saturating_add(1)
     }
 
-    /// Starts to skip the address. Returns `false` if it is already down.
+    /// Starts to skip the address, and returns whether it was up until now.
     pub(super) fn begin_outage(&self, health: Health, now: Instant) -> bool {
         let mut outage = self.outage.lock();
-        let was_up = outage.is_none();
-        outage.get_or_insert(Outage {
+        if outage.is_some() {
+            return false;
+        }
+
+        *outage = Some(Outage {
             health,
             started: now,
             retry_at: now + MIN_RETRY_DELAY,
         });
         self.is_down.store(true, Relaxed);
-        was_up
+        true
     }
 
     /// Stops skipping the address if it has this `health`.
     fn end_outage(&self, health: Health) {
         let mut outage = self.outage.lock();
-        if outage.take_if(|outage| outage.health == health).is_some() {
+        let ended = outage.take_if(|outage| outage.health == health);
+        if ended.is_some() {
             self.is_down.store(false, Relaxed);
             tracing::info!(address = %self, "an upstream address is reachable again");
         }
@@ -179,79 +196,101 @@ impl Endpoint {
         {
             return Some(ConnectionKind::Http2(stream));
         }
+
         if !self.allows_http1() {
             return None;
         }
         let connection = self.pool.take(now)?;
-        Some(ConnectionKind::Http1(Box::new(Http1Checkout::new(
-            connection, &self.pool, true,
-        ))))
-    }
-
-    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
-        if purpose == Purpose::Protected {
-            &self.http2_protected
-        } else {
-            &self.http2_streamed
-        }
+        let checkout = Http1Checkout::reused(connection, &self.pool);
+        Some(ConnectionKind::Http1(Box::new(checkout)))
     }
 
     /// Opens a connection, or shares an HTTP/2 connection that another task is opening. The caller
     /// applies the timeout.
-    ///
-    /// A shared connection must have been active within `reuse_within` or, if that is `None`,
-    /// opened after `started`.
     pub(super) async fn connect(
         &self,
         settings: &Settings,
         uploads: &Arc<Uploads>,
-        purpose: Purpose,
-        started: Instant,
-        reuse_within: Option<Duration>,
+        requirements: Requirements,
     ) -> Result<ConnectionKind, ConnectError> {
-        let http2_pool = self.http2_pool(purpose);
-        // When HTTP/2 is expected, connect one at a time so that concurrent requests share a
-        // connection.
-        let _connect_guard = if self.expects_http2(purpose) {
-            let guard = http2_pool.connect_lock.lock().await;
-            let (max_idle, created_after) = match reuse_within {
-                Some(max_idle) => (max_idle, None),
-                None => (http1::IDLE_TIMEOUT, Some(started)),
-            };
-            if let Some(stream) = http2_pool.take(Instant::now(), max_idle, created_after) {
+        let purpose = requirements.purpose;
+
+        // When HTTP/2 is expected, tasks connect one at a time, so that they share a connection.
+        let mut _connect_guard = None;
+        if self.expects_http2(purpose) {
+            let guard = self.http2_pool(purpose).connect_lock.lock().await;
+            if let Some(stream) = self.share_http2(requirements) {
                 return Ok(ConnectionKind::Http2(stream));
             }
-            // If the previous lock holder negotiated HTTP/1.1, unlock so that the other tasks
-            // connect in parallel.
-            self.expects_http2(purpose).then_some(guard)
-        } else {
-            None
-        };
-        let (allows_http1, allows_http2) = (self.allows_http1(), self.allows_http2(purpose));
-        let alpn: &[&[u8]] = match (allows_http1, allows_http2) {
-            (true, true) => &[tls::ALPN_H2, tls::ALPN_H1],
-            (false, true) => &[tls::ALPN_H2],
-            (_, false) => &[tls::ALPN_H1],
-        };
-        let (socket, negotiated_http2) = connect::dial(self, settings, alpn).await?;
+
+            // The previous holder of the lock may have negotiated HTTP/1.1. The lock is then
+            // released, so that the other tasks connect in parallel.
+            if self.expects_http2(purpose) {
+                _connect_guard = Some(guard);
+            }
+        }
+
+        self.open(settings, uploads, purpose).await
+    }
+
+    /// Reserves a stream on an HTTP/2 connection that another task has opened. If reuse is
+    /// forbidden, the connection must have been opened after the checkout began.
+    fn share_http2(&self, requirements: Requirements) -> Option<Http2Stream> {
+        let pool = self.http2_pool(requirements.purpose);
+        let now = Instant::now();
+        match requirements.max_idle {
+            Some(max_idle) => pool.take(now, max_idle, None),
+            None => pool.take(now, http1::IDLE_TIMEOUT, Some(requirements.started)),
+        }
+    }
+
+    /// Opens a connection with an HTTP version that both sides allow.
+    async fn open(
+        &self,
+        settings: &Settings,
+        uploads: &Arc<Uploads>,
+        purpose: Purpose,
+    ) -> Result<ConnectionKind, ConnectError> {
+        let allows_http2 = self.allows_http2(purpose);
+        let dialed = connect::dial(self, settings, self.alpn_protocols(purpose)).await?;
+
         // Without TLS there is no negotiation, and HTTP/2 is allowed only if the configuration
         // requires it.
-        if negotiated_http2 || (allows_http2 && !self.is_encrypted()) {
+        let uses_http2 = dialed.negotiated_http2 || (allows_http2 && !self.is_encrypted());
+        if uses_http2 {
             self.prefers_http1.store(false, Relaxed);
             let scheme = if self.is_encrypted() { "https" } else { "http" };
-            Ok(ConnectionKind::Http2(
-                http2_pool.put(Http2Connection::handshake(socket, scheme).await?),
-            ))
-        } else if allows_http1 {
-            if allows_http2 {
-                self.prefers_http1.store(true, Relaxed);
-            }
-            let connection = Http1Connection::handshake(socket, uploads).await?;
-            Ok(ConnectionKind::Http1(Box::new(Http1Checkout::new(
-                connection, &self.pool, false,
-            ))))
+            let connection = Http2Connection::handshake(dialed.socket, scheme).await?;
+            let stream = self.http2_pool(purpose).put(connection);
+            return Ok(ConnectionKind::Http2(stream));
+        }
+
+        if !self.allows_http1() {
+            return Err(ConnectError::NotHttp2);
+        }
+        if allows_http2 {
+            self.prefers_http1.store(true, Relaxed);
+        }
+        let connection = Http1Connection::handshake(dialed.socket, uploads).await?;
+        let checkout = Http1Checkout::new(connection, &self.pool);
+        Ok(ConnectionKind::Http1(Box::new(checkout)))
+    }
+
+    /// Returns the HTTP versions to offer in a TLS handshake, the preferred one first.
+    fn alpn_protocols(&self, purpose: Purpose) -> &'static [&'static [u8]] {
+        if !self.allows_http2(purpose) {
+            &[tls::ALPN_H1]
+        } else if self.allows_http1() {
+            &[tls::ALPN_H2, tls::ALPN_H1]
         } else {
-            Err(ConnectError::NotHttp2)
+            &[tls::ALPN_H2]
+        }
+    }
+
+    fn http2_pool(&self, purpose: Purpose) -> &Http2Pool {
+        match purpose {
+            Purpose::Protected => &self.http2_protected,
+            Purpose::Streamed | Purpose::Upgrade => &self.http2_streamed,
         }
     }
 
@@ -273,7 +312,10 @@ impl Endpoint {
 
     /// Returns whether a new connection will probably use HTTP/2.
     fn expects_http2(&self, purpose: Purpose) -> bool {
-        self.http == HttpVersion::Http2
-            || (self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed))
+        match self.http {
+            HttpVersion::Http1 => false,
+            HttpVersion::Http2 => true,
+            HttpVersion::Auto => self.allows_http2(purpose) && !self.prefers_http1.load(Relaxed),
+        }
     }
 }

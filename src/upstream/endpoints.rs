@@ -27,14 +27,15 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The time before a failed lookup is repeated.
 const LOOKUP_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long addresses outlive failing lookups. A DNS outage and a deleted name cannot be told
-/// apart.
+/// How long addresses stay in use while lookups fail. The time is limited because a DNS outage
+/// cannot be told apart from a deleted name.
 const MAX_ADDRESS_AGE: Duration = Duration::from_secs(30);
 
 /// An address is skipped after this many consecutive lost responses or gateway errors. Fewer can be
 /// caused by a restart or by one request.
 const MAX_FAILURES: u32 = 3;
 
+/// All addresses of the upstream. Dropping it stops the DNS lookups.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     table: Arc<Table>,
@@ -47,44 +48,56 @@ pub(super) struct Endpoints {
 #[derive(Debug, Default)]
 struct Table {
     endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
-    /// For each name that has been looked up, the error of its last lookup, or `None` if that
-    /// succeeded.
-    errors: watch::Sender<Vec<(Target, Option<String>)>>,
+    /// One entry for each name that has been looked up.
+    last_lookups: watch::Sender<Vec<LastLookup>>,
     /// Held while deciding whether one more failing address may be skipped.
     skip_lock: Mutex<()>,
+}
+
+/// The result of the most recent DNS lookup for a target.
+#[derive(Debug)]
+struct LastLookup {
+    target: Target,
+    /// `None` if the lookup succeeded.
+    error: Option<String>,
 }
 
 impl Endpoints {
     /// Starts a lookup task for each host name, which requires a runtime.
     pub(super) fn new(settings: &Settings) -> Self {
-        let (mut fixed, mut names) = (Vec::new(), Vec::new());
+        let mut fixed = Vec::new();
+        let mut named = Vec::new();
         for target in &settings.targets {
             match target {
                 Target::Unix(_) => fixed.push(Endpoint::new(target, None, settings)),
-                Target::Tcp { host, port } | Target::Tls { host, port } => match host
-                    .parse::<IpAddr>()
-                {
-                    Ok(ip) => fixed.push(Endpoint::new(target, Some((ip, *port).into()), settings)),
-                    Err(_) => names.push((target.clone(), (host.clone(), *port))),
-                },
+                Target::Tcp { host, port } | Target::Tls { host, port } => {
+                    if let Ok(ip) = host.parse::<IpAddr>() {
+                        let address = SocketAddr::new(ip, *port);
+                        fixed.push(Endpoint::new(target, Some(address), settings));
+                    } else {
+                        named.push((target, host.clone(), *port));
+                    }
+                }
             }
         }
         let table = Arc::new(Table {
             endpoints: ArcSwap::from_pointee(fixed),
             ..Table::default()
         });
-        let lookups = names.into_iter().map(|(target, name)| {
-            let lookup = move || lookup_host(name.clone());
-            AbortOnDropHandle::new(tokio::spawn(Arc::clone(&table).keep_resolved(
-                target,
-                settings.clone(),
-                lookup,
-            )))
-        });
+
+        let mut lookup_tasks = Vec::new();
+        for (target, host, port) in named {
+            let lookup = move || lookup_host((host.clone(), port));
+            let resolving =
+                Arc::clone(&table).keep_resolved(target.clone(), settings.clone(), lookup);
+            let task = tokio::spawn(resolving);
+            lookup_tasks.push(AbortOnDropHandle::new(task));
+        }
+
         Self {
-            lookup_tasks: lookups.collect(),
             table,
             turn: AtomicUsize::new(0),
+            lookup_tasks,
         }
     }
 
@@ -95,9 +108,12 @@ impl Endpoints {
         if let [only] = endpoints.as_slice() {
             return Some(Arc::clone(only));
         }
+
         for _ in 0..endpoints.len() {
-            let endpoint = &endpoints[self.turn.fetch_add(1, Relaxed) % endpoints.len()];
-            if !endpoint.is_down() || endpoint.claim_retry(now) {
+            let turn = self.turn.fetch_add(1, Relaxed);
+            let endpoint = &endpoints[turn % endpoints.len()];
+            let may_try = !endpoint.is_down() || endpoint.claim_retry(now);
+            if may_try {
                 return Some(Arc::clone(endpoint));
             }
         }
@@ -110,31 +126,35 @@ impl Endpoints {
         &self,
         first: Option<&Arc<Endpoint>>,
     ) -> Result<Vec<Arc<Endpoint>>, ConnectError> {
-        let Table {
-            endpoints, errors, ..
-        } = &*self.table;
-        let name_count = self.lookup_tasks.len();
-        // `errors` has one entry per name that has been looked up. The sender is alive, so waiting
-        // cannot fail.
-        let _ = errors
-            .subscribe()
-            .wait_for(|errors| errors.len() == name_count || !endpoints.load().is_empty())
-            .await;
-        let mut all = Vec::clone(&endpoints.load());
-        if all.is_empty() {
-            let error = errors.borrow().iter().find_map(|(_, error)| error.clone());
-            return Err(ConnectError::Resolve(
-                error.unwrap_or_else(|| "no addresses".to_owned()),
-            ));
+        self.wait_for_first_lookups().await;
+        let mut candidates = Vec::clone(&self.table.endpoints.load());
+        if candidates.is_empty() {
+            return Err(self.table.resolve_error());
         }
-        let start = self.turn.load(Relaxed) % all.len();
-        all.rotate_left(start);
-        let is_first =
-            |endpoint: &Arc<Endpoint>| first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
-        // `false` sorts before `true`. The keys are cached because the health can change during the
-        // sort.
-        all.sort_by_cached_key(|endpoint| (!is_first(endpoint), endpoint.health()));
-        Ok(all)
+
+        // The sort is stable, so equally healthy addresses keep their round-robin order.
+        let start = self.turn.load(Relaxed) % candidates.len();
+        candidates.rotate_left(start);
+
+        // The keys are cached because the health can change during the sort.
+        candidates.sort_by_cached_key(|endpoint| {
+            let is_first = first.is_some_and(|first| Arc::ptr_eq(first, endpoint));
+            let rank = if is_first { 0 } else { 1 };
+            (rank, endpoint.health())
+        });
+        Ok(candidates)
+    }
+
+    /// Waits until there is an address, or every name has been looked up.
+    async fn wait_for_first_lookups(&self) {
+        let name_count = self.lookup_tasks.len();
+        let has_address = || !self.table.endpoints.load().is_empty();
+
+        // The table holds the sender, so waiting cannot fail.
+        let mut last_lookups = self.table.last_lookups.subscribe();
+        let _ = last_lookups
+            .wait_for(|lookups| lookups.len() == name_count || has_address())
+            .await;
     }
 
     /// Records a lost response or a gateway error from `endpoint`, and skips it if that keeps
@@ -143,14 +163,22 @@ impl Endpoints {
     /// At least half of the reachable addresses stay in use, because the cause may be common to all
     /// of them, or be the requests themselves.
     pub(super) fn record_failure(&self, endpoint: &Endpoint, now: Instant) {
-        if endpoint.record_failure() < MAX_FAILURES {
+        let consecutive_failures = endpoint.record_failure();
+        if consecutive_failures < MAX_FAILURES {
             return;
         }
-        let (_guard, all) = (self.table.skip_lock.lock(), self.table.endpoints.load());
+
+        let _skip_guard = self.table.skip_lock.lock();
+        let all = self.table.endpoints.load();
         let count = |health| all.iter().filter(|other| other.health() == health).count();
         let failing = count(Health::Failing);
         let reachable = failing + count(Health::Up);
-        if failing < reachable / 2 && endpoint.begin_outage(Health::Failing, now) {
+        if failing >= reachable / 2 {
+            return;
+        }
+
+        let was_up = endpoint.begin_outage(Health::Failing, now);
+        if was_up {
             tracing::warn!(
                 address = %endpoint,
                 "skipping an upstream address that keeps losing responses or returning gateway \
@@ -161,17 +189,19 @@ impl Endpoints {
 }
 
 impl Table {
-    /// Keeps the addresses of `target` up to date.
-    async fn keep_resolved<F, A>(
+    /// Keeps the addresses of `target` up to date, by calling `lookup` periodically.
+    async fn keep_resolved<Lookup, Addresses>(
         self: Arc<Self>,
         target: Target,
         settings: Settings,
-        lookup: impl Fn() -> F,
+        lookup: impl Fn() -> Lookup,
     ) where
-        F: Future<Output = io::Result<A>>,
-        A: Iterator<Item = SocketAddr>,
+        Lookup: Future<Output = io::Result<Addresses>>,
+        Addresses: Iterator<Item = SocketAddr>,
     {
-        let (mut resolved_at, mut was_failing) = (tokio::time::Instant::now(), false);
+        let mut resolved_at = tokio::time::Instant::now();
+        let mut is_failing = false;
+
         loop {
             let error = match lookup().await {
                 Ok(addresses) => {
@@ -180,8 +210,12 @@ impl Table {
                     None
                 }
                 Err(error) => {
-                    if !was_failing {
-                        tracing::warn!(url = %target, %error, "cannot resolve a host in upstream.url");
+                    if !is_failing {
+                        tracing::warn!(
+                            url = %target,
+                            %error,
+                            "cannot resolve a host in upstream.url"
+                        );
                     }
                     if resolved_at.elapsed() >= MAX_ADDRESS_AGE {
                         self.replace(&target, Vec::new(), &settings);
@@ -189,37 +223,59 @@ impl Table {
                     Some(error.to_string())
                 }
             };
-            was_failing = error.is_some();
-            self.errors.send_modify(|errors| {
-                errors.retain(|(other, _)| *other != target);
-                errors.push((target.clone(), error));
-            });
-            tokio::time::sleep(if was_failing {
+            is_failing = error.is_some();
+            self.record_lookup(&target, error);
+
+            let delay = if is_failing {
                 LOOKUP_RETRY_DELAY
             } else {
                 LOOKUP_INTERVAL
-            })
-            .await;
+            };
+            tokio::time::sleep(delay).await;
         }
     }
 
-    /// Sets the addresses of `target`. One that it already had keeps its connections.
+    /// Sets the addresses of `target`. An address that it already had keeps its connections.
     fn replace(&self, target: &Target, addresses: Vec<SocketAddr>, settings: &Settings) {
-        self.endpoints.rcu(|endpoints| {
-            let mut endpoints = Vec::clone(endpoints);
-            endpoints.retain(|old| {
-                old.target != *target || addresses.iter().any(|&new| old.address == Some(new))
-            });
+        let is_obsolete = |endpoint: &Endpoint| {
+            let is_listed = endpoint
+                .address
+                .is_some_and(|address| addresses.contains(&address));
+            endpoint.target == *target && !is_listed
+        };
+
+        self.endpoints.rcu(|current| {
+            let mut endpoints = Vec::clone(current);
+            endpoints.retain(|endpoint| !is_obsolete(endpoint));
+
             for &address in &addresses {
-                if !endpoints
+                let is_known = endpoints
                     .iter()
-                    .any(|old| old.target == *target && old.address == Some(address))
-                {
+                    .any(|known| known.target == *target && known.address == Some(address));
+                if !is_known {
                     endpoints.push(Endpoint::new(target, Some(address), settings));
                 }
             }
             endpoints
         });
+    }
+
+    /// Records the result of a lookup, and wakes the requests that wait for it.
+    fn record_lookup(&self, target: &Target, error: Option<String>) {
+        self.last_lookups.send_modify(|lookups| {
+            lookups.retain(|lookup| lookup.target != *target);
+            lookups.push(LastLookup {
+                target: target.clone(),
+                error,
+            });
+        });
+    }
+
+    /// Returns the error that explains why there is no address.
+    fn resolve_error(&self) -> ConnectError {
+        let lookups = self.last_lookups.borrow();
+        let reason = lookups.iter().find_map(|lookup| lookup.error.clone());
+        ConnectError::Resolve(reason.unwrap_or_else(|| "no addresses".to_owned()))
     }
 }
 
@@ -244,103 +300,118 @@ mod tests {
         })
     }
 
-    /// Returns the last octet of the next `count` addresses.
+    /// Returns the last digit of each of the next `count` addresses, or `-` where there is none.
     fn turns(endpoints: &Endpoints, now: Instant, count: usize) -> String {
-        let next = || {
-            endpoints
-                .next(now)
-                .map_or('-', |endpoint| endpoint.target.authority().pop().unwrap())
+        let next_digit = || match endpoints.next(now) {
+            Some(endpoint) => endpoint.target.authority().pop().unwrap(),
+            None => '-',
         };
-        std::iter::repeat_with(next).take(count).collect()
+        std::iter::repeat_with(next_digit).take(count).collect()
     }
 
     #[test]
     fn unreachable_address_is_skipped_with_growing_delays() {
-        let (endpoints, start) = (fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
+        let endpoints = fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]);
+        let start = Instant::now();
         let first = endpoints.next(start).unwrap();
-        first.record_attempt(Some(&ConnectError::ConnectTimeout), start);
+
+        first.record_unreachable(&ConnectError::ConnectTimeout, start);
         assert_eq!(turns(&endpoints, start, 6), "232323");
-        let retries = |second: &u64| {
-            turns(&endpoints, start + Duration::from_secs(*second), 6)
-                .matches('1')
-                .count()
-        };
-        let seconds: Vec<_> = (0..100)
-            .flat_map(|second| vec![second; retries(&second)])
-            .collect();
-        assert_eq!(seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
-        first.record_attempt(None, start);
+
+        let mut retry_seconds = Vec::new();
+        for second in 0..100 {
+            let chosen = turns(&endpoints, start + Duration::from_secs(second), 6);
+            for _retry in chosen.matches('1') {
+                retry_seconds.push(second);
+            }
+        }
+        assert_eq!(retry_seconds, [1, 2, 4, 8, 16, 32, 62, 92]);
+
+        first.record_reachable();
         assert_eq!(turns(&endpoints, start, 6).matches('1').count(), 2);
     }
 
     #[test]
     fn failing_addresses_are_skipped_up_to_half_and_until_they_respond() {
-        let (endpoints, now) = (
-            fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5"]),
-            Instant::now(),
-        );
+        let endpoints = fixed(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4", "10.0.0.5"]);
+        let now = Instant::now();
         let all = endpoints.table.endpoints.load_full();
-        let fail = |index: usize, count| {
-            (0..count).for_each(|_| endpoints.record_failure(&all[index], now))
+        let [first, _second, third, fourth, fifth] = all.as_slice() else {
+            panic!("there should be five addresses");
         };
-        fail(0, MAX_FAILURES - 1);
-        all[0].record_success();
-        fail(0, MAX_FAILURES - 1);
+        let fail = |endpoint: &Endpoint, times: u32| {
+            for _ in 0..times {
+                endpoints.record_failure(endpoint, now);
+            }
+        };
+
+        // Only consecutive failures count.
+        fail(first, MAX_FAILURES - 1);
+        first.record_success();
+        fail(first, MAX_FAILURES - 1);
         assert_eq!(turns(&endpoints, now, 5), "12345");
-        (0..5).for_each(|index| fail(index, MAX_FAILURES));
-        all[0].record_attempt(None, now);
+
+        // All addresses fail, but only two are skipped. A successful connect is no recovery.
+        for endpoint in all.iter() {
+            fail(endpoint, MAX_FAILURES);
+        }
+        first.record_reachable();
         assert_eq!(turns(&endpoints, now, 3), "345");
-        assert_eq!(
-            turns(&endpoints, now + Duration::from_secs(1), 8),
-            "12345345"
-        );
-        all[0].record_success();
+
+        // Each skipped address gets one retry after the delay.
+        let after_delay = now + Duration::from_secs(1);
+        assert_eq!(turns(&endpoints, after_delay, 8), "12345345");
+
+        first.record_success();
         assert_eq!(turns(&endpoints, now, 4), "1345");
-        // Unreachable addresses cannot take over the requests.
-        all[3..]
-            .iter()
-            .for_each(|endpoint| endpoint.record_attempt(Some(&ConnectError::ConnectTimeout), now));
-        fail(2, MAX_FAILURES);
+
+        // Unreachable addresses cannot take over the requests, so the third is not skipped.
+        fourth.record_unreachable(&ConnectError::ConnectTimeout, now);
+        fifth.record_unreachable(&ConnectError::ConnectTimeout, now);
+        fail(third, MAX_FAILURES);
         assert_eq!(turns(&endpoints, now, 2), "13");
+    }
+
+    /// The last octets of the addresses that a fake resolver returns, or `None` while it is down.
+    type DnsAnswer = Arc<Mutex<Option<Vec<u8>>>>;
+
+    /// Returns the endpoints of one name that resolves to `answer`.
+    fn resolved_by(answer: DnsAnswer) -> Endpoints {
+        let to_address = |octet| SocketAddr::from(([10, 0, 0, octet], 80));
+        let lookup = move || {
+            let result = match answer.lock().clone() {
+                Some(octets) => Ok(octets.into_iter().map(to_address)),
+                None => Err(io::Error::other("DNS is down")),
+            };
+            std::future::ready(result)
+        };
+
+        let table = Arc::new(Table::default());
+        let resolving =
+            Arc::clone(&table).keep_resolved(target("api"), settings(target("api")), lookup);
+        let task = tokio::spawn(resolving);
+        Endpoints {
+            table,
+            turn: AtomicUsize::new(0),
+            lookup_tasks: vec![AbortOnDropHandle::new(task)],
+        }
+    }
+
+    fn addresses(endpoints: &[Arc<Endpoint>]) -> Vec<String> {
+        endpoints.iter().map(ToString::to_string).collect()
     }
 
     #[tokio::test(start_paused = true)]
     async fn addresses_follow_dns_and_outlive_a_short_outage() {
-        let (table, answer) = (
-            Arc::new(Table::default()),
-            Arc::new(Mutex::new(Some(vec![1, 2, 2]))),
-        );
-        let source = Arc::clone(&answer);
-        let lookup = move || {
-            let octets = source
-                .lock()
-                .clone()
-                .ok_or_else(|| io::Error::other("DNS is down"));
-            let addresses = |octets: Vec<u8>| {
-                octets
-                    .into_iter()
-                    .map(|octet| SocketAddr::from(([10, 0, 0, octet], 80)))
-            };
-            std::future::ready(octets.map(addresses))
-        };
-        let task = tokio::spawn(Arc::clone(&table).keep_resolved(
-            target("api"),
-            settings(target("api")),
-            lookup,
-        ));
-        let endpoints = Endpoints {
-            table,
-            turn: AtomicUsize::new(0),
-            lookup_tasks: vec![AbortOnDropHandle::new(task)],
-        };
-        let names = |all: &[Arc<Endpoint>]| all.iter().map(ToString::to_string).collect::<Vec<_>>();
-
+        let answer = Arc::new(Mutex::new(Some(vec![1, 2, 2])));
+        let endpoints = resolved_by(Arc::clone(&answer));
         let before = endpoints.candidates(None).await.unwrap();
-        assert_eq!(names(&before), ["10.0.0.1:80", "10.0.0.2:80"]);
+        assert_eq!(addresses(&before), ["10.0.0.1:80", "10.0.0.2:80"]);
+
         *answer.lock() = Some(vec![3, 2]);
         sleep(Duration::from_secs(6)).await;
         let after = endpoints.candidates(None).await.unwrap();
-        assert_eq!(names(&after), ["10.0.0.2:80", "10.0.0.3:80"]);
+        assert_eq!(addresses(&after), ["10.0.0.2:80", "10.0.0.3:80"]);
         assert!(
             Arc::ptr_eq(&before[1], &after[0]),
             "an unchanged address keeps its connections"
@@ -349,20 +420,15 @@ mod tests {
         *answer.lock() = None;
         sleep(Duration::from_secs(25)).await;
         assert_eq!(endpoints.candidates(None).await.unwrap().len(), 2);
+
+        // The outage has now lasted for longer than `MAX_ADDRESS_AGE`.
         sleep(Duration::from_secs(6)).await;
-        assert!(
-            endpoints
-                .candidates(None)
-                .await
-                .unwrap_err()
-                .to_string()
-                .ends_with("DNS is down")
-        );
+        let error = endpoints.candidates(None).await.unwrap_err();
+        assert!(error.to_string().ends_with("DNS is down"));
+
         *answer.lock() = Some(vec![4]);
         sleep(Duration::from_secs(2)).await;
-        assert_eq!(
-            names(&endpoints.candidates(None).await.unwrap()),
-            ["10.0.0.4:80"]
-        );
+        let recovered = endpoints.candidates(None).await.unwrap();
+        assert_eq!(addresses(&recovered), ["10.0.0.4:80"]);
     }
 }

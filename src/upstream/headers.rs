@@ -9,10 +9,12 @@ pub(super) mod forwarded;
 pub(super) mod framing;
 pub(super) mod trailers;
 
-use std::{net::IpAddr, num::IntErrorKind, sync::Arc};
+use std::{mem, net::IpAddr, num::IntErrorKind, sync::Arc};
 
+use bytes::Bytes;
 use http::{
-    HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header, request, response,
+    Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header,
+    request, response,
 };
 use oncegate_core::idempotency::{
     RecordId,
@@ -99,6 +101,10 @@ const HOP_BY_HOP: [&str; 8] = [
 /// them, and trailers cannot contain them.
 const FRAMING: [&str; 3] = ["host", "content-length", "transfer-encoding"];
 
+/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy
+/// sets it.
+const RECORD_ID: &str = "idempotency-record-id";
+
 /// Rewrites a client's request head into an HTTP/1.1 head for the upstream.
 ///
 /// - The target becomes origin-form with the same path and query bytes, or `*` for a server-wide
@@ -121,21 +127,17 @@ pub(crate) fn rewrite_request(
 ) -> Result<request::Parts, RewriteError> {
     let headers = &mut parts.headers;
     let nominated = nominated(headers);
-    // The proxy sends its own values for these two hop-by-hop headers, and `Connection` must list
-    // them.
-    let upgrade = upgrade_header(headers, hop, kind);
-    let te = accepts_trailers(headers).then(|| HeaderValue::from_static("trailers"));
-    let connection = match (&te, &upgrade) {
-        (None, None) => None,
-        (Some(_), None) => Some(HeaderValue::from_static("TE")),
-        (None, Some(_)) => Some(HeaderValue::from_static("Upgrade")),
-        (Some(_), Some(_)) => Some(HeaderValue::from_static("TE, Upgrade")),
+    let own = OwnHopByHop {
+        accepts_trailers: accepts_trailers(headers),
+        upgrade: upgrade_header(headers, hop, kind),
     };
+
+    // A header that is replaced below is not removed here, so that it keeps its position.
     remove_headers(headers, |name| match *name {
         header::HOST | header::CONTENT_LENGTH | header::TRANSFER_ENCODING => false,
-        header::CONNECTION => connection.is_none(),
-        header::TE => te.is_none(),
-        header::UPGRADE => upgrade.is_none(),
+        header::CONNECTION => own.connection().is_none(),
+        header::TE => !own.accepts_trailers,
+        header::UPGRADE => own.upgrade.is_none(),
         header::EXPECT | header::TRAILER if kind == RequestKind::Protected => true,
         _ => {
             is_hop_by_hop(name)
@@ -148,23 +150,13 @@ pub(crate) fn rewrite_request(
         convert_http2_values(headers)?;
     }
 
-    // Inserting a header that is already present replaces its values in place.
     set_host(headers, host_header(hop, settings)?)?;
-    for (name, value) in [
-        (header::TE, te),
-        (header::UPGRADE, upgrade),
-        (header::CONNECTION, connection),
-    ] {
-        if let Some(value) = value {
-            headers.try_insert(name, value)?;
-        }
-    }
+    own.insert_into(headers)?;
     if parts.method == Method::OPTIONS
-        && let Some(hops) = headers
-            .get(header::MAX_FORWARDS)
-            .map(decrement_max_forwards)
+        && let Some(received) = headers.get(header::MAX_FORWARDS)
     {
-        headers.try_insert(header::MAX_FORWARDS, hops)?;
+        let decremented = decrement_max_forwards(received);
+        headers.try_insert(header::MAX_FORWARDS, decremented)?;
     }
     forwarded::add_hop(headers, hop, settings.forwarded)?;
 
@@ -174,6 +166,40 @@ pub(crate) fn rewrite_request(
     parts.uri = request_target(&parts);
     parts.version = Version::HTTP_11;
     Ok(parts)
+}
+
+/// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
+struct OwnHopByHop {
+    /// Whether to send `TE: trailers`.
+    accepts_trailers: bool,
+    upgrade: Option<HeaderValue>,
+}
+
+impl OwnHopByHop {
+    /// Returns the value of `Connection`, which must list the other hop-by-hop headers.
+    fn connection(&self) -> Option<&'static str> {
+        match (self.accepts_trailers, &self.upgrade) {
+            (false, None) => None,
+            (true, None) => Some("TE"),
+            (false, Some(_)) => Some("Upgrade"),
+            (true, Some(_)) => Some("TE, Upgrade"),
+        }
+    }
+
+    fn insert_into(self, headers: &mut HeaderMap) -> Result<(), RewriteError> {
+        let Some(connection) = self.connection() else {
+            return Ok(());
+        };
+
+        if self.accepts_trailers {
+            headers.try_insert(header::TE, HeaderValue::from_static("trailers"))?;
+        }
+        if let Some(upgrade) = self.upgrade {
+            headers.try_insert(header::UPGRADE, upgrade)?;
+        }
+        headers.try_insert(header::CONNECTION, HeaderValue::from_static(connection))?;
+        Ok(())
+    }
 }
 
 /// Rewrites an upstream response head for the client.
@@ -186,59 +212,71 @@ pub(super) fn rewrite_response(
     mut parts: response::Parts,
     nominated: &NominatedHeaders,
 ) -> response::Parts {
-    let (headers, is_switching) = (
-        &mut parts.headers,
-        parts.status == StatusCode::SWITCHING_PROTOCOLS,
-    );
-    // hyper has already rejected conflicting lengths, so keep only the first.
-    let length = list(headers, header::CONTENT_LENGTH)
-        .next()
-        .and_then(|length| HeaderValue::from_bytes(length).ok());
-    let length = length.filter(|_| !headers.contains_key(header::TRANSFER_ENCODING));
+    let is_switching = parts.status == StatusCode::SWITCHING_PROTOCOLS;
+    let headers = &mut parts.headers;
+    let length = if headers.contains_key(header::TRANSFER_ENCODING) {
+        None
+    } else {
+        first_content_length(headers)
+    };
+
     remove_headers(headers, |name| match *name {
         header::CONNECTION | header::UPGRADE => !is_switching,
         header::CONTENT_LENGTH => length.is_none(),
         _ => is_hop_by_hop(name) || nominated.contains(name),
     });
+
     if let Some(length) = length {
         headers.insert(header::CONTENT_LENGTH, length);
     }
     if is_switching && headers.contains_key(header::CONNECTION) {
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     }
+
     parts.version = Version::HTTP_11;
     parts
+}
+
+/// Returns the first member of `Content-Length`. hyper has already rejected conflicting lengths.
+fn first_content_length(headers: &HeaderMap) -> Option<HeaderValue> {
+    let length = list(headers, header::CONTENT_LENGTH).next()?;
+    HeaderValue::from_bytes(length).ok()
 }
 
 /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
 /// framing headers.
 pub(crate) fn nominated(headers: &HeaderMap) -> NominatedHeaders {
-    let is_known = |member: &[u8]| {
-        HOP_BY_HOP
-            .iter()
-            .chain(&FRAMING)
-            .chain(&["close"])
-            .any(|known| member.eq_ignore_ascii_case(known.as_bytes()))
-    };
     let names = list(headers, header::CONNECTION)
-        .filter(|name| !is_known(name))
-        .map(<[u8]>::to_ascii_lowercase);
+        .filter(|member| !is_standard_connection_option(member))
+        .map(<[u8]>::to_ascii_lowercase)
+        .collect();
     NominatedHeaders {
-        names: names.collect(),
+        names,
         excluded_trailers: Arc::default(),
     }
+}
+
+fn is_standard_connection_option(member: &[u8]) -> bool {
+    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
+    is_member("close")
+        || HOP_BY_HOP.into_iter().any(is_member)
+        || FRAMING.into_iter().any(is_member)
 }
 
 /// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An
 /// upstream that merges trailers into headers would otherwise trust values that the proxy never
 /// checked.
 pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
-    head.extensions
-        .get_or_insert_default::<NominatedHeaders>()
-        .excluded_trailers = Arc::clone(names);
+    let nominated = head.extensions.get_or_insert_default::<NominatedHeaders>();
+    nominated.excluded_trailers = Arc::clone(names);
 }
 
 impl NominatedHeaders {
+    /// Returns the names that are stored in the `extensions` of a rewritten request.
+    pub(super) fn of_request(extensions: &Extensions) -> Self {
+        extensions.get::<Self>().cloned().unwrap_or_default()
+    }
+
     pub(super) fn contains(&self, name: &HeaderName) -> bool {
         self.names
             .iter()
@@ -273,23 +311,23 @@ fn join_lines(
     separator: &str,
     last: &str,
 ) -> Result<(), RewriteError> {
-    let lines = headers
+    let mut lines: Vec<&[u8]> = headers
         .get_all(&name)
         .into_iter()
         .map(|line| trim_ows(line.as_bytes()))
-        .chain([last.as_bytes()]);
-    let joined = lines
-        .filter(|line| !line.is_empty())
-        .collect::<Vec<_>>()
-        .join(separator.as_bytes());
-    headers.try_insert(name, header_value(joined)?)?;
+        .collect();
+    lines.push(last.as_bytes());
+    lines.retain(|line| !line.is_empty());
+
+    let joined = header_value(lines.join(separator.as_bytes()))?;
+    headers.try_insert(name, joined)?;
     Ok(())
 }
 
 /// Converts `bytes` to a header value. Any failure is reported as an invalid authority, because all
 /// other inputs have already been validated.
 fn header_value(bytes: Vec<u8>) -> Result<HeaderValue, RewriteError> {
-    HeaderValue::from_maybe_shared(bytes::Bytes::from(bytes))
+    HeaderValue::from_maybe_shared(Bytes::from(bytes))
         .map_err(|_invalid| RewriteError::InvalidAuthority)
 }
 
@@ -301,27 +339,33 @@ fn is_hop_by_hop(name: &HeaderName) -> bool {
     is_one_of(name, &HOP_BY_HOP)
 }
 
-/// Trims surrounding whitespace and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 can represent
-/// neither.
+/// Trims the whitespace around values, and joins `Cookie` lines (RFC 9113 §8.2.3). HTTP/1.1 allows
+/// neither such whitespace nor several `Cookie` lines.
 fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
-    for value in headers
-        .values_mut()
-        .filter(|value| trim_ows(value.as_bytes()).len() != value.len())
-    {
-        *value = header_value(trim_ows(value.as_bytes()).to_vec())?;
+    for value in headers.values_mut() {
+        let trimmed = trim_ows(value.as_bytes());
+        if trimmed.len() != value.len() {
+            *value = header_value(trimmed.to_vec())?;
+        }
     }
+
     if headers.contains_key(header::COOKIE) {
-        join_lines(headers, header::COOKIE, "; ", "")
-    } else {
-        Ok(())
+        join_lines(headers, header::COOKIE, "; ", "")?;
     }
+    Ok(())
 }
 
 /// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
 fn set_host(headers: &mut HeaderMap, host: HeaderValue) -> Result<(), RewriteError> {
-    let others = (!headers.contains_key(header::HOST)).then(|| std::mem::take(headers));
+    if headers.contains_key(header::HOST) {
+        headers.try_insert(header::HOST, host)?;
+        return Ok(());
+    }
+
+    // A `HeaderMap` adds new names at the end, so it has to be rebuilt.
+    let others = mem::take(headers);
     headers.try_insert(header::HOST, host)?;
-    for (name, value) in others.iter().flatten() {
+    for (name, value) in &others {
         headers.try_append(name, value.clone())?;
     }
     Ok(())
@@ -337,17 +381,22 @@ fn upgrade_header(
     hop: &ClientHop<'_>,
     kind: RequestKind,
 ) -> Option<HeaderValue> {
-    if kind != (RequestKind::Streamed { upgrade: true }) || hop.version != Version::HTTP_11 {
+    let is_allowed = match kind {
+        RequestKind::Streamed { upgrade } => upgrade && hop.version == Version::HTTP_11,
+        RequestKind::Protected => false,
+    };
+    if !is_allowed {
         return None;
     }
+
     let offered: Vec<_> = list(headers, header::UPGRADE)
-        .filter(|name| !name.eq_ignore_ascii_case(b"h2c"))
+        .filter(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"))
         .collect();
     if offered.is_empty() {
-        None
-    } else {
-        HeaderValue::from_bytes(&offered.join(&b", "[..])).ok()
+        return None;
     }
+    let joined = offered.join(", ".as_bytes());
+    HeaderValue::from_bytes(&joined).ok()
 }
 
 fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, RewriteError> {
@@ -375,13 +424,17 @@ fn request_target(parts: &request::Parts) -> Uri {
 /// The `http` crate parses a missing path as `/`, so `OPTIONS http://host/` also matches. CORS
 /// preflights are excluded because they always address a resource.
 fn is_server_wide_options(parts: &request::Parts) -> bool {
-    parts.method == Method::OPTIONS
-        && parts.version != Version::HTTP_2
-        && parts.uri.scheme().is_some()
-        && parts
-            .uri
-            .path_and_query()
-            .is_some_and(|path| path.as_str() == "/")
+    if parts.method != Method::OPTIONS || parts.version == Version::HTTP_2 {
+        return false;
+    }
+
+    let is_absolute_form = parts.uri.scheme().is_some();
+    let is_root = parts
+        .uri
+        .path_and_query()
+        .is_some_and(|path| path.as_str() == "/");
+    is_absolute_form
+        && is_root
         && !parts
             .headers
             .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
@@ -390,16 +443,13 @@ fn is_server_wide_options(parts: &request::Parts) -> bool {
 /// Returns `Max-Forwards` for the next hop, capped at `u32::MAX` (RFC 9110 §7.6.2). A non-numeric
 /// value is unchanged.
 fn decrement_max_forwards(value: &HeaderValue) -> HeaderValue {
-    match value.to_str().unwrap_or_default().trim().parse::<u32>() {
+    let text = value.to_str().unwrap_or_default();
+    match text.trim().parse::<u32>() {
         Ok(hops) => hops.saturating_sub(1).into(),
         Err(error) if *error.kind() == IntErrorKind::PosOverflow => u32::MAX.into(),
         Err(_) => value.clone(),
     }
 }
-
-/// The `Idempotency-Record-Id` request header. The upstream can trust it, because only the proxy
-/// sets it.
-const RECORD_ID: &str = "idempotency-record-id";
 
 /// Returns whether `name` is [`RECORD_ID`], including spellings with underscores.
 fn is_record_id(name: &HeaderName) -> bool {
@@ -407,12 +457,12 @@ fn is_record_id(name: &HeaderName) -> bool {
 }
 
 /// Adds `Idempotency-Record-Id` to a rewritten request. Returns `None` if `headers` is full.
+#[must_use]
 pub(crate) fn insert_record_id(headers: &mut HeaderMap, id: &RecordId) -> Option<()> {
+    let name = const { HeaderName::from_static(RECORD_ID) };
     let value = HeaderValue::try_from(id.to_string()).ok()?;
-    headers
-        .try_insert(const { HeaderName::from_static(RECORD_ID) }, value)
-        .ok()
-        .map(drop)
+    headers.try_insert(name, value).ok()?;
+    Some(())
 }
 
 #[cfg(test)]
@@ -422,7 +472,10 @@ mod tests {
     use http::{Request, Response};
 
     use super::*;
-    use crate::upstream::{ForwardedStyle, Target, tests::settings};
+    use crate::upstream::{
+        ForwardedStyle, Target,
+        tests::{header_lines, header_map, settings},
+    };
 
     const STREAMED: RequestKind = RequestKind::Streamed { upgrade: false };
     const UPGRADING: RequestKind = RequestKind::Streamed { upgrade: true };
@@ -457,38 +510,50 @@ mod tests {
             }
         }
 
-        fn style(style: ForwardedStyle, trusted: bool) -> Self {
-            let mut case = Self {
-                trusted,
-                ..Self::new()
-            };
+        fn untrusted(style: ForwardedStyle) -> Self {
+            let mut case = Self::new();
             case.settings.forwarded = style;
             case
         }
 
-        fn parts(&self, lines: &[&str]) -> request::Parts {
-            let mut request = Request::builder()
+        fn trusted(style: ForwardedStyle) -> Self {
+            Self {
+                trusted: true,
+                ..Self::untrusted(style)
+            }
+        }
+
+        fn options(uri: &'static str) -> Self {
+            Self {
+                method: Method::OPTIONS,
+                uri,
+                ..Self::new()
+            }
+        }
+
+        fn of_kind(kind: RequestKind) -> Self {
+            Self {
+                kind,
+                ..Self::new()
+            }
+        }
+
+        fn of_version(version: Version) -> Self {
+            Self {
+                version,
+                ..Self::new()
+            }
+        }
+
+        fn try_rewrite(&self, lines: &[&str]) -> Result<request::Parts, RewriteError> {
+            let request = Request::builder()
                 .method(&self.method)
                 .uri(self.uri)
                 .version(self.version)
-                .body(())
-                .unwrap();
-            for line in lines {
-                let (name, value) = line.split_once(": ").unwrap();
-                // Encode as Latin-1.
-                let value: Vec<u8> = value
-                    .chars()
-                    .map(|character| u8::try_from(u32::from(character)).unwrap())
-                    .collect();
-                request.headers_mut().append(
-                    HeaderName::from_bytes(name.as_bytes()).unwrap(),
-                    HeaderValue::from_bytes(&value).unwrap(),
-                );
-            }
-            request.into_parts().0
-        }
+                .body(());
+            let (mut head, ()) = request.unwrap().into_parts();
+            head.headers = header_map(lines);
 
-        fn rewrite(&self, lines: &[&str]) -> request::Parts {
             let hop = ClientHop {
                 peer: self.peer.map(|peer| peer.parse().unwrap()),
                 trusted: self.trusted,
@@ -497,8 +562,11 @@ mod tests {
                 pseudonym: "proxy",
                 version: self.version,
             };
-            let parts = self.parts(lines);
-            rewrite_request(parts, &hop, self.kind, &self.settings).unwrap()
+            rewrite_request(head, &hop, self.kind, &self.settings)
+        }
+
+        fn rewrite(&self, lines: &[&str]) -> request::Parts {
+            self.try_rewrite(lines).unwrap()
         }
 
         /// Returns the rewritten header lines, without the default `Host` and `Via`.
@@ -509,26 +577,14 @@ mod tests {
         }
     }
 
-    fn header_lines(headers: &HeaderMap) -> Vec<String> {
-        let text = |value: &HeaderValue| {
-            value
-                .as_bytes()
-                .iter()
-                .map(|byte| char::from(*byte))
-                .collect::<String>()
-        };
-        headers
-            .iter()
-            .map(|(name, value)| format!("{name}: {}", text(value)))
-            .collect()
-    }
-
+    /// Returns the header lines of a response after `rewrite_response`.
     fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
-        let mut response = Response::builder().status(status).body(()).unwrap();
-        *response.headers_mut() = Case::new().parts(lines).headers;
-        let parts = response.into_parts().0;
-        let nominated = nominated(&parts.headers);
-        header_lines(&rewrite_response(parts, &nominated).headers)
+        let response = Response::builder().status(status).body(());
+        let (mut head, ()) = response.unwrap().into_parts();
+        head.headers = header_map(lines);
+
+        let nominated = nominated(&head.headers);
+        header_lines(&rewrite_response(head, &nominated).headers)
     }
 
     #[test]
@@ -543,10 +599,8 @@ mod tests {
             ("http://other.test?q", "/?q"),
             ("*", "*"),
         ] {
-            assert_eq!(
-                Case { uri, ..Case::new() }.rewrite(&[]).uri.to_string(),
-                expected
-            );
+            let case = Case { uri, ..Case::new() };
+            assert_eq!(case.rewrite(&[]).uri.to_string(), expected);
         }
     }
 
@@ -559,47 +613,33 @@ mod tests {
             ("http://other.test?q", "/?q"),
             ("/", "/"),
         ] {
-            let case = Case {
-                method: Method::OPTIONS,
-                uri,
-                ..Case::new()
-            };
-            assert_eq!(case.rewrite(&[]).uri.to_string(), expected, "{uri}");
+            let sent = Case::options(uri).rewrite(&[]);
+            assert_eq!(sent.uri.to_string(), expected, "{uri}");
         }
-        let root = Case {
-            method: Method::OPTIONS,
-            uri: "http://other.test/",
-            ..Case::new()
+
+        let root = Case::options("http://other.test/");
+        let preflight = root.rewrite(&["access-control-request-method: POST"]);
+        assert_eq!(preflight.uri, "/");
+
+        let http2_root = Case {
+            version: Version::HTTP_2,
+            ..root
         };
-        assert_eq!(
-            root.rewrite(&["access-control-request-method: POST"]).uri,
-            "/"
-        );
-        assert_eq!(
-            Case {
-                version: Version::HTTP_2,
-                ..root
-            }
-            .rewrite(&[])
-            .uri,
-            "/"
-        );
+        assert_eq!(http2_root.rewrite(&[]).uri, "/");
     }
 
     #[test]
     fn version_is_http11_and_via_records_client_version() {
-        for (version, via) in [
+        let lines = ["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"];
+        for (version, number) in [
             (Version::HTTP_10, "1.0"),
             (Version::HTTP_11, "1.1"),
             (Version::HTTP_2, "2.0"),
         ] {
-            let sent = Case {
-                version,
-                ..Case::new()
-            }
-            .rewrite(&["via: 1.0 fred", "via: 1.1 p.example.net (Apache)", "a: b"]);
+            let sent = Case::of_version(version).rewrite(&lines);
+
+            let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {number} proxy");
             assert_eq!(sent.version, Version::HTTP_11);
-            let via = format!("via: 1.0 fred, 1.1 p.example.net (Apache), {via} proxy");
             assert_eq!(
                 header_lines(&sent.headers),
                 ["host: api.test", &via, "a: b"]
@@ -609,13 +649,15 @@ mod tests {
 
     #[test]
     fn host_keeps_its_position() {
-        let lines = ["a: 1", "host: wrong", "b: 2"];
+        let replaced = Case::new().rewrite(&["a: 1", "host: wrong", "b: 2"]);
         assert_eq!(
-            header_lines(&Case::new().rewrite(&lines).headers),
+            header_lines(&replaced.headers),
             ["a: 1", "host: api.test", "b: 2", "via: 1.1 proxy"]
         );
+
+        let added = Case::new().rewrite(&["a: 1"]);
         assert_eq!(
-            header_lines(&Case::new().rewrite(&["a: 1"]).headers),
+            header_lines(&added.headers),
             ["host: api.test", "a: 1", "via: 1.1 proxy"]
         );
     }
@@ -635,8 +677,10 @@ mod tests {
         ] {
             let mut case = Case::new();
             case.settings.targets = vec![target];
+
             case.settings.host = HostPolicy::Upstream;
             assert_eq!(case.rewrite(&["host: api.test"]).headers["host"], expected);
+
             case.settings.host = HostPolicy::Preserve;
             case.authority = "";
             assert_eq!(case.rewrite(&[]).headers["host"], expected);
@@ -661,15 +705,12 @@ mod tests {
             "http2-settings: AAMAAABkAAQAAP__",
             "proxy-authorization: Basic eA==",
         ];
-        assert_eq!(
-            Case::new().lines(&lines),
-            ["a: 1", "x-fourth: 1", "trailer: X-Sum"]
-        );
-        let protected = Case {
-            kind: RequestKind::Protected,
-            ..Case::new()
-        };
-        assert_eq!(protected.lines(&lines), ["a: 1", "x-fourth: 1"]);
+
+        let streamed = Case::of_kind(STREAMED).lines(&lines);
+        assert_eq!(streamed, ["a: 1", "x-fourth: 1", "trailer: X-Sum"]);
+
+        let protected = Case::of_kind(RequestKind::Protected).lines(&lines);
+        assert_eq!(protected, ["a: 1", "x-fourth: 1"]);
     }
 
     #[test]
@@ -684,17 +725,12 @@ mod tests {
 
     #[test]
     fn expect_is_for_streamed_requests_only() {
-        assert_eq!(
-            Case::new().lines(&["expect: 100-continue"]),
-            ["expect: 100-continue"]
-        );
+        let lines = ["expect: 100-continue"];
+        assert_eq!(Case::of_kind(STREAMED).lines(&lines), lines);
         assert!(
-            Case {
-                kind: RequestKind::Protected,
-                ..Case::new()
-            }
-            .lines(&["expect: 100-continue"])
-            .is_empty()
+            Case::of_kind(RequestKind::Protected)
+                .lines(&lines)
+                .is_empty()
         );
     }
 
@@ -708,6 +744,7 @@ mod tests {
         ] {
             let te = format!("te: {te}");
             let lines = Case::new().lines(&["a: 1", &te, "b: 2"]);
+
             let expected: &[&str] = if is_forwarded {
                 &["a: 1", "te: trailers", "b: 2", "connection: TE"]
             } else {
@@ -725,61 +762,44 @@ mod tests {
             "upgrade: H2C",
             "sec-websocket-key: k",
         ];
-        let upgraded = [
-            "connection: Upgrade",
-            "upgrade: websocket",
-            "sec-websocket-key: k",
-        ];
-        let case = |kind, version| Case {
-            kind,
-            version,
-            ..Case::new()
+        let upgrading = Case::of_kind(UPGRADING);
+        assert_eq!(
+            upgrading.lines(&lines),
+            [
+                "connection: Upgrade",
+                "upgrade: websocket",
+                "sec-websocket-key: k"
+            ]
+        );
+
+        for kind in [STREAMED, RequestKind::Protected] {
+            assert_eq!(Case::of_kind(kind).lines(&lines), ["sec-websocket-key: k"]);
+        }
+
+        let only_h2c = ["connection: upgrade", "upgrade: h2c"];
+        assert!(upgrading.lines(&only_h2c).is_empty());
+
+        let http10 = Case {
+            version: Version::HTTP_10,
+            ..upgrading.clone()
         };
-        assert_eq!(case(UPGRADING, Version::HTTP_11).lines(&lines), upgraded);
-        assert_eq!(
-            case(STREAMED, Version::HTTP_11).lines(&lines),
-            ["sec-websocket-key: k"]
-        );
-        assert_eq!(
-            case(RequestKind::Protected, Version::HTTP_11).lines(&lines),
-            ["sec-websocket-key: k"]
-        );
-        assert!(
-            case(UPGRADING, Version::HTTP_11)
-                .lines(&["connection: upgrade", "upgrade: h2c"])
-                .is_empty()
-        );
-        assert!(
-            !case(UPGRADING, Version::HTTP_10)
-                .rewrite(&lines)
-                .headers
-                .contains_key("upgrade")
-        );
-        let both = [
+        assert!(!http10.rewrite(&lines).headers.contains_key("upgrade"));
+
+        let with_te = [
             "te: trailers",
             "connection: TE, Upgrade",
             "upgrade: websocket",
         ];
-        assert_eq!(
-            case(UPGRADING, Version::HTTP_11).lines(&both),
-            [
-                "te: trailers",
-                "connection: TE, Upgrade",
-                "upgrade: websocket"
-            ]
-        );
+        assert_eq!(upgrading.lines(&with_te), with_te);
     }
 
     #[test]
     fn http2_cookies_are_joined_and_values_trimmed() {
         let lines = ["cookie: a=1", "x: y", "cookie: b=2", "set-cookie: c"];
-        let case = |version| Case {
-            version,
-            ..Case::new()
-        };
-        let joined = case(Version::HTTP_2).rewrite(&lines);
+        let http2 = Case::of_version(Version::HTTP_2);
+
         assert_eq!(
-            header_lines(&joined.headers),
+            header_lines(&http2.rewrite(&lines).headers),
             [
                 "host: api.test",
                 "cookie: a=1; b=2",
@@ -789,10 +809,11 @@ mod tests {
             ]
         );
         assert_eq!(
-            case(Version::HTTP_11).lines(&lines),
+            Case::of_version(Version::HTTP_11).lines(&lines),
             ["cookie: a=1", "cookie: b=2", "x: y", "set-cookie: c"]
         );
-        let padded = case(Version::HTTP_2).rewrite(&["x:  \t y \t"]);
+
+        let padded = http2.rewrite(&["x:  \t y \t"]);
         assert_eq!(padded.headers["x"], "y");
     }
 
@@ -808,31 +829,21 @@ mod tests {
                 method,
                 ..Case::new()
             };
-            assert_eq!(
-                case.rewrite(&[&format!("max-forwards: {value}")]).headers["max-forwards"],
-                expected
-            );
+            let sent = case.rewrite(&[&format!("max-forwards: {value}")]);
+            assert_eq!(sent.headers["max-forwards"], expected);
         }
     }
 
     #[test]
     fn max_forwards_is_capped_at_u32_max() {
-        let options = Case {
-            method: Method::OPTIONS,
-            ..Case::new()
-        };
         for (value, expected) in [
             ("4294967295", "4294967294"),
             ("4294967296", "4294967295"),
             ("99999999999999999999999999", "4294967295"),
             ("0000000000000000000000005", "4"),
         ] {
-            assert_eq!(
-                options
-                    .rewrite(&[&format!("max-forwards: {value}")])
-                    .headers["max-forwards"],
-                expected
-            );
+            let sent = Case::options("/").rewrite(&[&format!("max-forwards: {value}")]);
+            assert_eq!(sent.headers["max-forwards"], expected);
         }
     }
 
@@ -852,11 +863,11 @@ mod tests {
     #[test]
     fn untrusted_forwarding_headers_are_removed() {
         assert_eq!(
-            Case::style(ForwardedStyle::None, false).lines(&FORWARDING_HEADERS),
+            Case::untrusted(ForwardedStyle::None).lines(&FORWARDING_HEADERS),
             ["x-forwarding: kept"]
         );
         assert_eq!(
-            Case::style(ForwardedStyle::XForwarded, false).lines(&FORWARDING_HEADERS),
+            Case::untrusted(ForwardedStyle::XForwarded).lines(&FORWARDING_HEADERS),
             [
                 "x-forwarding: kept",
                 "x-forwarded-for: 192.0.2.1",
@@ -865,12 +876,13 @@ mod tests {
             ]
         );
         assert_eq!(
-            Case::style(ForwardedStyle::Forwarded, false).lines(&FORWARDING_HEADERS),
+            Case::untrusted(ForwardedStyle::Forwarded).lines(&FORWARDING_HEADERS),
             [
                 "x-forwarding: kept",
                 "forwarded: for=192.0.2.1;host=api.test;proto=http"
             ]
         );
+
         for alias in [
             "X_Forwarded_For",
             "x-forwarded_proto",
@@ -878,13 +890,8 @@ mod tests {
             "x_forwarded-Anything",
             "X-ForwardedFor",
         ] {
-            let line = format!("{alias}: 1");
-            assert!(
-                Case::style(ForwardedStyle::None, false)
-                    .lines(&[&line])
-                    .is_empty(),
-                "{alias}"
-            );
+            let sent = Case::untrusted(ForwardedStyle::None).lines(&[&format!("{alias}: 1")]);
+            assert!(sent.is_empty(), "{alias}");
         }
     }
 
@@ -898,22 +905,25 @@ mod tests {
             "x-real-ip: 198.51.100.1",
             "x-forwarding: kept",
         ];
+
         let mut none = vec![
             "x-forwarded-for: 198.51.100.1",
             "x-forwarded-for: 198.51.100.2",
         ];
         none.extend(preserved);
         assert_eq!(
-            Case::style(ForwardedStyle::None, true).lines(&FORWARDING_HEADERS),
+            Case::trusted(ForwardedStyle::None).lines(&FORWARDING_HEADERS),
             none
         );
+
         let mut x_forwarded = vec!["x-forwarded-for: 198.51.100.1, 198.51.100.2, 192.0.2.1"];
         x_forwarded.extend(preserved);
         assert_eq!(
-            Case::style(ForwardedStyle::XForwarded, true).lines(&FORWARDING_HEADERS),
+            Case::trusted(ForwardedStyle::XForwarded).lines(&FORWARDING_HEADERS),
             x_forwarded
         );
-        let both = Case::style(ForwardedStyle::Both, true)
+
+        let both = Case::trusted(ForwardedStyle::Both)
             .rewrite(&FORWARDING_HEADERS)
             .headers;
         assert_eq!(
@@ -930,15 +940,18 @@ mod tests {
     fn nominated_forwarding_header_is_replaced() {
         let mut lines = vec!["connection: x-forwarded-for, via", "via: 1.1 other"];
         lines.extend(FORWARDING_HEADERS);
-        let sent = Case::style(ForwardedStyle::XForwarded, true)
+
+        let sent = Case::trusted(ForwardedStyle::XForwarded)
             .rewrite(&lines)
             .headers;
+
         assert_eq!(sent["x-forwarded-for"], "192.0.2.1");
         assert_eq!(sent["via"], "1.1 proxy");
     }
 
     #[test]
     fn forwarded_addresses_are_quoted_per_rfc_7239() {
+        // Each row has the peer, its `X-Forwarded-For`, and the start of its `Forwarded`.
         for (peer, x_forwarded, forwarded) in [
             (
                 Some("2001:db8::1"),
@@ -951,14 +964,12 @@ mod tests {
             let case = Case {
                 peer,
                 authority: "api.test:8080",
-                ..Case::style(ForwardedStyle::Both, false)
+                ..Case::untrusted(ForwardedStyle::Both)
             };
             let sent = case.rewrite(&[]).headers;
-            assert_eq!(
-                sent.get("x-forwarded-for")
-                    .map(|value| value.to_str().unwrap()),
-                x_forwarded
-            );
+
+            let sent_for = sent.get("x-forwarded-for");
+            assert_eq!(sent_for.map(|value| value.to_str().unwrap()), x_forwarded);
             assert_eq!(
                 sent["forwarded"],
                 format!("{forwarded};host=\"api.test:8080\";proto=http")
@@ -968,21 +979,13 @@ mod tests {
 
     #[test]
     fn invalid_authority_is_rejected() {
-        let hop = ClientHop {
+        let case = Case {
             peer: None,
-            trusted: false,
-            scheme: "http",
             authority: "a\r\nX-Injected: 1",
-            pseudonym: "proxy",
-            version: Version::HTTP_11,
+            ..Case::new()
         };
-        let result = rewrite_request(
-            Case::new().parts(&[]),
-            &hop,
-            STREAMED,
-            &Case::new().settings,
-        );
-        assert_eq!(result.unwrap_err(), RewriteError::InvalidAuthority);
+        let error = case.try_rewrite(&[]).unwrap_err();
+        assert_eq!(error, RewriteError::InvalidAuthority);
     }
 
     #[test]
@@ -1013,14 +1016,15 @@ mod tests {
             "content-length: 5",
         ];
         assert_eq!(rewritten_response(200, &lines), expected);
+
+        let listed_twice = ["content-length: 5, 5"];
         assert_eq!(
-            rewritten_response(200, &["content-length: 5, 5"]),
+            rewritten_response(200, &listed_twice),
             ["content-length: 5"]
         );
-        assert!(
-            rewritten_response(200, &["content-length: 5", "transfer-encoding: chunked"])
-                .is_empty()
-        );
+
+        let overridden = ["content-length: 5", "transfer-encoding: chunked"];
+        assert!(rewritten_response(200, &overridden).is_empty());
     }
 
     #[test]

@@ -2,7 +2,8 @@
 //! reuse.
 //!
 //! ```text
-//! Http1Connection --checkout--> Http1Checkout --send--> UpstreamBody --read to end--> back to the pool
+//!                 checkout                send               read to the end
+//! Http1Connection -------> Http1Checkout -----> UpstreamBody --------------> back to the pool
 //! ```
 //!
 //! The connection is closed instead if sending fails, the body is dropped early, or the response
@@ -46,8 +47,10 @@ use crate::{BoxError, runtime::workers};
 /// Maximum number of response headers. Higher than hyper's default of 100, because exceeding it
 /// loses the response to a request that has already executed.
 const MAX_HEADERS: usize = 500;
+
 /// Size limit of hyper's buffer in bytes. It limits the size of the response headers.
 const MAX_BUFFER: usize = 512 * 1024;
+
 /// Connections idle for longer are not reused.
 pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -87,6 +90,7 @@ pub(super) struct Http1Connection {
     tracker: Arc<WriteTracker>,
     /// Maximum idle time: the upstream's `Keep-Alive: timeout=` minus a safety margin.
     keep_alive: Duration,
+    /// Decided when the response head arrives.
     after_response: AfterResponse,
     /// Index of the worker thread that runs `task`.
     worker: usize,
@@ -100,6 +104,7 @@ enum AfterResponse {
     Reuse,
     /// The upstream responded before the whole request body was sent. Send the rest, then close.
     FinishUpload,
+    /// Close it at once.
     Close,
 }
 
@@ -117,15 +122,25 @@ struct RequestInfo {
     /// The protocols offered in `Upgrade`, in lower case.
     upgrade: Vec<Vec<u8>>,
     /// Whether the credentials authenticate the whole connection (NTLM or Negotiate).
-    connection_auth: bool,
+    uses_connection_auth: bool,
 }
 
 impl Http1Checkout {
-    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>, is_reused: bool) -> Self {
+    /// Checks out a connection that was just opened. It is offered to `pool` after its response.
+    pub(super) fn new(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
         Self {
             connection,
             pool: Arc::downgrade(pool),
-            is_reused,
+            is_reused: false,
+        }
+    }
+
+    /// Checks out a connection that was taken from `pool`.
+    pub(super) fn reused(connection: Http1Connection, pool: &Arc<Pool>) -> Self {
+        Self {
+            connection,
+            pool: Arc::downgrade(pool),
+            is_reused: true,
         }
     }
 
@@ -146,35 +161,22 @@ impl Http1Checkout {
         mut self: Box<Self>,
         mut request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, SendError> {
-        // Do not send if the upstream has closed the connection, or has sent data that would be
-        // mistaken for the response.
+        // Data that arrives before the request is sent would be mistaken for its response.
         if !self.connection.is_open_and_idle() {
             self.record_close(SendState::NeverWritten);
-            return Err(unsent_error(
-                request,
-                "the upstream closed the connection or sent unexpected data before the request was \
-                 sent",
-            ));
+            let reason = "the upstream closed the connection or sent unexpected data before the \
+                          request was sent";
+            return Err(unsent_error(request, reason));
         }
-        if framing::set_framing(&mut request).is_err() {
+
+        let Ok(()) = framing::set_framing(&mut request) else {
             return Err(unsent_error(request, "too many headers"));
-        }
+        };
         let request_info = RequestInfo::new(&request);
+
         // The block keeps the request out of this future's state, so the future stays small.
         let sending = {
-            // The header names that the client listed in `Connection`. They are also removed from
-            // the trailers.
-            let nominated = request
-                .extensions()
-                .get::<NominatedHeaders>()
-                .cloned()
-                .unwrap_or_default();
-            self.connection.tracker.start_request();
-            if request.body().is_end_stream() {
-                self.connection.tracker.mark_body_ended();
-            }
-            let request = request
-                .map(|body| TrackedBody::new(body, Some(Arc::clone(self.tracker())), nominated));
+            let request = self.start_tracking(*request);
             self.connection.sender.try_send_request(request)
         };
         match sending.await {
@@ -183,18 +185,33 @@ impl Http1Checkout {
         }
     }
 
-    /// Determines the [`SendState`] of a failed send. hyper returns the request only if it never
-    /// started writing it.
+    /// Resets the [`WriteTracker`] for `request`, and makes its body report to it.
+    fn start_tracking(&self, request: Request<RequestBody>) -> Request<TrackedBody> {
+        let tracker = self.tracker();
+        tracker.start_request();
+        if request.body().is_end_stream() {
+            tracker.mark_body_ended();
+        }
+
+        let nominated = NominatedHeaders::of_request(request.extensions());
+        request.map(|body| TrackedBody::new(body, Some(Arc::clone(tracker)), nominated))
+    }
+
+    /// Determines the [`SendState`] of a failed send.
     async fn handle_send_error(
         self: Box<Self>,
-        mut error: TrySendError<Request<TrackedBody>>,
+        mut failure: TrySendError<Request<TrackedBody>>,
     ) -> SendError {
-        let (request, error) = (error.take_message(), error.into_error());
+        // hyper returns the request only if it never started writing it.
+        let unsent_request = failure.take_message();
+        let error = failure.into_error();
+
         // A failed upload or a malformed response is not a close by the upstream.
         if !error.is_user() && !error.is_parse() {
             self.record_close(self.connection.tracker.send_state());
         }
-        match request {
+
+        match unsent_request {
             Some(request) => unsent_error(Box::new(request.map(TrackedBody::into_inner)), error),
             None => self.close_with_error(error.into(), CLOSE_TIMEOUT).await,
         }
@@ -202,9 +219,13 @@ impl Http1Checkout {
 
     /// Pauses reuse if the upstream has closed a reused connection instead of responding.
     fn record_close(&self, state: SendState) {
-        let Some(pool) = self.pool.upgrade().filter(|_| self.is_reused) else {
+        if !self.is_reused {
+            return;
+        }
+        let Some(pool) = self.pool.upgrade() else {
             return;
         };
+
         pool.record_early_close();
         if state != SendState::NeverWritten {
             tracing::warn!(
@@ -216,6 +237,7 @@ impl Http1Checkout {
         }
     }
 
+    /// Checks that `response` answers the request, and rewrites it for the client.
     async fn handle_response(
         mut self: Box<Self>,
         response: Response<Incoming>,
@@ -227,6 +249,7 @@ impl Http1Checkout {
             let reason = "the upstream responded before the request was sent".into();
             return Err(Box::pin(self.close_with_error(reason, Duration::ZERO)).await);
         }
+
         let (head, body) = response.into_parts();
         if let Err(reason) = request_info.validate_response(&head) {
             return Err(SendError {
@@ -235,43 +258,56 @@ impl Http1Checkout {
                 source: reason.into(),
             });
         }
-        let connection = &mut self.connection;
-        // The names that the upstream lists in `Connection` are hop-by-hop, so they are not
-        // forwarded.
+
         let nominated = headers::nominated(&head.headers);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            // Dropping `self` must not close the upgraded connection.
-            drop(connection.task.take().map(AbortOnDropHandle::detach));
-            return Ok(Response::from_parts(
-                headers::rewrite_response(head, &nominated),
-                UpstreamBody::detached(body),
-            ));
+            self.connection.detach();
+            let head = headers::rewrite_response(head, &nominated);
+            return Ok(Response::from_parts(head, UpstreamBody::detached(body)));
         }
-        let connection_auth = request_info.connection_auth
-            || uses_connection_auth(&head.headers, header::WWW_AUTHENTICATE);
-        let is_error = head.status.is_client_error() || head.status.is_server_error();
-        let is_sent = connection.tracker.is_sent();
-        let stays_open = is_persistent(&head);
-        // Any other body ends with a close (RFC 9112 §6.3), which is then no surprise.
+
+        self.connection.after_response = self.choose_after_response(request_info, &head, &body);
+        self.connection.keep_alive = parse_keep_alive(&head.headers).unwrap_or(IDLE_TIMEOUT);
+
+        let head = headers::rewrite_response(head, &nominated);
+        let body = UpstreamBody::new(body, ConnectionKind::Http1(self), nominated);
+        Ok(Response::from_parts(head, body))
+    }
+
+    fn choose_after_response(
+        &self,
+        request_info: &RequestInfo,
+        head: &response::Parts,
+        body: &Incoming,
+    ) -> AfterResponse {
+        if !is_persistent(head) {
+            return AfterResponse::Close;
+        }
+
+        // An upstream may respond first and read the request body afterwards. The successful
+        // response to a protected request will be replayed to retries, so the rest of its body must
+        // still be delivered. A protected request is recognized by its permit.
+        let tracker = self.tracker();
+        if !tracker.is_sent() {
+            let is_error = head.status.is_client_error() || head.status.is_server_error();
+            return if tracker.has_permit() && !is_error {
+                AfterResponse::FinishUpload
+            } else {
+                AfterResponse::Close
+            };
+        }
+
+        // The upstream ends a body without framing by closing the connection (RFC 9112 §6.3). The
+        // pool must not take that for a close without notice.
         let is_framed = body.size_hint().exact().is_some()
             || head.headers.contains_key(header::TRANSFER_ENCODING);
-        connection.after_response = if stays_open && is_framed && is_sent && !connection_auth {
+        let is_tied_to_caller = request_info.uses_connection_auth
+            || uses_connection_auth(&head.headers, header::WWW_AUTHENTICATE);
+        if is_framed && !is_tied_to_caller {
             AfterResponse::Reuse
-        } else if stays_open && !is_sent && connection.tracker.has_permit() && !is_error {
-            // An upstream may respond first and read the body afterwards. A protected request holds
-            // a permit, and its successful response will be replayed to retries, so the rest of the
-            // body must still be delivered. Without a permit (one unit of
-            // `upstream.max_connections`), the upload stops when the response ends.
-            AfterResponse::FinishUpload
         } else {
             AfterResponse::Close
-        };
-        connection.keep_alive = parse_keep_alive(&head.headers).unwrap_or(IDLE_TIMEOUT);
-        let head = headers::rewrite_response(head, &nominated);
-        Ok(Response::from_parts(
-            head,
-            UpstreamBody::new(body, ConnectionKind::Http1(self), nominated),
-        ))
+        }
     }
 
     /// Closes the connection, then builds the error. The order matters: a failed connection may
@@ -295,36 +331,48 @@ impl RequestInfo {
         let upgrade = headers::list(request.headers(), header::UPGRADE)
             .map(<[u8]>::to_ascii_lowercase)
             .collect();
-        let connection_auth = uses_connection_auth(request.headers(), header::AUTHORIZATION);
         Self {
             method: request.method().clone(),
             upgrade,
-            connection_auth,
+            uses_connection_auth: uses_connection_auth(request.headers(), header::AUTHORIZATION),
         }
     }
 
+    /// Checks that the response can be forwarded, and otherwise returns the reason.
     fn validate_response(&self, head: &response::Parts) -> Result<(), &'static str> {
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
-            let mut chosen = headers::list(&head.headers, header::UPGRADE).peekable();
-            let was_offered = chosen.peek().is_some()
-                && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()));
-            return if was_offered {
-                Ok(())
-            } else {
-                Err("the upstream switched to a protocol that the request did not offer")
-            };
+            if !self.offered_upgrade(&head.headers) {
+                return Err("the upstream switched to a protocol that the request did not offer");
+            }
+            return Ok(());
         }
-        let bodyless = self.method == Method::HEAD
+
+        let is_bodyless = self.method == Method::HEAD
             || head.status == StatusCode::NO_CONTENT
             || head.status == StatusCode::NOT_MODIFIED;
-        let mut codings = headers::list(&head.headers, header::TRANSFER_ENCODING);
-        match (codings.next(), codings.next()) {
-            (None, _) => Ok(()),
-            (Some(coding), None) if coding.eq_ignore_ascii_case(b"chunked") => Ok(()),
-            _any if bodyless => Ok(()),
-            _any => Err("the upstream used a transfer coding other than chunked"),
+        if !is_bodyless && has_unsupported_coding(&head.headers) {
+            return Err("the upstream used a transfer coding other than chunked");
         }
+        Ok(())
     }
+
+    /// Returns whether a 101 response names at least one protocol, and only offered ones.
+    fn offered_upgrade(&self, response_headers: &HeaderMap) -> bool {
+        let mut chosen = headers::list(response_headers, header::UPGRADE).peekable();
+        chosen.peek().is_some()
+            && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()))
+    }
+}
+
+/// Returns whether `Transfer-Encoding` lists anything but a single `chunked`, which is all that
+/// hyper decodes.
+fn has_unsupported_coding(headers: &HeaderMap) -> bool {
+    let mut codings = headers::list(headers, header::TRANSFER_ENCODING);
+    let Some(first) = codings.next() else {
+        return false;
+    };
+    let second = codings.next();
+    !first.eq_ignore_ascii_case(b"chunked") || second.is_some()
 }
 
 fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>) -> SendError {
@@ -358,18 +406,22 @@ fn uses_connection_auth(headers: &HeaderMap, name: HeaderName) -> bool {
 /// of N if that is less, to avoid reusing the connection just as the upstream closes it.
 fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
     const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-    let value = headers.get(KEEP_ALIVE)?.to_str().ok()?;
-    let seconds = value.split(',').find_map(|parameter| {
-        let (name, value) = parameter.trim().split_once('=')?;
-        if name.trim().eq_ignore_ascii_case("timeout") {
-            value.trim().parse::<u32>().ok()
-        } else {
-            None
-        }
-    })?;
-    let announced = Duration::from_secs(seconds.into());
+    let parameters = headers.get(KEEP_ALIVE)?.to_str().ok()?;
+    let announced = parameters.split(',').find_map(parse_timeout_parameter)?;
+
     let margin = (announced / 2).min(Duration::from_secs(1));
     Some((announced - margin).min(IDLE_TIMEOUT))
+}
+
+/// Parses `timeout=N`, where N is in seconds. Returns `None` for any other parameter.
+fn parse_timeout_parameter(parameter: &str) -> Option<Duration> {
+    let (name, value) = parameter.split_once('=')?;
+    if !name.trim().eq_ignore_ascii_case("timeout") {
+        return None;
+    }
+
+    let seconds: u32 = value.trim().parse().ok()?;
+    Some(Duration::from_secs(seconds.into()))
 }
 
 impl Http1Connection {
@@ -392,11 +444,13 @@ impl Http1Connection {
             .handshake(TokioIo::new(tracked_io))
             .await
             .map_err(ConnectError::Handshake)?;
+
         let task = tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
                 tracing::debug!(%error, "upstream HTTP/1.1 connection failed");
             }
         });
+
         Ok(Self {
             sender,
             task: Some(AbortOnDropHandle::new(task)),
@@ -425,17 +479,18 @@ impl Http1Connection {
         match self.after_response {
             AfterResponse::Close => {}
             AfterResponse::Reuse if self.sender.is_ready() => self.return_to_pool(&pool),
-            // The body can end slightly before the connection task becomes ready. The pool must
-            // learn of a close too.
+            // The body can end slightly before the connection task becomes ready. A connection
+            // that closes instead is returned too, because the pool then pauses reuse.
             AfterResponse::Reuse => {
                 tokio::spawn(async move {
-                    if timeout(READY_TIMEOUT, self.sender.ready()).await.is_ok() {
+                    let ready_or_closed = timeout(READY_TIMEOUT, self.sender.ready()).await;
+                    if ready_or_closed.is_ok() {
                         self.return_to_pool(&pool);
                     }
                 });
             }
             AfterResponse::FinishUpload => {
-                self.tracker.take_permit();
+                self.tracker.release_permit();
                 let token = self.uploads.pending.token();
                 tokio::spawn(self.finish_upload(token));
             }
@@ -446,41 +501,59 @@ impl Http1Connection {
     /// the upstream keeps reading. Drops `upload_token` once everything is written. The connection
     /// is never reused, because the upstream may leave part of the body unread.
     async fn finish_upload(self, upload_token: TaskTrackerToken) {
-        let (responded_at, progress) = (
-            tokio::time::Instant::now(),
-            WriteProgress(Arc::clone(&self.tracker)),
-        );
-        let (mut upload_token, mut linger_token) = (Some(upload_token), None);
-        // hyper has no notification for a fully written request, so poll. Stay connected
-        // afterwards: the upstream may still be processing the request and could abort it on
-        // disconnect.
-        while !self.sender.is_closed()
-            && progress.last_write().max(responded_at).elapsed() < UPLOAD_STALL_TIMEOUT
-        {
-            if self.tracker.is_sent() && upload_token.is_some() {
-                // Shutdown no longer has to wait for this upload. The connection lingers, unless
-                // too many already do.
-                upload_token = None;
-                if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
-                    return;
-                }
-                linger_token = Some(self.uploads.lingering.token());
+        let responded_at = tokio::time::Instant::now();
+        let progress = WriteProgress(Arc::clone(&self.tracker));
+        let is_active = || {
+            let last_activity = progress.last_write().max(responded_at);
+            !self.is_closed() && last_activity.elapsed() < UPLOAD_STALL_TIMEOUT
+        };
+
+        // hyper does not report that a request is fully written, so this task polls.
+        loop {
+            if !is_active() {
+                return;
+            }
+            if self.tracker.is_sent() {
+                break;
             }
             sleep(UPLOAD_POLL_INTERVAL).await;
         }
-        drop((upload_token, linger_token));
+
+        // Shutdown no longer has to wait for this upload.
+        drop(upload_token);
+
+        // The upstream may still be processing the request, and could abort it on a disconnect. The
+        // connection therefore stays open, unless too many others already do.
+        if self.uploads.lingering.len() >= MAX_IDLE_CONNECTIONS {
+            return;
+        }
+        let _linger_token = self.uploads.lingering.token();
+        while is_active() {
+            sleep(UPLOAD_POLL_INTERVAL).await;
+        }
     }
 
     fn return_to_pool(self, pool: &Weak<Pool>) {
-        let Some(pool) = pool.upgrade() else { return };
-        pool.put(self, Instant::now());
+        if let Some(pool) = pool.upgrade() {
+            pool.put(self, Instant::now());
+        }
+    }
+
+    /// Leaves the socket to an upgraded protocol. Dropping `self` then no longer closes it.
+    fn detach(&mut self) {
+        if let Some(task) = self.task.take() {
+            drop(task.detach());
+        }
     }
 
     /// Waits for the connection task to exit, aborting it after `grace_period`.
     async fn close(&mut self, grace_period: Duration) {
-        if let Some(mut task) = self.task.take()
-            && timeout(grace_period, &mut task).await.is_err()
-        {
+        let Some(mut task) = self.task.take() else {
+            return;
+        };
+
+        let has_exited = timeout(grace_period, &mut task).await.is_ok();
+        if !has_exited {
             task.abort();
             // Joining the aborted task guarantees that it has dropped the socket.
             let _ = task.await;
@@ -495,51 +568,56 @@ mod tests {
     use tokio::net::UnixStream;
 
     use super::*;
+    use crate::upstream::tests::with_timeout;
 
     #[test]
     fn keep_alive_that_is_not_ascii_is_ignored() {
         let parse = |value: &[u8]| {
-            let line = (
-                HeaderName::from_static("keep-alive"),
-                HeaderValue::from_bytes(value).unwrap(),
-            );
-            parse_keep_alive(&HeaderMap::from_iter([line]))
+            let mut headers = HeaderMap::new();
+            headers.insert("keep-alive", HeaderValue::from_bytes(value).unwrap());
+            parse_keep_alive(&headers)
         };
+
         assert_eq!(parse(b"timeout=5, e"), Some(Duration::from_secs(4)));
         assert_eq!(parse(b"timeout=5, \xe9"), None);
     }
 
     #[tokio::test]
     async fn finished_upload_lingers_only_below_the_limit() {
-        for (others, lingers) in [
+        for (other_count, lingers) in [
             (MAX_IDLE_CONNECTIONS - 1, true),
             (MAX_IDLE_CONNECTIONS, false),
         ] {
             let uploads = Arc::<Uploads>::default();
-            let _others: Vec<_> = (0..others).map(|_| uploads.lingering.token()).collect();
+            let _others: Vec<_> = (0..other_count)
+                .map(|_| uploads.lingering.token())
+                .collect();
             let (socket, peer) = UnixStream::pair().unwrap();
             let mut connection = Http1Connection::handshake(Box::new(socket), &uploads)
                 .await
                 .unwrap();
+
+            // The connection sends a whole request.
             connection.tracker.mark_body_ended();
             let body = TrackedBody::new(RequestBody::default(), None, NominatedHeaders::default());
             let _response = connection.sender.try_send_request(Request::new(body));
-            let sent = async {
+            with_timeout(async {
                 while !connection.tracker.is_sent() {
                     sleep(Duration::from_millis(1)).await;
                 }
-            };
-            timeout(Duration::from_secs(20), sent).await.unwrap();
+            })
+            .await;
+
             let mut finishing = Box::pin(connection.finish_upload(uploads.pending.token()));
-            assert_eq!(finishing.as_mut().now_or_never().is_none(), lingers);
-            assert_eq!(
-                (uploads.pending.len(), uploads.lingering.len()),
-                (0, MAX_IDLE_CONNECTIONS)
-            );
+            let is_running = finishing.as_mut().now_or_never().is_none();
+            assert_eq!(is_running, lingers);
+            assert_eq!(uploads.pending.len(), 0);
+            assert_eq!(uploads.lingering.len(), MAX_IDLE_CONNECTIONS);
+
             if lingers {
                 drop(peer);
-                timeout(Duration::from_secs(20), finishing).await.unwrap();
-                assert_eq!(uploads.lingering.len(), others);
+                with_timeout(finishing).await;
+                assert_eq!(uploads.lingering.len(), other_count);
             }
         }
     }

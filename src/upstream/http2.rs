@@ -14,7 +14,10 @@ use std::{
 };
 
 use http::{Request, Response, Uri, Version, header, request, uri::PathAndQuery};
-use hyper::client::conn::http2::{self, SendRequest};
+use hyper::client::conn::{
+    TrySendError,
+    http2::{self, SendRequest},
+};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -37,7 +40,7 @@ const STREAM_WINDOW: u32 = 128 * 1024;
 
 /// Flow-control window of a connection, in bytes. It exceeds the sum of all stream windows, so that
 /// a slow reader cannot block other streams.
-const CONNECTION_WINDOW: u32 = STREAM_WINDOW * 101;
+const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS as u32 + 1);
 
 /// Maximum size of a response head. Generous, because exceeding it loses the response to a request
 /// that has already executed.
@@ -73,6 +76,7 @@ pub(super) struct Http2Connection {
 
 /// A reservation for one stream on a connection, released on drop.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct Http2Stream {
     connection: Arc<Http2Connection>,
     pub(super) permit: Option<UpstreamPermit>,
@@ -94,23 +98,20 @@ impl Http2Pool {
         created_after: Option<Instant>,
     ) -> Option<Http2Stream> {
         let mut connections = self.connections.lock();
-        let dropped: Vec<_> = connections
+        let removed: Vec<_> = connections
             .extract_if(.., |connection| !connection.should_retain(now))
             .collect();
-        let usable = |connection: &&Arc<Http2Connection>| {
-            connection.time_since_read(now) <= max_idle
-                && created_after.is_none_or(|created_after| {
-                    connection.read_times.created().into_std() > created_after
-                })
-        };
+
         let stream = connections
             .iter()
             .rev()
-            .filter(usable)
+            .filter(|connection| connection.time_since_read(now) <= max_idle)
+            .filter(|connection| created_after.is_none_or(|time| connection.created() > time))
             .find_map(Http2Connection::reserve_stream);
-        // Close the removed connections outside the lock.
+
+        // The removed connections are closed outside the lock.
         drop(connections);
-        drop(dropped);
+        drop(removed);
         stream
     }
 
@@ -119,13 +120,16 @@ impl Http2Pool {
     pub(super) fn put(&self, connection: Http2Connection) -> Http2Stream {
         connection.active_streams.store(1, Relaxed);
         let connection = Arc::new(connection);
+
         let mut connections = self.connections.lock();
-        let dropped: Vec<_> = connections
-            .extract_if(.., |other| other.active_streams.load(Relaxed) == 0)
+        let removed: Vec<_> = connections
+            .extract_if(.., |other| other.is_idle())
             .collect();
         connections.push(Arc::clone(&connection));
+
+        // The removed connections are closed outside the lock.
         drop(connections);
-        drop(dropped);
+        drop(removed);
         Http2Stream {
             connection,
             permit: None,
@@ -140,14 +144,11 @@ impl Http2Connection {
         socket: Box<dyn Socket>,
         scheme: &'static str,
     ) -> Result<Self, ConnectError> {
-        let (read_times, (sender, preface)) =
-            (Arc::new(AtomicInstant::default()), oneshot::channel());
-        let mut observer = ReadObserver {
-            read_times: Arc::clone(&read_times),
-            preface: Some((Vec::new(), sender)),
-        };
-        let tracked_io =
+        let read_times = Arc::new(AtomicInstant::default());
+        let (mut observer, preface_receiver) = ReadObserver::new(Arc::clone(&read_times));
+        let observed_socket =
             InspectReader::new(socket, move |bytes: &[u8]| observer.record_read(bytes));
+
         let (sender, connection) = http2::Builder::new(TokioExecutor::new())
             .timer(TokioTimer::new())
             .initial_stream_window_size(STREAM_WINDOW)
@@ -155,7 +156,7 @@ impl Http2Connection {
             .max_header_list_size(MAX_HEADER_BYTES)
             .keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_TIMEOUT)
-            .handshake(TokioIo::new(tracked_io))
+            .handshake(TokioIo::new(observed_socket))
             .await
             .map_err(ConnectError::Handshake)?;
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
@@ -163,11 +164,16 @@ impl Http2Connection {
                 tracing::debug!(%error, "upstream HTTP/2 connection failed");
             }
         }));
+
         // The channel closes if the connection ends first, or the server does not use HTTP/2.
-        let preface = preface.await.map_err(|_| ConnectError::NotHttp2)?;
-        let max_streams = preface
-            .max_streams
-            .map_or(MAX_STREAMS, |streams| MAX_STREAMS.min(streams as usize));
+        let preface = preface_receiver
+            .await
+            .map_err(|_closed| ConnectError::NotHttp2)?;
+        let max_streams = match preface.max_streams {
+            Some(announced) => MAX_STREAMS.min(announced as usize),
+            None => MAX_STREAMS,
+        };
+
         Ok(Self {
             sender,
             read_times,
@@ -178,27 +184,34 @@ impl Http2Connection {
         })
     }
 
+    fn created(&self) -> Instant {
+        self.read_times.created().into_std()
+    }
+
+    fn is_idle(&self) -> bool {
+        self.active_streams.load(Relaxed) == 0
+    }
+
     fn time_since_read(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.read_times.last().into_std())
     }
 
     fn should_retain(&self, now: Instant) -> bool {
-        let is_expired =
-            self.active_streams.load(Relaxed) == 0 && self.time_since_read(now) > IDLE_TIMEOUT;
+        let is_expired = self.is_idle() && self.time_since_read(now) > IDLE_TIMEOUT;
         !self.sender.is_closed() && !is_expired
     }
 
     /// Reserves a stream if there is capacity. The caller must hold the pool lock, which makes the
     /// check and increment atomic.
     fn reserve_stream(self: &Arc<Self>) -> Option<Http2Stream> {
-        let has_capacity =
-            !self.sender.is_closed() && self.active_streams.load(Relaxed) < self.max_streams;
-        has_capacity.then(|| {
-            self.active_streams.fetch_add(1, Relaxed);
-            Http2Stream {
-                connection: Arc::clone(self),
-                permit: None,
-            }
+        if self.sender.is_closed() || self.active_streams.load(Relaxed) >= self.max_streams {
+            return None;
+        }
+
+        self.active_streams.fetch_add(1, Relaxed);
+        Some(Http2Stream {
+            connection: Arc::clone(self),
+            permit: None,
         })
     }
 }
@@ -209,60 +222,59 @@ impl Http2Stream {
         self,
         request: Box<Request<RequestBody>>,
     ) -> Result<Response<UpstreamBody>, SendError> {
-        let (head, body) = request.into_parts();
-        // *Nominated* headers are those listed in `Connection`. They are hop-by-hop, so trailers
-        // must omit them too.
-        let nominated = head
-            .extensions
-            .get::<NominatedHeaders>()
-            .cloned()
-            .unwrap_or_default();
-        let unsent_error = |body, source: BoxError| SendError {
-            state: SendState::NeverWritten,
-            request: Some(Box::new(Request::from_parts(head.clone(), body))),
-            source,
+        // The original head is kept, so that an unsent request can be returned unchanged.
+        let (original_head, body) = request.into_parts();
+        let head = match translate_request(original_head.clone(), self.connection.scheme) {
+            Ok(head) => head,
+            Err(error) => return Err(unsent_error(original_head, body, error.into())),
         };
-        let translated = match translate_request(head.clone(), self.connection.scheme) {
-            Ok(translated) => translated,
-            Err(error) => return Err(unsent_error(body, error.into())),
+        let nominated = NominatedHeaders::of_request(&original_head.extensions);
+        let request = Request::from_parts(head, TrackedBody::new(body, None, nominated));
+
+        let mut sender = self.connection.sender.clone();
+        let response = match sender.try_send_request(request).await {
+            Ok(response) => response,
+            Err(failure) => return Err(send_error(failure, original_head)),
         };
-        let request = Request::from_parts(translated, TrackedBody::new(body, None, nominated));
-        match self
-            .connection
-            .sender
-            .clone()
-            .try_send_request(request)
-            .await
-        {
-            Ok(response) => {
-                let (head, body) = response.into_parts();
-                let nominated = headers::nominated(&head.headers);
-                let head = headers::rewrite_response(head, &nominated);
-                Ok(Response::from_parts(
-                    head,
-                    UpstreamBody::new(body, ConnectionKind::Http2(self), nominated),
-                ))
-            }
-            // hyper returns the request only if it never started sending it.
-            Err(mut error) => Err(match error.take_message() {
-                Some(request) => {
-                    unsent_error(request.into_body().into_inner(), error.into_error().into())
-                }
-                None => {
-                    let error = error.into_error();
-                    let state = if is_refused(&error) {
-                        SendState::Refused
-                    } else {
-                        SendState::ResponseLost
-                    };
-                    SendError {
-                        state,
-                        request: None,
-                        source: error.into(),
-                    }
-                }
-            }),
-        }
+
+        let (head, body) = response.into_parts();
+        let nominated = headers::nominated(&head.headers);
+        let head = headers::rewrite_response(head, &nominated);
+        let body = UpstreamBody::new(body, ConnectionKind::Http2(self), nominated);
+        Ok(Response::from_parts(head, body))
+    }
+}
+
+/// Determines the [`SendState`] of a failed send.
+fn send_error(
+    mut failure: TrySendError<Request<TrackedBody>>,
+    original_head: request::Parts,
+) -> SendError {
+    // hyper returns the request only if it never started sending it.
+    let unsent_request = failure.take_message();
+    let error = failure.into_error();
+    if let Some(request) = unsent_request {
+        let body = request.into_body().into_inner();
+        return unsent_error(original_head, body, error.into());
+    }
+
+    let state = if is_refused(&error) {
+        SendState::Refused
+    } else {
+        SendState::ResponseLost
+    };
+    SendError {
+        state,
+        request: None,
+        source: error.into(),
+    }
+}
+
+fn unsent_error(head: request::Parts, body: RequestBody, source: BoxError) -> SendError {
+    SendError {
+        state: SendState::NeverWritten,
+        request: Some(Box::new(Request::from_parts(head, body))),
+        source,
     }
 }
 
@@ -272,13 +284,14 @@ impl Http2Stream {
 /// `h2` reports a `GOAWAY` error only to streams above that ID. Other streams fail with the
 /// connection's error.
 fn is_refused(error: &hyper::Error) -> bool {
-    let mut source: Option<&(dyn std::error::Error + 'static)> = Some(error);
-    while let Some(error) = source {
-        if let Some(error) = error.downcast_ref::<h2::Error>() {
-            let refused = error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
-            return error.is_remote() && (refused || error.is_go_away());
+    let mut next_cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
+    while let Some(cause) = next_cause {
+        if let Some(h2_error) = cause.downcast_ref::<h2::Error>() {
+            let is_refused_stream =
+                h2_error.is_reset() && h2_error.reason() == Some(h2::Reason::REFUSED_STREAM);
+            return h2_error.is_remote() && (is_refused_stream || h2_error.is_go_away());
         }
-        source = error.source();
+        next_cause = cause.source();
     }
     false
 }
@@ -302,17 +315,20 @@ fn translate_request(
     mut head: request::Parts,
     scheme: &str,
 ) -> Result<request::Parts, http::Error> {
-    let authority = head.headers.get(header::HOST).cloned();
-    let target = head
-        .uri
-        .path_and_query()
-        .cloned()
-        .unwrap_or_else(|| PathAndQuery::from_static("/"));
+    let authority = match head.headers.get(header::HOST) {
+        Some(host) => host.as_bytes(),
+        None => b"",
+    };
+    let target = match head.uri.path_and_query() {
+        Some(target) => target.clone(),
+        None => PathAndQuery::from_static("/"),
+    };
     head.uri = Uri::builder()
         .scheme(scheme)
-        .authority(authority.as_ref().map_or(&b""[..], |host| host.as_bytes()))
+        .authority(authority)
         .path_and_query(target)
         .build()?;
+
     for name in HTTP1_HEADERS {
         head.headers.remove(name);
     }
@@ -326,15 +342,27 @@ const FRAME_HEADER_LEN: usize = 9;
 /// The SETTINGS frame type, which a server must send first (RFC 9113 §3.4).
 const SETTINGS_FRAME: u8 = 4;
 
-/// The identifier of `SETTINGS_MAX_CONCURRENT_STREAMS`. Each setting is a 2-byte identifier and a
-/// 4-byte value (RFC 9113 §6.5.1).
-const MAX_CONCURRENT_STREAMS: [u8; 2] = [0, 3];
+/// Each setting is a 2-byte identifier and a 4-byte value (RFC 9113 §6.5.1).
+const SETTING_LEN: usize = 6;
+
+/// The identifier of `SETTINGS_MAX_CONCURRENT_STREAMS`.
+const MAX_CONCURRENT_STREAMS: u16 = 3;
+
+/// Maximum bytes buffered for the preface, far more than a real SETTINGS frame needs.
+const MAX_PREFACE_LEN: usize = 4096;
 
 /// Inspects the data from a socket before it reaches hyper.
 struct ReadObserver {
     read_times: Arc<AtomicInstant>,
-    /// The partial first frame and the channel for the result. `None` once parsing has finished.
-    preface: Option<(Vec<u8>, oneshot::Sender<ServerPreface>)>,
+    /// `None` once parsing has finished.
+    pending_preface: Option<PendingPreface>,
+}
+
+/// A preface that has not been received completely.
+struct PendingPreface {
+    received: Vec<u8>,
+    /// Gets the complete preface, or is dropped if the server does not speak HTTP/2.
+    sender: oneshot::Sender<ServerPreface>,
 }
 
 /// The server's initial SETTINGS frame.
@@ -345,34 +373,42 @@ struct ServerPreface {
 }
 
 impl ReadObserver {
+    /// Returns an observer that updates `read_times`, and the channel that receives the preface.
+    fn new(read_times: Arc<AtomicInstant>) -> (Self, oneshot::Receiver<ServerPreface>) {
+        let (sender, receiver) = oneshot::channel();
+        let pending = PendingPreface {
+            received: Vec::new(),
+            sender,
+        };
+        let observer = Self {
+            read_times,
+            pending_preface: Some(pending),
+        };
+        (observer, receiver)
+    }
+
     fn record_read(&mut self, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
         self.read_times.touch();
-        let Some((buffer, _)) = &mut self.preface else {
+
+        let Some(mut pending) = self.pending_preface.take() else {
             return;
         };
-        buffer.extend(
-            bytes
-                .iter()
-                .take(MAX_PREFACE_LEN.saturating_sub(buffer.len())),
-        );
-        match parse_preface(buffer) {
-            ParsedPreface::Incomplete => {}
+        let room = MAX_PREFACE_LEN.saturating_sub(pending.received.len());
+        pending.received.extend(bytes.iter().take(room));
+
+        match parse_preface(&pending.received) {
+            ParsedPreface::Incomplete => self.pending_preface = Some(pending),
             ParsedPreface::Complete(preface) => {
-                if let Some((_, sender)) = self.preface.take() {
-                    // The receiver is gone if the connect timeout has expired.
-                    let _ = sender.send(preface);
-                }
+                // The receiver is gone if the connect timeout has expired.
+                let _ = pending.sender.send(preface);
             }
-            ParsedPreface::NotHttp2 => self.preface = None,
+            ParsedPreface::NotHttp2 => drop(pending),
         }
     }
 }
-
-/// Maximum bytes buffered for the preface, far more than a real SETTINGS frame needs.
-const MAX_PREFACE_LEN: usize = 4096;
 
 enum ParsedPreface {
     Incomplete,
@@ -388,86 +424,99 @@ fn parse_preface(buffer: &[u8]) -> ParsedPreface {
     if frame_type != SETTINGS_FRAME {
         return ParsedPreface::NotHttp2;
     }
+
     let length = u32::from_be_bytes([0, length_high, length_middle, length_low]);
     let length = usize::try_from(length).unwrap_or(usize::MAX);
     match payload.get(..length) {
-        Some(settings) => {
-            let (settings, _) = settings.as_chunks::<6>();
-            // If the setting is repeated, the last value applies.
-            let max_streams = settings
-                .iter()
-                .rev()
-                .find_map(|[id_high, id_low, value @ ..]| {
-                    ([*id_high, *id_low] == MAX_CONCURRENT_STREAMS)
-                        .then(|| u32::from_be_bytes(*value))
-                });
-            ParsedPreface::Complete(ServerPreface { max_streams })
-        }
+        Some(settings) => ParsedPreface::Complete(parse_settings(settings)),
         None if buffer.len() < MAX_PREFACE_LEN => ParsedPreface::Incomplete,
         None => ParsedPreface::NotHttp2,
     }
 }
 
+/// Parses the payload of a SETTINGS frame. If a setting is repeated, its last value applies.
+fn parse_settings(payload: &[u8]) -> ServerPreface {
+    let (settings, _remainder) = payload.as_chunks::<SETTING_LEN>();
+
+    let mut max_streams = None;
+    for &[id_high, id_low, ref value @ ..] in settings {
+        if u16::from_be_bytes([id_high, id_low]) == MAX_CONCURRENT_STREAMS {
+            max_streams = Some(u32::from_be_bytes(*value));
+        }
+    }
+    ServerPreface { max_streams }
+}
+
 #[cfg(test)]
 mod tests {
-    use http::{HeaderMap, Method, Request};
+    use http::{Method, Request};
     use tokio::{io::AsyncWriteExt, net::UnixStream};
 
     use super::*;
+    use crate::upstream::tests::{header_map, with_timeout};
 
-    fn translated(
-        method: Method,
-        target: &'static str,
-        lines: &[(&'static str, &'static str)],
-    ) -> request::Parts {
-        let mut request = Request::builder().method(method).uri(target);
-        for (name, value) in lines {
-            request = request.header(*name, *value);
-        }
-        translate_request(request.body(()).unwrap().into_parts().0, "https").unwrap()
+    const GOAWAY_FRAME: u8 = 7;
+    const INITIAL_WINDOW_SIZE: u16 = 4;
+    const MAX_FRAME_SIZE: u16 = 5;
+
+    fn translated(method: Method, target: &str, lines: &[&str]) -> request::Parts {
+        let request = Request::builder().method(method).uri(target).body(());
+        let (mut head, ()) = request.unwrap().into_parts();
+        head.headers = header_map(lines);
+        translate_request(head, "https").unwrap()
     }
 
     #[test]
     fn host_becomes_authority_and_http1_headers_are_removed() {
         let lines = [
-            ("host", "api.test:8443"),
-            ("connection", "TE, Upgrade"),
-            ("te", "trailers"),
-            ("upgrade", "websocket"),
-            ("transfer-encoding", "chunked"),
-            ("content-length", "3"),
-            ("cookie", "a=1; b=2"),
+            "host: api.test:8443",
+            "connection: TE, Upgrade",
+            "te: trailers",
+            "upgrade: websocket",
+            "transfer-encoding: chunked",
+            "content-length: 3",
+            "cookie: a=1; b=2",
         ];
+
         let head = translated(Method::POST, "/a//b%2f?x=1&&y", &lines);
+
         assert_eq!(head.uri, "https://api.test:8443/a//b%2f?x=1&&y");
         assert_eq!(head.version, Version::HTTP_2);
-        let expected: HeaderMap = [("te", "trailers"), ("cookie", "a=1; b=2")]
-            .map(|(n, v)| (n.parse().unwrap(), v.parse().unwrap()))
-            .into_iter()
-            .collect();
-        assert_eq!(head.headers, expected);
+        assert_eq!(
+            head.headers,
+            header_map(&["te: trailers", "cookie: a=1; b=2"])
+        );
     }
 
     #[test]
     fn asterisk_target_is_preserved() {
-        let head = translated(Method::OPTIONS, "*", &[("host", "api.test")]);
+        let head = translated(Method::OPTIONS, "*", &["host: api.test"]);
         assert_eq!(head.uri.path_and_query().unwrap().as_str(), "*");
         assert_eq!(head.uri.authority().unwrap(), "api.test");
     }
 
     #[test]
     fn target_without_a_path_becomes_the_root() {
-        assert_eq!(
-            translated(Method::GET, "other.test:80", &[("host", "api.test")]).uri,
-            "https://api.test/"
-        );
+        let head = translated(Method::GET, "other.test:80", &["host: api.test"]);
+        assert_eq!(head.uri, "https://api.test/");
     }
 
-    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-        let mut frame = u32::try_from(payload.len()).unwrap().to_be_bytes()[1..].to_vec();
-        frame.extend([kind, 0, 0, 0, 0, 0]);
-        frame.extend(payload);
-        frame
+    /// Encodes a frame without flags on stream 0.
+    fn frame(frame_type: u8, payload: &[u8]) -> Vec<u8> {
+        let [_, length @ ..] = u32::try_from(payload.len()).unwrap().to_be_bytes();
+        let flags = 0;
+        let stream_id = [0; 4];
+        [&length[..], &[frame_type, flags], &stream_id, payload].concat()
+    }
+
+    /// Encodes a SETTINGS frame from identifiers and values.
+    fn settings_frame(settings: &[(u16, u32)]) -> Vec<u8> {
+        let mut payload = Vec::new();
+        for (id, value) in settings {
+            payload.extend(id.to_be_bytes());
+            payload.extend(value.to_be_bytes());
+        }
+        frame(SETTINGS_FRAME, &payload)
     }
 
     /// Parses each prefix of `bytes` in turn. Returns `None` if they are not a server preface.
@@ -487,71 +536,64 @@ mod tests {
 
     #[test]
     fn parses_split_preface_and_rejects_other_data() {
-        assert_eq!(
-            parse_incrementally(&frame(SETTINGS_FRAME, &[])),
-            Some(ServerPreface { max_streams: None })
-        );
-        let settings = [
-            0, 4, 0, 0, 0, 9, 0, 3, 0, 0, 1, 0, 0, 3, 0, 0, 0, 7, 0, 5, 0, 0, 64, 0,
-        ];
-        assert_eq!(
-            parse_incrementally(&frame(SETTINGS_FRAME, &settings)),
-            Some(ServerPreface {
-                max_streams: Some(7)
-            })
-        );
-        assert_eq!(parse_incrementally(&frame(7, &[0; 8])), None);
-        assert_eq!(
-            parse_incrementally(b"HTTP/1.1 400 Bad Request\r\n\r\n"),
-            None
-        );
-        assert_eq!(
-            parse_incrementally(&frame(SETTINGS_FRAME, &vec![0; MAX_PREFACE_LEN])),
-            None
-        );
+        let without_settings = parse_incrementally(&settings_frame(&[])).unwrap();
+        assert_eq!(without_settings.max_streams, None);
+
+        let repeated_limit = settings_frame(&[
+            (INITIAL_WINDOW_SIZE, 9),
+            (MAX_CONCURRENT_STREAMS, 256),
+            (MAX_CONCURRENT_STREAMS, 7),
+            (MAX_FRAME_SIZE, 16_384),
+        ]);
+        let preface = parse_incrementally(&repeated_limit).unwrap();
+        assert_eq!(preface.max_streams, Some(7));
+
+        let go_away = frame(GOAWAY_FRAME, &[0; 8]);
+        let http1_response = b"HTTP/1.1 400 Bad Request\r\n\r\n";
+        let oversized = frame(SETTINGS_FRAME, &vec![0; MAX_PREFACE_LEN]);
+        assert_eq!(parse_incrementally(&go_away), None);
+        assert_eq!(parse_incrementally(http1_response), None);
+        assert_eq!(parse_incrementally(&oversized), None);
     }
 
     #[test]
     fn preface_is_reported_when_its_last_byte_is_read() {
-        let (sender, mut preface) = oneshot::channel();
-        let read_times = Arc::new(AtomicInstant::default());
-        let mut observer = ReadObserver {
-            read_times,
-            preface: Some((Vec::new(), sender)),
-        };
-        for byte in frame(SETTINGS_FRAME, &[0, 3, 0, 0, 0, 7]) {
-            assert_eq!(preface.try_recv(), Err(oneshot::error::TryRecvError::Empty));
+        let (mut observer, mut receiver) = ReadObserver::new(Arc::default());
+        // This is `SETTINGS_MAX_CONCURRENT_STREAMS` with the value 7.
+        let setting = [0, 3, 0, 0, 0, 7];
+
+        for byte in frame(SETTINGS_FRAME, &setting) {
+            assert_eq!(
+                receiver.try_recv(),
+                Err(oneshot::error::TryRecvError::Empty)
+            );
             observer.record_read(&[byte]);
         }
-        assert_eq!(
-            preface.try_recv(),
-            Ok(ServerPreface {
-                max_streams: Some(7)
-            })
-        );
+
+        assert_eq!(receiver.try_recv().unwrap().max_streams, Some(7));
     }
 
     #[tokio::test]
     async fn handshake_fails_if_the_client_preface_cannot_be_written() {
         let (mut socket, _server) = UnixStream::pair().unwrap();
         socket.shutdown().await.unwrap();
+
         let error = Http2Connection::handshake(Box::new(socket), "http")
             .await
             .unwrap_err();
         assert!(matches!(error, ConnectError::Handshake(_)), "{error}");
     }
 
+    /// Returns a stream on a new connection, and the server's end of that connection.
     async fn reserved_stream() -> (Http2Stream, UnixStream) {
         let (socket, mut server) = UnixStream::pair().unwrap();
-        server.write_all(&frame(SETTINGS_FRAME, &[])).await.unwrap();
-        (
-            Http2Pool::default().put(
-                Http2Connection::handshake(Box::new(socket), "http")
-                    .await
-                    .unwrap(),
-            ),
-            server,
-        )
+        server.write_all(&settings_frame(&[])).await.unwrap();
+
+        let connection = Http2Connection::handshake(Box::new(socket), "http")
+            .await
+            .unwrap();
+        let stream = Http2Pool::default().put(connection);
+        (stream, server)
     }
 
     async fn assert_never_written(stream: Http2Stream, host: &str) {
@@ -559,7 +601,9 @@ mod tests {
             .header("host", host)
             .body(RequestBody::default())
             .unwrap();
+
         let error = stream.send(Box::new(request)).await.unwrap_err();
+
         assert_eq!(error.state, SendState::NeverWritten);
         let request = error.request.expect("the error should return the request");
         assert_eq!(request.uri(), "/pay");
@@ -575,15 +619,15 @@ mod tests {
     #[tokio::test]
     async fn request_on_connection_closed_after_checkout_is_never_written() {
         let (stream, server) = reserved_stream().await;
+
         drop(server);
-        let closed = async {
+        with_timeout(async {
             while !stream.connection.sender.is_closed() {
                 tokio::task::yield_now().await;
             }
-        };
-        tokio::time::timeout(Duration::from_secs(20), closed)
-            .await
-            .unwrap();
+        })
+        .await;
+
         assert_never_written(stream, "api.test").await;
     }
 }

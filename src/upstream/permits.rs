@@ -10,6 +10,7 @@ use oncegate_core::idempotency::RouteName;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+/// The permits for protected requests, which all routes share.
 #[derive(Debug)]
 pub(super) struct Permits {
     /// The hard limit. Every request needs one of these, because the reserves of many routes can
@@ -24,45 +25,64 @@ pub(super) struct Permits {
 /// A permit counted against `upstream.max_connections`. It is released when the last clone is
 /// dropped.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct UpstreamPermit {
-    _permits: Arc<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
+    _held: Arc<HeldPermits>,
+}
+
+#[derive(Debug)]
+struct HeldPermits {
+    _total: OwnedSemaphorePermit,
+    /// A permit from the route's reserve or from the common part.
+    _share: Option<OwnedSemaphorePermit>,
 }
 
 impl Permits {
     pub(super) fn new(limit: usize) -> Self {
         let reserve_size = limit / 10;
-        let [total, common] =
-            [limit, limit - limit / 4 - reserve_size].map(|size| Arc::new(Semaphore::new(size)));
+        let max_per_route = limit - limit / 4;
+        let common_size = max_per_route - reserve_size;
+
         Self {
-            total,
-            common,
+            total: Arc::new(Semaphore::new(limit)),
+            common: Arc::new(Semaphore::new(common_size)),
             reserves: Mutex::default(),
             reserve_size,
         }
     }
 
-    /// See [`super::Upstream::acquire_permit`]. Never returns `None`, because the semaphores are
-    /// never closed.
+    /// Waits for a permit. See [`super::Upstream::acquire_permit`]. Never returns `None`, because
+    /// the semaphores are never closed.
     pub(super) async fn acquire(&self, route: Option<&RouteName>) -> Option<UpstreamPermit> {
         let mut share = None;
-        if let Some(route) = route.filter(|_| self.reserve_size > 0) {
-            let new_reserve = || Arc::new(Semaphore::new(self.reserve_size));
-            let reserve = Arc::clone(
-                self.reserves
-                    .lock()
-                    .entry(route.clone())
-                    .or_insert_with(new_reserve),
-            );
+        if let Some(route) = route
+            && self.reserve_size > 0
+        {
+            let reserve = self.reserve_of(route);
             share = tokio::select! {
                 biased;
                 permit = reserve.acquire_owned() => permit.ok(),
                 permit = Arc::clone(&self.common).acquire_owned() => permit.ok(),
             };
         }
-        let permit = Arc::clone(&self.total).acquire_owned().await.ok()?;
+
+        let total = Arc::clone(&self.total).acquire_owned().await.ok()?;
+        let held = HeldPermits {
+            _total: total,
+            _share: share,
+        };
         Some(UpstreamPermit {
-            _permits: Arc::new((permit, share)),
+            _held: Arc::new(held),
         })
+    }
+
+    /// Returns the reserve of `route`, which is created on first use.
+    fn reserve_of(&self, route: &RouteName) -> Arc<Semaphore> {
+        let mut reserves = self.reserves.lock();
+        let reserve = reserves
+            .entry(route.clone())
+            .or_insert_with(|| Arc::new(Semaphore::new(self.reserve_size)));
+        Arc::clone(reserve)
     }
 }
 
@@ -72,26 +92,29 @@ mod tests {
 
     use super::*;
 
+    /// Acquires permits until the next one would have to wait.
     fn take_all(permits: &Permits, route: Option<&str>) -> Vec<UpstreamPermit> {
         let route = route.map(|name| RouteName(name.into()));
-        std::iter::from_fn(|| permits.acquire(route.as_ref()).now_or_never().flatten()).collect()
+        let try_acquire = || permits.acquire(route.as_ref()).now_or_never().flatten();
+        std::iter::from_fn(try_acquire).collect()
     }
 
     #[test]
     fn one_route_gets_three_quarters_and_two_leave_some_for_a_third() {
         for limit in 10..=300 {
             let permits = Permits::new(limit);
+
             let held = ["a", "b", "c", "d"].map(|route| take_all(&permits, Some(route)));
+            let left_over = take_all(&permits, None).len();
+
             let counts = held.each_ref().map(Vec::len);
-            assert!(
-                counts[0] * 4 >= limit * 3 && counts[2] > 0,
-                "{counts:?} of {limit}"
-            );
-            assert_eq!(
-                counts.iter().sum::<usize>() + take_all(&permits, None).len(),
-                limit
-            );
-            assert!(limit != 256 || counts == [192, 25, 25, 14], "{counts:?}");
+            let [first, _, third, _] = counts;
+            assert!(first * 4 >= limit * 3, "{counts:?} of {limit}");
+            assert!(third > 0, "{counts:?} of {limit}");
+            assert_eq!(counts.iter().sum::<usize>() + left_over, limit);
+            if limit == 256 {
+                assert_eq!(counts, [192, 25, 25, 14]);
+            }
         }
     }
 
@@ -102,12 +125,21 @@ mod tests {
 
     #[test]
     fn waiter_takes_a_permit_from_its_reserve_or_the_common_part() {
-        for releasing_route in 0..2 {
-            let (permits, route) = (Permits::new(20), RouteName("b".into()));
-            let mut held = ["a", "b"].map(|route| take_all(&permits, Some(route)));
-            let mut waiter = Box::pin(permits.acquire(Some(&route)));
+        for frees_common_part in [true, false] {
+            let permits = Permits::new(20);
+            // The first route takes the whole common part, so the second gets only its reserve.
+            let mut held_by_first = take_all(&permits, Some("a"));
+            let mut held_by_second = take_all(&permits, Some("b"));
+
+            let second_route = RouteName("b".into());
+            let mut waiter = Box::pin(permits.acquire(Some(&second_route)));
             assert!((&mut waiter).now_or_never().is_none());
-            held[releasing_route].pop();
+
+            if frees_common_part {
+                held_by_first.pop();
+            } else {
+                held_by_second.pop();
+            }
             assert!(waiter.now_or_never().flatten().is_some());
         }
     }

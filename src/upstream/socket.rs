@@ -3,13 +3,18 @@
 
 use std::{fmt, os::fd::AsFd};
 
-use rustix::net::RecvFlags;
+use rustix::{
+    io::Errno,
+    net::{RecvFlags, recv},
+};
 use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::{TcpStream, UnixStream},
 };
-use tokio_rustls::client::TlsStream;
+use tokio_rustls::{client::TlsStream, rustls::ClientConnection};
+
+use crate::BoxError;
 
 /// Sets `TCP_NOTSENT_LOWAT` so that write progress reflects how fast the peer reads.
 ///
@@ -17,7 +22,7 @@ use tokio_rustls::client::TlsStream;
 /// has drained, so a slow but steady reader can appear stalled for minutes. Accepted connections
 /// inherit the option from their listener. Errors are ignored.
 pub(crate) fn limit_unsent_bytes(tcp: &impl AsFd) {
-    const MAX_UNSENT_BYTES: u32 = 128 << 10;
+    const MAX_UNSENT_BYTES: u32 = 128 * 1024;
     let _ = SockRef::from(tcp).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
 }
 
@@ -40,11 +45,10 @@ impl Socket for UnixStream {
     }
 }
 
+/// Returns whether a read would have to wait, so that neither data nor a close has arrived.
 fn would_block(socket: impl AsFd) -> bool {
-    matches!(
-        rustix::net::recv(socket, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT),
-        Err(rustix::io::Errno::AGAIN)
-    )
+    let peeked = recv(socket, &mut [0], RecvFlags::PEEK | RecvFlags::DONTWAIT);
+    peeked == Err(Errno::AGAIN)
 }
 
 impl Socket for TlsStream<TcpStream> {
@@ -53,24 +57,35 @@ impl Socket for TlsStream<TcpStream> {
     fn is_open_and_idle(&mut self) -> bool {
         let (tcp, session) = self.get_mut();
         let mut buffer = [0; 4096];
+
         loop {
-            match session.process_new_packets() {
-                Ok(state) if state.plaintext_bytes_to_read() == 0 && !state.peer_has_closed() => {}
-                Ok(_) | Err(_) => return false,
-            }
-            let received = match rustix::net::recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
-                Ok((_, received @ 1..)) => received,
-                Ok(_) => return false,
-                Err(error) => return error == rustix::io::Errno::AGAIN,
+            let Ok(state) = session.process_new_packets() else {
+                return false;
             };
-            let mut remaining = &buffer[..received];
-            while !remaining.is_empty() {
-                if session.read_tls(&mut remaining).is_err()
-                    || session.process_new_packets().is_err()
-                {
-                    return false;
-                }
+            if state.plaintext_bytes_to_read() > 0 || state.peer_has_closed() {
+                return false;
+            }
+
+            let length = match recv(&*tcp, &mut buffer, RecvFlags::DONTWAIT) {
+                Err(Errno::AGAIN) => return true,
+                // The socket has failed, or the peer has closed it.
+                Err(_) | Ok((_, 0)) => return false,
+                Ok((_, length)) => length,
+            };
+
+            let processed = process_records(session, &buffer[..length]);
+            if processed.is_err() {
+                return false;
             }
         }
     }
+}
+
+/// Passes bytes that were read from the socket to the TLS `session`.
+fn process_records(session: &mut ClientConnection, mut received: &[u8]) -> Result<(), BoxError> {
+    while !received.is_empty() {
+        session.read_tls(&mut received)?;
+        session.process_new_packets()?;
+    }
+    Ok(())
 }

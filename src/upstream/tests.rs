@@ -6,10 +6,13 @@ mod send_errors;
 
 use std::{path::PathBuf, time::Duration};
 
+use http::{HeaderMap, HeaderName, HeaderValue};
+use http_body::Frame;
 use http_body_util::{BodyExt, Empty, Full, StreamBody};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
-    net::{TcpListener, TcpStream, UnixListener, UnixStream},
+    net::{TcpListener, TcpSocket, TcpStream, UnixListener, UnixSocket, UnixStream},
+    sync::mpsc,
 };
 
 use super::*;
@@ -18,6 +21,13 @@ use crate::BoxError;
 /// Fails a hung test. Generous, so that slow machines do not reach it.
 const TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// A complete response whose body is `ok`.
+const OK_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
+
+/// The end of a message head.
+const HEAD_END: &str = "\r\n\r\n";
+
+/// Returns settings for `target` that add no forwarding headers.
 pub(crate) fn settings(target: Target) -> Settings {
     Settings {
         targets: vec![target],
@@ -56,6 +66,7 @@ impl TcpFixture {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut settings = settings(loopback(listener.local_addr().unwrap().port()));
         adjust(&mut settings);
+
         let upstream = Upstream::new(settings);
         pool(&upstream).assume_evidence();
         Self { listener, upstream }
@@ -78,15 +89,34 @@ impl TcpFixture {
     /// Completes one request so that its connection enters the pool. Returns the server end.
     async fn add_pooled_connection(&self) -> Peer<TcpStream> {
         let (connection, mut peer) = self.connect().await;
-        let (response, ()) = tokio::join!(connection.send(get("/first")), async {
-            peer.read_head().await;
-            peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-                .await;
-        });
-        assert_eq!(body_text(response.unwrap()).await, "ok");
+        let response = exchange(connection, get("/first"), &mut peer, OK_RESPONSE).await;
+        assert_eq!(body_text(response).await, "ok");
+
         wait_for_idle(&self.upstream, 1).await;
         peer
     }
+}
+
+/// Checks out a pooled connection if there is one, and otherwise a new one.
+async fn checkout_any(upstream: &Upstream) -> Result<Connection, ConnectError> {
+    upstream.checkout(Freshness::Any, Purpose::Streamed).await
+}
+
+/// Sends `request`, and makes `peer` write `reply` as soon as it has read the request head.
+async fn exchange(
+    connection: Connection,
+    request: Request<RequestBody>,
+    peer: &mut Peer<TcpStream>,
+    reply: &str,
+) -> Response<UpstreamBody> {
+    let serve = async {
+        peer.read_head().await;
+        peer.write(reply).await;
+    };
+    let both = async { tokio::join!(connection.send(request), serve) };
+
+    let (response, ()) = with_timeout(both).await;
+    response.unwrap()
 }
 
 /// Sleeps briefly so that the runtime processes pending socket events.
@@ -110,6 +140,7 @@ impl UnixFixture {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("app.sock");
         let listener = UnixListener::bind(&path).unwrap();
+
         let upstream = Upstream::new(settings(Target::Unix(path)));
         pool(&upstream).assume_evidence();
         Self {
@@ -124,7 +155,8 @@ impl UnixFixture {
             self.upstream.checkout(Freshness::New, Purpose::Streamed),
             self.listener.accept()
         );
-        (connection.unwrap(), Peer::new(accepted.unwrap().0))
+        let (stream, _address) = accepted.unwrap();
+        (connection.unwrap(), Peer::new(stream))
     }
 }
 
@@ -145,16 +177,14 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     /// Reads and returns a message head, buffering any bytes after it.
     async fn read_head(&mut self) -> String {
         loop {
-            if let Some(at) = self
-                .received
-                .windows(4)
-                .position(|window| window == b"\r\n\r\n")
-            {
-                let rest = self.received.split_off(at + 4);
-                return latin1(&std::mem::replace(&mut self.received, rest));
+            if let Some(position) = memchr::memmem::find(&self.received, HEAD_END.as_bytes()) {
+                let head: Vec<u8> = self.received.drain(..position + HEAD_END.len()).collect();
+                return latin1(&head);
             }
+
+            let length = self.read_more().await;
             assert!(
-                self.read_more().await > 0,
+                length > 0,
                 "the connection closed in the middle of a message head: {}",
                 latin1(&self.received)
             );
@@ -164,15 +194,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     /// Reads up to and including `end`.
     async fn read_until(&mut self, end: &str) -> String {
         while !self.received.ends_with(end.as_bytes()) {
+            let length = self.read_more().await;
             assert!(
-                self.read_more().await > 0,
+                length > 0,
                 "the connection ended before {end:?}: {}",
                 latin1(&self.received)
             );
         }
-        latin1(&std::mem::take(&mut self.received))
+
+        let received = std::mem::take(&mut self.received);
+        latin1(&received)
     }
 
+    /// Reads once, and returns the number of bytes. Zero means that the other end has closed.
     async fn read_more(&mut self) -> usize {
         with_timeout(self.stream.read_buf(&mut self.received))
             .await
@@ -195,7 +229,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Peer<S> {
     }
 }
 
-async fn with_timeout<F: Future>(future: F) -> F::Output {
+pub(super) async fn with_timeout<F: Future>(future: F) -> F::Output {
     timeout(TEST_TIMEOUT, future)
         .await
         .expect("the operation should finish within the test timeout")
@@ -205,22 +239,44 @@ fn latin1(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(*byte)).collect()
 }
 
-fn empty_body() -> RequestBody {
+/// Parses lines of the form `name: value`. The values are encoded as Latin-1.
+pub(super) fn header_map(lines: &[&str]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for line in lines {
+        let (name, value) = line.split_once(": ").unwrap();
+        let bytes: Vec<u8> = value
+            .chars()
+            .map(|character| character.try_into().unwrap())
+            .collect();
+        headers.append(
+            HeaderName::try_from(name).unwrap(),
+            HeaderValue::from_bytes(&bytes).unwrap(),
+        );
+    }
+    headers
+}
+
+/// Formats `headers` in the form that [`header_map`] parses.
+pub(super) fn header_lines(headers: &HeaderMap) -> Vec<String> {
+    headers
+        .iter()
+        .map(|(name, value)| format!("{name}: {}", latin1(value.as_bytes())))
+        .collect()
+}
+
+pub(super) fn empty_body() -> RequestBody {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
+pub(super) fn full_body(bytes: impl Into<Bytes>) -> RequestBody {
     Full::new(bytes.into())
         .map_err(|never| match never {})
         .boxed_unsync()
 }
 
 /// Returns a body of unknown length and a sender for its frames.
-fn channel_body() -> (
-    tokio::sync::mpsc::Sender<http_body::Frame<Bytes>>,
-    RequestBody,
-) {
-    let (sender, mut receiver) = tokio::sync::mpsc::channel(4);
+pub(super) fn channel_body() -> (mpsc::Sender<Frame<Bytes>>, RequestBody) {
+    let (sender, mut receiver) = mpsc::channel(4);
     let frames = futures_util::stream::poll_fn(move |cx| {
         receiver
             .poll_recv(cx)
@@ -236,6 +292,13 @@ fn get(path: &str) -> Request<RequestBody> {
         .unwrap()
 }
 
+/// Returns a GET request with one more header.
+fn get_with_header(path: &str, name: &'static str, value: &str) -> Request<RequestBody> {
+    let mut request = get(path);
+    request.headers_mut().insert(name, value.parse().unwrap());
+    request
+}
+
 fn post(path: &str, body: impl Into<Bytes>) -> Request<RequestBody> {
     Request::post(path)
         .header("host", "api.test")
@@ -244,14 +307,17 @@ fn post(path: &str, body: impl Into<Bytes>) -> Request<RequestBody> {
 }
 
 async fn body_text(response: Response<UpstreamBody>) -> String {
-    latin1(
-        &with_timeout(response.into_body().collect())
-            .await
-            .unwrap()
-            .to_bytes(),
-    )
+    let collected = with_timeout(response.into_body().collect()).await.unwrap();
+    latin1(&collected.to_bytes())
 }
 
+/// Reads the next frame of `body`, which must be data.
+async fn next_data(body: &mut UpstreamBody) -> Bytes {
+    let frame = body.frame().await.unwrap().unwrap();
+    frame.into_data().unwrap()
+}
+
+/// Returns the HTTP/1.1 pool of an upstream that has one address.
 fn pool(upstream: &Upstream) -> Arc<http1::pool::Pool> {
     Arc::clone(&upstream.endpoints.next(Instant::now()).unwrap().pool)
 }
@@ -270,20 +336,24 @@ async fn wait_for_idle(upstream: &Upstream, count: usize) {
     .await;
 }
 
+fn assert_connect_error(failure: &ConnectError, expected: io::ErrorKind) {
+    let ConnectError::Connect(error) = failure else {
+        panic!("unexpected error: {failure}");
+    };
+    assert_eq!(error.kind(), expected);
+}
+
 #[tokio::test]
 async fn refused_connection_is_connect_error() {
     // A bound socket that does not listen refuses connections and keeps other tests off the port.
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let port = socket.local_addr().unwrap().port();
     let upstream = Upstream::new(settings(loopback(port)));
-    let failure = upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(&failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::ConnectionRefused)
-    );
+
+    let failure = checkout_any(&upstream).await.unwrap_err();
+
+    assert_connect_error(&failure, io::ErrorKind::ConnectionRefused);
     assert_eq!(
         failure.to_string(),
         "cannot connect to the upstream (upstream.url): Connection refused (os error 111)"
@@ -293,70 +363,67 @@ async fn refused_connection_is_connect_error() {
 #[tokio::test]
 async fn unresolvable_host_is_resolve_error() {
     // An empty label fails without a DNS query.
-    let upstream = Upstream::new(settings(Target::Tcp {
+    let target = Target::Tcp {
         host: "no..name".to_owned(),
         port: 80,
-    }));
-    assert!(matches!(
-        upstream.checkout(Freshness::Any, Purpose::Streamed).await,
-        Err(ConnectError::Resolve(_))
-    ));
+    };
+    let upstream = Upstream::new(settings(target));
+
+    let failure = checkout_any(&upstream).await.unwrap_err();
+
+    assert!(matches!(failure, ConnectError::Resolve(_)));
 }
 
 #[tokio::test]
 async fn missing_unix_socket_is_connect_error() {
-    let upstream = Upstream::new(settings(Target::Unix(PathBuf::from(
-        "/nonexistent/app.sock",
-    ))));
-    let failure = upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound)
-    );
+    let target = Target::Unix(PathBuf::from("/nonexistent/app.sock"));
+    let upstream = Upstream::new(settings(target));
+
+    let failure = checkout_any(&upstream).await.unwrap_err();
+
+    assert_connect_error(&failure, io::ErrorKind::NotFound);
 }
 
 #[tokio::test]
 async fn reconnect_to_a_removed_socket_is_connect_error() {
     let fixture = UnixFixture::new();
     let (connection, _peer) = fixture.connect().await;
-    std::fs::remove_file(
-        fixture
-            .listener
-            .local_addr()
-            .unwrap()
-            .as_pathname()
-            .unwrap(),
-    )
-    .unwrap();
-    let failure = fixture
+    let address = fixture.listener.local_addr().unwrap();
+    std::fs::remove_file(address.as_pathname().unwrap()).unwrap();
+
+    let reconnecting = fixture
         .upstream
-        .reconnect(connection.endpoint(), Purpose::Streamed)
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(failure, ConnectError::Connect(error) if error.kind() == io::ErrorKind::NotFound)
-    );
+        .reconnect(connection.endpoint(), Purpose::Streamed);
+    let failure = reconnecting.await.unwrap_err();
+
+    assert_connect_error(&failure, io::ErrorKind::NotFound);
+}
+
+/// Connects to a listener that does not accept, until that fails. Returns the connections in its
+/// backlog, and the error.
+async fn fill_backlog(upstream: &Upstream) -> (Vec<Connection>, ConnectError) {
+    let mut queued = Vec::new();
+    loop {
+        assert!(queued.len() < 64, "the backlog never fills");
+        match upstream.checkout(Freshness::New, Purpose::Streamed).await {
+            Ok(connection) => queued.push(connection),
+            Err(failure) => return (queued, failure),
+        }
+    }
 }
 
 #[tokio::test]
 async fn unaccepted_connection_times_out() {
     // The listener never accepts, so connections beyond its backlog hang.
-    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    let socket = TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
     let listener = socket.listen(1).unwrap();
     let mut settings = settings(loopback(listener.local_addr().unwrap().port()));
     settings.connect_timeout = Duration::from_millis(100);
     let upstream = Upstream::new(settings);
-    let mut queued = Vec::new();
-    let failure = loop {
-        assert!(queued.len() < 64, "the backlog never fills");
-        match upstream.checkout(Freshness::New, Purpose::Streamed).await {
-            Ok(connection) => queued.push(connection),
-            Err(failure) => break failure,
-        }
-    };
+
+    let (_queued, failure) = fill_backlog(&upstream).await;
+
     assert!(matches!(failure, ConnectError::ConnectTimeout));
 }
 
@@ -364,24 +431,18 @@ async fn unaccepted_connection_times_out() {
 async fn full_unix_socket_backlog_is_retried() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("app.sock");
-    let socket = tokio::net::UnixSocket::new_stream().unwrap();
+    let socket = UnixSocket::new_stream().unwrap();
     socket.bind(&path).unwrap();
     let listener = socket.listen(1).unwrap();
     let mut settings = settings(Target::Unix(path));
+
+    // While the backlog stays full, the retries end with the timeout.
     settings.connect_timeout = Duration::from_millis(100);
     let short_timeout = Upstream::new(settings.clone());
-    let mut queued = Vec::new();
-    let failure = loop {
-        assert!(queued.len() < 64, "the backlog never fills");
-        match short_timeout
-            .checkout(Freshness::New, Purpose::Streamed)
-            .await
-        {
-            Ok(connection) => queued.push(connection),
-            Err(failure) => break failure,
-        }
-    };
+    let (_queued, failure) = fill_backlog(&short_timeout).await;
     assert!(matches!(failure, ConnectError::ConnectTimeout));
+
+    // A retry succeeds once the listener has accepted a connection.
     settings.connect_timeout = TEST_TIMEOUT;
     let long_timeout = Upstream::new(settings);
     let (connection, accepted) = tokio::join!(
@@ -389,7 +450,7 @@ async fn full_unix_socket_backlog_is_retried() {
         listener.accept()
     );
     accepted.unwrap();
-    connection.unwrap();
+    let _connection = connection.unwrap();
 }
 
 #[tokio::test]
@@ -398,42 +459,35 @@ async fn permits_are_limited_and_released_on_drop() {
     settings.max_connections = 1;
     settings.connect_timeout = Duration::from_millis(30);
     let upstream = Upstream::new(settings);
+
     let permit = upstream.acquire_permit(None).await.unwrap();
     assert!(
         upstream.acquire_permit(None).await.is_none(),
         "the only permit is in use"
     );
+
     drop(permit);
     assert!(upstream.acquire_permit(None).await.is_some());
 }
 
 #[test]
 fn address_for_traces_has_a_port_only_for_one_network_target() {
-    let (tls, unix) = (
-        Target::Tls {
-            host: "api.test".to_owned(),
-            port: 443,
-        },
-        Target::Unix("/api.sock".into()),
-    );
-    assert_eq!(
-        settings(loopback(81)).address(),
-        ("127.0.0.1".to_owned(), Some(81))
-    );
-    assert_eq!(
-        settings(tls.clone()).address(),
-        ("api.test".to_owned(), Some(443))
-    );
-    assert_eq!(
-        settings(unix.clone()).address(),
-        ("/api.sock".to_owned(), None)
-    );
-    let both = Settings {
-        targets: vec![tls, unix],
-        ..settings(loopback(81))
+    let tls = Target::Tls {
+        host: "api.test".to_owned(),
+        port: 443,
     };
-    assert_eq!(
-        both.address(),
-        ("https://api.test,unix:/api.sock".to_owned(), None)
-    );
+    let unix = Target::Unix("/api.sock".into());
+
+    for (targets, host, port) in [
+        (vec![loopback(81)], "127.0.0.1", Some(81)),
+        (vec![tls.clone()], "api.test", Some(443)),
+        (vec![unix.clone()], "/api.sock", None),
+        (vec![tls, unix], "https://api.test,unix:/api.sock", None),
+    ] {
+        let settings = Settings {
+            targets,
+            ..settings(loopback(81))
+        };
+        assert_eq!(settings.address(), (host.to_owned(), port));
+    }
 }

@@ -11,20 +11,19 @@ use oncegate_core::idempotency::message::request::is_same_name;
 use super::{ClientHop, RewriteError, header_value, join_lines};
 use crate::upstream::ForwardedStyle;
 
-const FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
-const PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const X_FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+const X_FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
 /// Returns whether `name` is `Forwarded`, `X-Forwarded*` or `X-Real-IP`, treating underscores as
 /// hyphens.
 pub(crate) fn is_forwarding(name: &HeaderName) -> bool {
     const PREFIX: &str = "x-forwarded";
     let name = name.as_str();
-    name == "forwarded"
-        || is_same_name(name, "x-real-ip")
-        || name
-            .get(..PREFIX.len())
-            .is_some_and(|start| is_same_name(start, PREFIX))
+    let has_prefix = name
+        .get(..PREFIX.len())
+        .is_some_and(|start| is_same_name(start, PREFIX));
+    has_prefix || name == "forwarded" || is_same_name(name, "x-real-ip")
 }
 
 /// Returns whether `name` is a forwarding header that the peer of `hop` may not set.
@@ -39,32 +38,47 @@ pub(super) fn add_hop(
     hop: &ClientHop<'_>,
     style: ForwardedStyle,
 ) -> Result<(), RewriteError> {
+    add_via(headers, hop)?;
+
+    match style {
+        ForwardedStyle::XForwarded => add_x_forwarded(headers, hop),
+        ForwardedStyle::Forwarded => add_forwarded(headers, hop),
+        ForwardedStyle::Both => {
+            add_x_forwarded(headers, hop)?;
+            add_forwarded(headers, hop)
+        }
+        ForwardedStyle::None => Ok(()),
+    }
+}
+
+fn add_via(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
     let version = match hop.version {
         Version::HTTP_10 => "1.0 ",
         Version::HTTP_2 => "2.0 ",
         _ => "1.1 ",
     };
-    join_lines(
-        headers,
-        header::VIA,
-        ", ",
-        &[version, hop.pseudonym].concat(),
-    )?;
-    if matches!(style, ForwardedStyle::XForwarded | ForwardedStyle::Both) {
-        if let Some(peer) = hop.peer {
-            join_lines(headers, FOR, ", ", &peer.to_canonical().to_string())?;
-        }
-        if !hop.authority.is_empty() && !headers.contains_key(HOST) {
-            headers.try_insert(HOST, header_value(hop.authority.into())?)?;
-        }
-        if !headers.contains_key(PROTO) {
-            headers.try_insert(PROTO, HeaderValue::from_static(hop.scheme))?;
-        }
+    let member = [version, hop.pseudonym].concat();
+    join_lines(headers, header::VIA, ", ", &member)
+}
+
+fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
+    if let Some(peer) = hop.peer {
+        let address = peer.to_canonical().to_string();
+        join_lines(headers, X_FORWARDED_FOR, ", ", &address)?;
     }
-    if matches!(style, ForwardedStyle::Forwarded | ForwardedStyle::Both) {
-        join_lines(headers, header::FORWARDED, ", ", &forwarded_element(hop))?;
+
+    // These two describe the original request, so the values of a trusted peer take precedence.
+    if !hop.authority.is_empty() && !headers.contains_key(X_FORWARDED_HOST) {
+        headers.try_insert(X_FORWARDED_HOST, header_value(hop.authority.into())?)?;
+    }
+    if !headers.contains_key(X_FORWARDED_PROTO) {
+        headers.try_insert(X_FORWARDED_PROTO, HeaderValue::from_static(hop.scheme))?;
     }
     Ok(())
+}
+
+fn add_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
+    join_lines(headers, header::FORWARDED, ", ", &forwarded_element(hop))
 }
 
 /// Returns the `Forwarded` element for this hop (RFC 7239 §4).
@@ -82,14 +96,15 @@ fn forwarded_element(hop: &ClientHop<'_>) -> String {
     format!("for={client}{host};proto={}", hop.scheme)
 }
 
-/// Returns `value` unchanged if it is a token, and as a quoted string otherwise.
+/// Returns `value` unchanged if it is a token, and otherwise as a quoted string (RFC 9110 §5.6).
 fn quote_if_needed(value: &str) -> String {
     let is_token = value
         .bytes()
         .all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte));
     if is_token {
-        value.to_owned()
-    } else {
-        format!("\"{}\"", value.replace('\\', "\\\\").replace('"', "\\\""))
+        return value.to_owned();
     }
+
+    let escaped = value.replace('\\', "\\\\").replace('"', "\\\"");
+    format!("\"{escaped}\"")
 }

@@ -1,13 +1,12 @@
 //! Removes trailers that are unsafe to forward. `upstream::body` calls these filters with the
 //! *nominated* names, which are hop-by-hop because the message's `Connection` header listed them.
 
-use http::HeaderMap;
+use http::{HeaderMap, HeaderName};
 use oncegate_core::idempotency::{
     identity::fingerprint::selects_operation, message::request::filter_headers,
 };
 
-use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of};
-use crate::upstream::headers;
+use super::{FRAMING, NominatedHeaders, forwarded, is_hop_by_hop, is_one_of, is_record_id};
 
 /// Some upstreams merge trailers into the headers. These names would then override headers that the
 /// proxy has checked.
@@ -33,70 +32,52 @@ const FORBIDDEN_REQUEST_TRAILERS: [&str; 19] = [
     "origin",
 ];
 
+/// These fields describe the content, so they are valid only before it (RFC 9110 §6.5.1).
+const FORBIDDEN_RESPONSE_TRAILERS: [&str; 4] = [
+    "trailer",
+    "content-encoding",
+    "content-type",
+    "content-range",
+];
+
 /// Removes framing, credential, identity, forwarding and hop-by-hop names from request trailers.
 pub(crate) fn filter_request(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    filter_headers(&trailers, |name| {
-        !is_hop_by_hop(name)
-            && !nominated.contains(name)
-            // `nominated` also carries the headers that the configuration uses for keys and in
-            // `scope`.
-            && !nominated.is_excluded_trailer(name)
-            && !forwarded::is_forwarding(name)
-            && !headers::is_record_id(name)
-            && !is_one_of(name, &FRAMING)
-            && !selects_operation(name.as_str())
-            && !is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
-    })
+    let is_forbidden = |name: &HeaderName| {
+        is_forbidden_in_any_message(name, nominated)
+            || is_one_of(name, &FORBIDDEN_REQUEST_TRAILERS)
+            // These are the headers that the configuration uses for keys and in `scope`.
+            || nominated.is_excluded_trailer(name)
+            || forwarded::is_forwarding(name)
+            || is_record_id(name)
+            || selects_operation(name.as_str())
+    };
+    filter_headers(&trailers, |name| !is_forbidden(name))
 }
 
 /// Removes framing, content metadata and hop-by-hop names from response trailers.
 pub(crate) fn filter_response(trailers: HeaderMap, nominated: &NominatedHeaders) -> HeaderMap {
-    filter_headers(&trailers, |name| {
-        !is_hop_by_hop(name)
-            && !nominated.contains(name)
-            && !is_one_of(name, &FRAMING)
-            && !is_one_of(
-                name,
-                &[
-                    "trailer",
-                    "content-encoding",
-                    "content-type",
-                    "content-range",
-                ],
-            )
-    })
+    let is_forbidden = |name: &HeaderName| {
+        is_forbidden_in_any_message(name, nominated)
+            || is_one_of(name, &FORBIDDEN_RESPONSE_TRAILERS)
+    };
+    filter_headers(&trailers, |name| !is_forbidden(name))
+}
+
+fn is_forbidden_in_any_message(name: &HeaderName, nominated: &NominatedHeaders) -> bool {
+    is_hop_by_hop(name) || nominated.contains(name) || is_one_of(name, &FRAMING)
 }
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderName, HeaderValue};
-
     use super::*;
-    use crate::upstream::headers::nominated;
-
-    fn lines(lines: &[&str]) -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        for line in lines {
-            let (name, value) = line.split_once(": ").unwrap();
-            headers.append(
-                HeaderName::from_bytes(name.as_bytes()).unwrap(),
-                value.parse().unwrap(),
-            );
-        }
-        headers
-    }
-
-    fn header_lines(headers: &HeaderMap) -> Vec<String> {
-        let text = |value: &HeaderValue| value.to_str().unwrap().to_owned();
-        headers
-            .iter()
-            .map(|(name, value)| format!("{name}: {}", text(value)))
-            .collect()
-    }
+    use crate::upstream::{
+        headers::nominated,
+        tests::{header_lines, header_map},
+    };
 
     #[test]
     fn forbidden_trailers_are_removed() {
-        let trailers = lines(&[
+        let trailers = header_map(&[
             "x-sum: 1",
             "authorization: x",
             "cookie: x",
@@ -112,12 +93,14 @@ mod tests {
             "x-sum: 2",
             "grpc-status: 0",
         ]);
-        let nominated_headers = nominated(&lines(&["connection: X-Hop"]));
-        let expected = ["x-sum: 1", "x-sum: 2", "grpc-status: 0"];
+        let nominated_headers = nominated(&header_map(&["connection: X-Hop"]));
+
+        let request_trailers = filter_request(trailers.clone(), &nominated_headers);
         assert_eq!(
-            header_lines(&filter_request(trailers.clone(), &nominated_headers)),
-            expected
+            header_lines(&request_trailers),
+            ["x-sum: 1", "x-sum: 2", "grpc-status: 0"]
         );
+
         let response_trailers = filter_response(trailers, &nominated_headers);
         assert!(
             response_trailers.contains_key("authorization"),

@@ -3,11 +3,12 @@
 //! A request that crosses the upstream's close on the network has an unknown outcome, and some
 //! servers close without notice after every response, or after a short idle time. Therefore:
 //!
-//! 1. Nothing is reused until one connection has stayed open and idle for `idle_reuse`. The others
-//!    are closed meanwhile, because an idle connection can occupy one of the upstream's workers.
+//! 1. Nothing is reused until one *watched* connection has stayed open and idle for `idle_reuse`.
+//!    That is the *evidence*. The other connections are closed meanwhile, because an idle
+//!    connection can occupy one of the upstream's workers.
 //! 2. A connection is then reused only within half of that time.
-//! 3. An earlier close that was not announced discards the evidence, and starts a pause before the
-//!    next attempt.
+//! 3. If the upstream closes a connection earlier and without notice, the evidence is discarded.
+//!    A *pause* follows, in which no connection is reused or watched.
 
 use std::{
     collections::VecDeque,
@@ -32,6 +33,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(16 * 60);
 /// about 28,000.
 const MAX_CLOSED_PER_PAUSE: usize = 10_000;
 
+/// The shortest time between two checks for expired connections.
 const MIN_SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A worker thread prefers its own connection only if it has been idle for at most this long. The
@@ -48,7 +50,9 @@ const WORKER_AFFINITY_WINDOW: Duration = Duration::from_millis(100);
 pub(in crate::upstream) struct Pool {
     /// The address, for log messages.
     pub(in crate::upstream) address: String,
+    /// Whether the address is neither a loopback address nor a Unix socket.
     is_remote: bool,
+    /// `upstream.idle_reuse`.
     idle_reuse: Duration,
     state: Mutex<State>,
 }
@@ -61,10 +65,12 @@ struct State {
     stays_open: Option<Duration>,
     /// Oldest first. Empty without evidence.
     idle: VecDeque<IdleConnection>,
-    /// The end of the latest pause, its length, and the number of connections closed during it.
+    /// When the latest pause ends or ended.
     resume_at: Option<Instant>,
+    /// The length of the latest pause.
     pause: Duration,
-    closed: usize,
+    /// The number of connections that were closed during the latest pause.
+    closed_in_pause: usize,
 }
 
 #[derive(Debug)]
@@ -82,9 +88,13 @@ impl Pool {
         idle_reuse: Duration,
     ) -> Self {
         let is_remote = address.is_some_and(|address| !address.ip().is_loopback());
-        let address = address.map_or_else(|| target.to_string(), |address| address.to_string());
+        let label = match address {
+            Some(address) => address.to_string(),
+            None => target.to_string(),
+        };
+
         Self {
-            address,
+            address: label,
             is_remote,
             idle_reuse,
             state: Mutex::default(),
@@ -96,6 +106,7 @@ impl Pool {
         let mut state = self.state.lock();
         let index = select_connection(&state.idle, now)?;
         let connection = state.idle.remove(index)?.connection;
+
         if connection.is_closed() {
             self.pause(&mut state, now);
             return None;
@@ -105,38 +116,47 @@ impl Pool {
 
     /// Keeps or closes a connection whose response has ended without announcing a close.
     pub(super) fn put(self: &Arc<Self>, connection: Http1Connection, now: Instant) {
-        let (lifetime, mut state) = (
-            connection.keep_alive.min(self.idle_reuse),
-            self.state.lock(),
-        );
+        let lifetime = connection.keep_alive.min(self.idle_reuse);
         if lifetime.is_zero() {
             // Reuse is disabled, or the upstream has announced that it closes at once.
-        } else if connection.is_closed() {
+            return;
+        }
+
+        let mut state = self.state.lock();
+        if connection.is_closed() {
             self.pause(&mut state, now);
-        } else if let Some(stays_open) = state.stays_open {
+            return;
+        }
+
+        // With evidence, the connection is kept for reuse.
+        if let Some(stays_open) = state.stays_open {
             if state.idle.len() == MAX_IDLE_CONNECTIONS {
                 state.idle.pop_front();
             }
             // The pool is locked, so the request that waits for this permit will find the
             // connection.
-            connection.tracker.take_permit();
+            connection.tracker.release_permit();
             state.idle.push_back(IdleConnection {
                 connection,
                 since: now,
                 lifetime: lifetime.min(stays_open),
             });
-        } else if state.is_paused(now) {
-            state.closed += 1;
-            if self.is_remote && state.closed >= MAX_CLOSED_PER_PAUSE {
+            return;
+        }
+
+        if state.is_paused(now) {
+            state.closed_in_pause += 1;
+            if self.is_remote && state.closed_in_pause >= MAX_CLOSED_PER_PAUSE {
                 state.resume_at = Some(now);
             }
-        } else if state.task.is_none() {
-            connection.tracker.take_permit();
-            state.task = Some(AbortOnDropHandle::new(tokio::spawn(maintain(
-                Arc::downgrade(self),
-                connection,
-                lifetime,
-            ))));
+            return;
+        }
+
+        // The connection becomes the watched one, unless there already is one.
+        if state.task.is_none() {
+            connection.tracker.release_permit();
+            let task = tokio::spawn(maintain(Arc::downgrade(self), connection, lifetime));
+            state.task = Some(AbortOnDropHandle::new(task));
         }
     }
 
@@ -145,34 +165,41 @@ impl Pool {
         self.pause(&mut self.state.lock(), Instant::now());
     }
 
-    /// Records the evidence and closes expired connections. Pauses if there is none, or a
-    /// connection has closed early.
+    /// Records the evidence `stays_open`, and closes expired connections. Pauses instead if there
+    /// is no evidence, or a connection has closed early.
     fn sweep(&self, stays_open: Option<Duration>) {
-        let (mut state, now) = (self.state.lock(), tokio::time::Instant::now().into_std());
-        let closed_early = |entry: &IdleConnection| {
-            entry.connection.is_closed() && entry.age(now) < entry.lifetime
-        };
-        if stays_open.is_none() || state.idle.iter().any(closed_early) {
+        let mut state = self.state.lock();
+        let now = tokio::time::Instant::now().into_std();
+
+        let has_early_close = state.idle.iter().any(|entry| entry.has_closed_early(now));
+        if stays_open.is_none() || has_early_close {
             self.pause(&mut state, now);
-        } else if state.task.is_some() {
+            return;
+        }
+
+        // If `task` is `None`, a pause has just aborted this task, and its evidence is out of date.
+        if state.task.is_some() {
             state.stays_open = stays_open;
             state.idle.retain(|entry| entry.is_fresh(now));
         }
     }
 
-    /// Discards the evidence and closes the idle connections. Closes that coincide count as one.
+    /// Discards the evidence, closes the idle connections and starts a pause. Does nothing during a
+    /// pause, so that connections which close together count as one close.
     fn pause(&self, state: &mut State, now: Instant) {
         if state.is_paused(now) {
             return;
         }
-        let recurs = state
+
+        let follows_recent_pause = state
             .resume_at
             .is_some_and(|resume_at| now < resume_at + MAX_PAUSE);
-        let pause = if recurs {
+        let pause = if follows_recent_pause {
             MAX_PAUSE.min(state.pause * 2)
         } else {
             MIN_PAUSE
         };
+
         *state = State {
             resume_at: Some(now + pause),
             pause,
@@ -196,12 +223,19 @@ impl State {
 /// connections until a pause aborts this task.
 async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Duration) {
     sleep(duration).await;
-    let is_open = connection.is_open_and_idle();
+    let stays_open = if connection.is_open_and_idle() {
+        Some(duration)
+    } else {
+        None
+    };
     drop(connection);
+
+    let sweep_interval = MIN_SWEEP_INTERVAL.max(duration / 2);
     while let Some(pool) = pool.upgrade() {
-        pool.sweep(is_open.then_some(duration));
+        pool.sweep(stays_open);
+        // The sleeping task must not keep the pool alive.
         drop(pool);
-        sleep(MIN_SWEEP_INTERVAL.max(duration / 2)).await;
+        sleep(sweep_interval).await;
     }
 }
 
@@ -209,14 +243,22 @@ async fn maintain(pool: Weak<Pool>, connection: Http1Connection, duration: Durat
 /// and otherwise of the newest overall. Either must be fresh.
 fn select_connection(idle: &VecDeque<IdleConnection>, now: Instant) -> Option<usize> {
     let current_worker = workers::current_index();
-    if let Some(own) = idle
+    let newest_own = idle
         .iter()
-        .rposition(|entry| entry.connection.worker == current_worker)
-        && idle[own].age(now) <= WORKER_AFFINITY_WINDOW.min(idle[own].lifetime / 2)
-    {
-        return Some(own);
+        .rposition(|entry| entry.connection.worker == current_worker);
+    if let Some(index) = newest_own {
+        let entry = &idle[index];
+        if entry.age(now) <= WORKER_AFFINITY_WINDOW.min(entry.max_reuse_age()) {
+            return Some(index);
+        }
     }
-    idle.back()?.is_fresh(now).then(|| idle.len() - 1)
+
+    let newest = idle.back()?;
+    if newest.is_fresh(now) {
+        Some(idle.len() - 1)
+    } else {
+        None
+    }
 }
 
 impl IdleConnection {
@@ -224,8 +266,17 @@ impl IdleConnection {
         now.saturating_duration_since(self.since)
     }
 
+    fn max_reuse_age(&self) -> Duration {
+        self.lifetime / 2
+    }
+
+    /// Returns whether the connection is still young enough to be reused.
     fn is_fresh(&self, now: Instant) -> bool {
-        self.age(now) <= self.lifetime / 2
+        self.age(now) <= self.max_reuse_age()
+    }
+
+    fn has_closed_early(&self, now: Instant) -> bool {
+        self.connection.is_closed() && self.age(now) < self.lifetime
     }
 }
 
@@ -255,52 +306,55 @@ mod tests {
 
     const IDLE_REUSE: Duration = Duration::from_secs(10);
 
+    const LOOPBACK: &str = "127.0.0.1:80";
+
+    /// Returns a pool for `address`, or for a Unix socket if that is no socket address.
     fn pool(address: &str) -> Arc<Pool> {
-        Arc::new(Pool::new(
-            &Target::Unix("unused".into()),
-            address.parse().ok(),
-            IDLE_REUSE,
-        ))
+        let target = Target::Unix("unused".into());
+        Arc::new(Pool::new(&target, address.parse().ok(), IDLE_REUSE))
     }
 
     /// Puts a new connection into the pool, and returns the upstream's end.
     async fn put(pool: &Arc<Pool>, now: Instant) -> UnixStream {
         let (client, server) = UnixStream::pair().unwrap();
-        pool.put(
-            Http1Connection::handshake(Box::new(client), &Arc::default())
-                .await
-                .unwrap(),
-            now,
-        );
+        let connection = Http1Connection::handshake(Box::new(client), &Arc::default())
+            .await
+            .unwrap();
+        pool.put(connection, now);
         server
     }
 
     #[tokio::test(start_paused = true)]
     async fn reuse_needs_evidence_and_ends_at_half_of_its_time() {
-        let (pool, now) = (pool("127.0.0.1:80"), Instant::now());
+        let pool = pool(LOOPBACK);
+        let now = Instant::now();
         let _watched = put(&pool, now).await;
+
         sleep(IDLE_REUSE - Duration::from_millis(10)).await;
-        let _early = put(&pool, now).await;
+        let _before_evidence = put(&pool, now).await;
         assert!(pool.take(now).is_none());
+
         sleep(Duration::from_millis(20)).await;
         assert!(
             pool.take(now).is_none(),
             "the watched connection is too old"
         );
+
         let _kept = put(&pool, now).await;
-        assert!(
-            pool.take(now + IDLE_REUSE / 2 + Duration::from_millis(1))
-                .is_none()
-        );
-        assert!(pool.take(now + IDLE_REUSE / 2).is_some());
+        let last_chance = now + IDLE_REUSE / 2;
+        assert!(pool.take(last_chance + Duration::from_millis(1)).is_none());
+        assert!(pool.take(last_chance).is_some());
     }
 
     #[tokio::test(start_paused = true)]
     async fn close_of_the_watched_connection_postpones_the_next_attempt() {
-        let pool = pool("127.0.0.1:80");
-        drop(put(&pool, Instant::now()).await);
+        let pool = pool(LOOPBACK);
+        let watched = put(&pool, Instant::now()).await;
+
+        drop(watched);
         sleep(IDLE_REUSE * 2).await;
         let resume_at = pool.state.lock().resume_at.unwrap();
+
         for (now, has_evidence) in [
             (resume_at - Duration::from_millis(1), false),
             (resume_at, true),
@@ -314,68 +368,78 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn sweep_closes_expired_connections_and_notices_an_early_close() {
         for is_closed_early in [false, true] {
-            let pool = pool("127.0.0.1:80");
+            let pool = pool(LOOPBACK);
             let _watched = put(&pool, Instant::now()).await;
             sleep(IDLE_REUSE + Duration::from_secs(1)).await;
             let mut server = put(&pool, tokio::time::Instant::now().into_std()).await;
             assert_eq!(pool.len(), 1);
+
             if is_closed_early {
                 server.shutdown().await.unwrap();
             }
             assert_eq!(server.read(&mut [0]).await.unwrap(), 0);
             sleep(IDLE_REUSE).await;
-            assert_eq!((pool.len(), pool.is_paused()), (0, is_closed_early));
+
+            assert_eq!(pool.len(), 0);
+            assert_eq!(pool.is_paused(), is_closed_early);
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn full_pool_drops_its_oldest_connection() {
-        let (pool, start) = (pool("127.0.0.1:80"), Instant::now());
+        let pool = pool(LOOPBACK);
         pool.assume_evidence();
+        let start = Instant::now();
         let times: Vec<_> = (0..=MAX_IDLE_CONNECTIONS)
-            .map(|n| start + Duration::from_micros(n as u64))
+            .map(|index| start + Duration::from_micros(index as u64))
             .collect();
+
         for &now in &times {
             // To stay within the open file limit, close the upstream's end and let the connection
             // task notice. The closed connection stays in the pool, because no sweep runs.
             drop(put(&pool, now).await);
             sleep(Duration::from_millis(1)).await;
         }
-        let kept: Vec<_> = pool
-            .state
-            .lock()
-            .idle
-            .iter()
-            .map(|entry| entry.since)
-            .collect();
+
+        let state = pool.state.lock();
+        let kept: Vec<_> = state.idle.iter().map(|entry| entry.since).collect();
         assert_eq!(kept, times[1..]);
     }
 
     #[test]
     fn pause_doubles_while_closes_recur() {
-        let (pool, mut now) = (pool("127.0.0.1:80"), Instant::now());
-        let minutes = [0, 1, 1, 1, 15, 1, 16].map(|quiet_minutes| {
+        let pool = pool(LOOPBACK);
+        let mut state = pool.state.lock();
+        let mut now = Instant::now();
+
+        // Each row has the time since the previous pause ended, and the length of the next one.
+        for (quiet_minutes, pause_minutes) in
+            [(0, 1), (1, 2), (1, 4), (1, 8), (15, 16), (1, 16), (16, 1)]
+        {
             now += Duration::from_secs(quiet_minutes * 60);
-            let mut state = pool.state.lock();
-            (0..3).for_each(|_| pool.pause(&mut state, now));
+            for _simultaneous_close in 0..3 {
+                pool.pause(&mut state, now);
+            }
+
+            assert_eq!(state.pause, Duration::from_secs(pause_minutes * 60));
             now += state.pause;
-            state.pause.as_secs() / 60
-        });
-        assert_eq!(minutes, [1, 2, 4, 8, 16, 16, 1]);
+        }
     }
 
     #[tokio::test]
     async fn pause_ends_before_the_local_ports_run_out() {
         for (address, stays_paused) in [
             ("192.0.2.1:80", false),
-            ("127.0.0.1:80", true),
+            (LOOPBACK, true),
             ("a Unix socket", true),
         ] {
             let pool = pool(address);
             pool.record_early_close();
-            pool.state.lock().closed = MAX_CLOSED_PER_PAUSE - 2;
+            pool.state.lock().closed_in_pause = MAX_CLOSED_PER_PAUSE - 2;
+
             put(&pool, Instant::now()).await;
             assert!(pool.is_paused());
+
             put(&pool, Instant::now()).await;
             assert_eq!(pool.is_paused(), stays_paused, "{address}");
         }

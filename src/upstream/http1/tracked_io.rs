@@ -30,6 +30,11 @@ use crate::{
 /// last step of shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The most bytes that one read returns. If a read filled a 64 KiB buffer, hyper would double it,
+/// and a slow client keeps several such buffers allocated.
+const MAX_READ_BYTES: u64 = 64 * 1024 - 1;
+
+/// The end of the last header line, and the blank line that ends a message head.
 const HEAD_END: &[u8; 4] = b"\r\n\r\n";
 
 /// The socket and its write state, shared between the connection task and the sender of the
@@ -43,6 +48,7 @@ pub(in crate::upstream) struct WriteTracker {
     /// How many bytes of [`HEAD_END`] the written data ends with. Stays at the full length once the
     /// head is complete.
     head_end_matched: AtomicU8,
+    /// Whether hyper has taken the whole request body.
     body_ended: AtomicBool,
     /// Whether all bytes written so far have been flushed.
     flushed: AtomicBool,
@@ -51,7 +57,7 @@ pub(in crate::upstream) struct WriteTracker {
     /// The time of the last write. Skipping each request's first write, often its only one, saves
     /// reading the clock.
     last_write: AtomicInstant,
-    /// Stored here so that closing the socket releases it.
+    /// The request's permit is stored here, so that closing the socket releases it.
     permit: Mutex<Option<UpstreamPermit>>,
 }
 
@@ -79,40 +85,8 @@ impl WriteProgress {
             }
             sleep(Duration::from_millis(1)).await;
         }
+
         self.0.send_state() == SendState::NeverWritten
-    }
-}
-
-/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the
-/// full length if it is found, and otherwise the length of the partial match at the end of `bytes`.
-fn match_head_end(bytes: &[u8], mut matched: usize) -> usize {
-    // Complete or rule out the partial match from the previous write.
-    let mut rest = bytes.iter();
-    while matched > 0 {
-        let Some(byte) = rest.next() else {
-            return matched;
-        };
-        matched = advance_match(matched, *byte);
-        if matched == HEAD_END.len() {
-            return matched;
-        }
-    }
-    let rest = rest.as_slice();
-    // Fast path: the head is usually written as one slice of its own.
-    if rest.ends_with(HEAD_END) || memchr::memmem::find(rest, HEAD_END).is_some() {
-        return HEAD_END.len();
-    }
-    let tail = &rest[rest.len().saturating_sub(HEAD_END.len() - 1)..];
-    tail.iter()
-        .fold(0, |matched, byte| advance_match(matched, *byte))
-}
-
-/// Returns the match length after `byte`. `matched` must be less than the full length.
-fn advance_match(matched: usize, byte: u8) -> usize {
-    match (byte == HEAD_END[matched], byte == HEAD_END[0]) {
-        (true, _) => matched + 1,
-        (false, true) => 1,
-        (false, false) => 0,
     }
 }
 
@@ -122,6 +96,7 @@ fn advance_match(matched: usize, byte: u8) -> usize {
 pub(in crate::upstream) struct Http1Io(Arc<WriteTracker>);
 
 impl WriteTracker {
+    /// Returns a tracker for `socket`, and the I/O object that reports to it.
     pub(in crate::upstream) fn new(socket: Box<dyn Socket>) -> (Arc<Self>, Http1Io) {
         let tracker = Arc::new(Self {
             socket: Mutex::new(Some(socket)),
@@ -156,15 +131,18 @@ impl WriteTracker {
     /// head, or the whole head or more (`ResponseLost`). Final only once writing has stopped.
     pub(super) fn send_state(&self) -> SendState {
         if self.written.load(Ordering::Acquire) == 0 {
-            SendState::NeverWritten
-        } else if usize::from(self.head_end_matched.load(Ordering::Acquire)) < HEAD_END.len() {
+            return SendState::NeverWritten;
+        }
+
+        let matched = usize::from(self.head_end_matched.load(Ordering::Acquire));
+        if matched < HEAD_END.len() {
             SendState::HeadIncomplete
         } else {
             SendState::ResponseLost
         }
     }
 
-    /// Holds `permit` until [`Self::take_permit`] is called or the socket closes.
+    /// Holds `permit` until [`Self::release_permit`] is called or the socket closes.
     pub(in crate::upstream) fn hold_permit(&self, permit: UpstreamPermit) {
         *self.permit.lock() = Some(permit);
     }
@@ -175,8 +153,9 @@ impl WriteTracker {
         self.permit.lock().is_some()
     }
 
-    pub(in crate::upstream) fn take_permit(&self) -> Option<UpstreamPermit> {
-        self.permit.lock().take()
+    pub(in crate::upstream) fn release_permit(&self) {
+        let permit = self.permit.lock().take();
+        drop(permit);
     }
 
     /// See [`Socket::is_open_and_idle`].
@@ -187,6 +166,7 @@ impl WriteTracker {
             .is_some_and(|socket| socket.is_open_and_idle())
     }
 
+    /// Runs `operation` on the socket, or fails if that has been closed.
     fn with_socket<T>(
         &self,
         operation: impl FnOnce(Pin<&mut dyn Socket>) -> Poll<io::Result<T>>,
@@ -204,25 +184,30 @@ impl WriteTracker {
     /// read fails promptly. If nothing was written there can be no response, so the error is
     /// returned.
     fn record_write(&self, result: io::Result<usize>, slices: &[IoSlice<'_>]) -> io::Result<usize> {
-        match result {
-            Ok(written) => {
-                self.flushed.store(false, Ordering::Release);
-                self.scan_for_head_end(slices, written);
-                let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
-                if written_before == 0 {
-                    failpoint::hit(Point::Dispatched);
-                } else {
-                    self.last_write.touch();
-                }
-                Ok(written)
+        let written = match result {
+            Ok(written) => written,
+            Err(error) => {
+                self.record_write_error(error)?;
+                return Ok(total_len(slices));
             }
-            Err(error) => self.record_write_error(error).map(|()| total_len(slices)),
+        };
+
+        self.flushed.store(false, Ordering::Release);
+        self.scan_for_head_end(slices, written);
+        let written_before = self.written.fetch_add(written as u64, Ordering::AcqRel);
+
+        if written_before == 0 {
+            failpoint::hit(Point::Dispatched);
+        } else {
+            self.last_write.touch();
         }
+        Ok(written)
     }
 
     /// Returns `Ok` if the error is to be hidden from hyper, as [`Self::record_write`] describes.
     fn record_write_error(&self, error: io::Error) -> io::Result<()> {
         self.write_failed.store(true, Ordering::Release);
+
         let peer_closed = matches!(
             error.kind(),
             io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset
@@ -234,23 +219,66 @@ impl WriteTracker {
         }
     }
 
+    /// Continues the search for [`HEAD_END`] in the first `written` bytes of `slices`.
     fn scan_for_head_end(&self, slices: &[IoSlice<'_>], written: usize) {
         let mut matched = usize::from(self.head_end_matched.load(Ordering::Acquire));
         if matched == HEAD_END.len() {
             return;
         }
+
         let mut remaining = written;
         for slice in slices {
-            let slice = &slice[..slice.len().min(remaining)];
-            remaining -= slice.len();
-            matched = match_head_end(slice, matched);
+            let written_part = &slice[..slice.len().min(remaining)];
+            remaining -= written_part.len();
+            matched = match_head_end(written_part, matched);
             if matched == HEAD_END.len() {
                 break;
             }
         }
-        // `matched` is at most 4.
-        self.head_end_matched
-            .store(u8::try_from(matched).unwrap_or(u8::MAX), Ordering::Release);
+
+        // The conversion cannot fail, because `matched` is at most 4.
+        let matched = u8::try_from(matched).unwrap_or(u8::MAX);
+        self.head_end_matched.store(matched, Ordering::Release);
+    }
+}
+
+/// Continues a search for [`HEAD_END`] of which `matched` bytes have matched so far. Returns the
+/// full length if it is found, and otherwise the length of the partial match at the end of `bytes`.
+fn match_head_end(mut bytes: &[u8], mut matched: usize) -> usize {
+    // The first bytes complete or rule out a partial match from the previous write.
+    while matched > 0 {
+        let Some((byte, rest)) = bytes.split_first() else {
+            return matched;
+        };
+        bytes = rest;
+        matched = advance_match(matched, *byte);
+        if matched == HEAD_END.len() {
+            return matched;
+        }
+    }
+
+    // The head is usually written as one slice of its own, so `ends_with` saves the search.
+    if bytes.ends_with(HEAD_END) || memchr::memmem::find(bytes, HEAD_END).is_some() {
+        return HEAD_END.len();
+    }
+
+    // The last bytes may begin a match that the next write completes.
+    let tail_start = bytes.len().saturating_sub(HEAD_END.len() - 1);
+    for byte in &bytes[tail_start..] {
+        matched = advance_match(matched, *byte);
+    }
+    matched
+}
+
+/// Returns the match length after `byte`. `matched` must be less than the full length.
+fn advance_match(matched: usize, byte: u8) -> usize {
+    if byte == HEAD_END[matched] {
+        matched + 1
+    } else if byte == HEAD_END[0] {
+        // The byte ends this match, but begins another.
+        1
+    } else {
+        0
     }
 }
 
@@ -264,11 +292,9 @@ impl AsyncRead for Http1Io {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        // Never fill a 64 KiB buffer: hyper would double it, and a slow client keeps several such
-        // buffers allocated.
-        const MAX_READ_BYTES: u64 = (64 << 10) - 1;
-        let result = ready!(self.0.with_socket(|stream| {
-            Pin::new(&mut stream.take(MAX_READ_BYTES)).poll_read(cx, buf)
+        let result = ready!(self.0.with_socket(|socket| {
+            let mut limited = socket.take(MAX_READ_BYTES);
+            Pin::new(&mut limited).poll_read(cx, buf)
         }));
 
         // TLS reports a close without `close_notify` as this error. Many servers end a body that
@@ -298,9 +324,12 @@ impl AsyncWrite for Http1Io {
         if self.0.write_failed.load(Ordering::Acquire) {
             return Poll::Ready(Ok(total_len(bufs)));
         }
-        self.0
-            .with_socket(|stream| stream.poll_write_vectored(cx, bufs))
-            .map(|result| self.0.record_write(result, bufs))
+
+        let result = ready!(
+            self.0
+                .with_socket(|socket| socket.poll_write_vectored(cx, bufs))
+        );
+        Poll::Ready(self.0.record_write(result, bufs))
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -308,26 +337,28 @@ impl AsyncWrite for Http1Io {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // hyper flushes only when its own buffer is empty. TLS may still hold data, so treat a
-        // flush error as a write error.
-        if !self.0.write_failed.load(Ordering::Acquire)
-            && let Err(error) = ready!(self.0.with_socket(|stream| stream.poll_flush(cx)))
-        {
-            self.0.record_write_error(error)?;
+        if !self.0.write_failed.load(Ordering::Acquire) {
+            // TLS may still have held written data, so a failed flush counts as a failed write.
+            let result = ready!(self.0.with_socket(|socket| socket.poll_flush(cx)));
+            if let Err(error) = result {
+                self.0.record_write_error(error)?;
+            }
         }
+
+        // hyper flushes only when its own buffer is empty, so no byte is left anywhere.
         self.0.flushed.store(true, Ordering::Release);
         Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.with_socket(|stream| stream.poll_shutdown(cx))
+        self.0.with_socket(|socket| socket.poll_shutdown(cx))
     }
 }
 
 impl Drop for Http1Io {
     fn drop(&mut self) {
         self.0.socket.lock().take();
-        self.0.take_permit();
+        self.0.release_permit();
     }
 }
 
@@ -341,6 +372,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns a tracker for a request without a body, its socket, and the upstream's end.
     fn socket_pair() -> (Arc<WriteTracker>, Http1Io, UnixStream) {
         let (local, remote) = UnixStream::pair().unwrap();
         let (tracker, socket) = WriteTracker::new(Box::new(local));
@@ -355,10 +387,13 @@ mod tests {
         for split in 1..head.len() {
             let (tracker, mut socket, _peer) = socket_pair();
             assert_eq!(tracker.send_state(), SendState::NeverWritten);
+
             socket.write_all(&head[..split]).await.unwrap();
             assert_eq!(tracker.send_state(), SendState::HeadIncomplete, "{split}");
+
             socket.write_all(&head[split..]).await.unwrap();
             assert_eq!(tracker.send_state(), SendState::ResponseLost, "{split}");
+
             socket.write_all(b"body").await.unwrap();
             assert_eq!(tracker.send_state(), SendState::ResponseLost, "{split}");
         }
@@ -367,13 +402,13 @@ mod tests {
     #[tokio::test]
     async fn vectored_write_is_counted() {
         let (tracker, mut socket, _peer) = socket_pair();
-        let written = socket
-            .write_vectored(&[
-                IoSlice::new(b"GET / HTTP/1.1\r\n\r"),
-                IoSlice::new(b"\nbody"),
-            ])
-            .await
-            .unwrap();
+        let slices = [
+            IoSlice::new(b"GET / HTTP/1.1\r\n\r"),
+            IoSlice::new(b"\nbody"),
+        ];
+
+        let written = socket.write_vectored(&slices).await.unwrap();
+
         assert_eq!(written, 22);
         assert_eq!(tracker.send_state(), SendState::ResponseLost);
         assert_eq!(tracker.written.load(Ordering::Acquire), 22);
@@ -383,9 +418,11 @@ mod tests {
     async fn counters_reset_for_each_request() {
         let (tracker, mut socket, _peer) = socket_pair();
         socket.write_all(b"\r\n\r\n").await.unwrap();
+
         tracker.start_request();
         tracker.mark_body_ended();
         assert_eq!(tracker.send_state(), SendState::NeverWritten);
+
         socket.write_all(b"\r\n").await.unwrap();
         assert_eq!(tracker.send_state(), SendState::HeadIncomplete);
     }
@@ -394,11 +431,14 @@ mod tests {
     async fn request_is_sent_after_body_end_and_flush() {
         let (tracker, mut socket, _peer) = socket_pair();
         tracker.start_request();
+
         socket.write_all(b"\r\n\r\n").await.unwrap();
         socket.flush().await.unwrap();
         assert!(!tracker.is_sent(), "the body has not ended");
+
         tracker.mark_body_ended();
         assert!(!tracker.is_sent(), "the last bytes have not been flushed");
+
         socket.write_all(b"end").await.unwrap();
         socket.flush().await.unwrap();
         assert!(tracker.is_sent());
@@ -410,6 +450,7 @@ mod tests {
         socket.write_all(b"POST / HTTP/1.1\r\n").await.unwrap();
         peer.write_all(b"response").await.unwrap();
         drop(peer);
+
         socket.write_all(b"\r\n").await.unwrap();
         socket.write_all(b"body").await.unwrap();
         socket.flush().await.unwrap();
@@ -419,6 +460,7 @@ mod tests {
             "discarded bytes should not be counted"
         );
         assert!(!tracker.is_sent());
+
         let mut response = [0; 8];
         socket.read_exact(&mut response).await.unwrap();
         assert_eq!(&response, b"response");
@@ -430,7 +472,9 @@ mod tests {
     async fn first_write_error_is_returned() {
         let (tracker, mut socket, peer) = socket_pair();
         drop(peer);
+
         let error = socket.write_all(b"POST / HTTP/1.1\r\n").await.unwrap_err();
+
         assert_eq!(error.kind(), io::ErrorKind::BrokenPipe);
         assert_eq!(tracker.send_state(), SendState::NeverWritten);
         assert!(!tracker.is_sent());
@@ -440,12 +484,15 @@ mod tests {
     async fn socket_is_idle_until_peer_writes_or_closes() {
         let (idle, _socket, _peer) = socket_pair();
         assert!(idle.is_open_and_idle());
+
         let (readable, _socket, mut peer) = socket_pair();
         peer.write_all(b"x").await.unwrap();
         assert!(!readable.is_open_and_idle());
+
         let (closed, _socket, peer) = socket_pair();
         drop(peer);
         assert!(!closed.is_open_and_idle());
+
         let (dropped, socket, _peer) = socket_pair();
         drop(socket);
         assert!(!dropped.is_open_and_idle());
@@ -456,14 +503,13 @@ mod tests {
         let (tracker, socket, mut peer) = socket_pair();
         drop(socket);
         assert_eq!(peer.read(&mut [0; 8]).await.unwrap(), 0);
+
         let error = Http1Io(Arc::clone(&tracker))
             .write_all(b"POST")
             .await
             .unwrap_err();
-        assert_eq!(
-            (error.kind(), tracker.send_state()),
-            (io::ErrorKind::NotConnected, SendState::NeverWritten)
-        );
+        assert_eq!(error.kind(), io::ErrorKind::NotConnected);
+        assert_eq!(tracker.send_state(), SendState::NeverWritten);
     }
 
     #[tokio::test(start_paused = true)]
@@ -471,18 +517,18 @@ mod tests {
         let (tracker, socket, _peer) = socket_pair();
         let progress = WriteProgress(tracker);
         assert!(!progress.is_unwritten().await);
+
         drop(socket);
         assert!(progress.is_unwritten().await);
     }
 
     #[test]
     fn head_end_is_found_one_byte_at_a_time() {
-        assert_eq!(
-            HEAD_END
-                .chunks(1)
-                .fold(0, |matched, byte| match_head_end(byte, matched)),
-            HEAD_END.len()
-        );
+        let mut matched = 0;
+        for byte in HEAD_END {
+            matched = match_head_end(&[*byte], matched);
+        }
+        assert_eq!(matched, HEAD_END.len());
     }
 
     /// Holds written data until it is flushed, as TLS does.
@@ -494,49 +540,48 @@ mod tests {
 
     #[tokio::test]
     async fn failed_flush_is_a_write_error() {
-        let (local, _) = UnixStream::pair().unwrap();
+        let (local, peer) = UnixStream::pair().unwrap();
+        drop(peer);
         let (tracker, mut socket) = WriteTracker::new(Box::new(BufWriter::new(local)));
         tracker.mark_body_ended();
-        socket.write_all(b"POST / HTTP/1.1\r\n\r\n").await.unwrap();
+
+        let head = b"POST / HTTP/1.1\r\n\r\n";
+        socket.write_all(head).await.unwrap();
         socket.flush().await.unwrap();
-        assert_eq!(
-            (tracker.send_state(), tracker.is_sent()),
-            (SendState::ResponseLost, false)
-        );
-        assert_eq!(
-            socket
-                .write_vectored(&[IoSlice::new(b"body")])
-                .await
-                .unwrap(),
-            4
-        );
+        assert_eq!(tracker.send_state(), SendState::ResponseLost);
+        assert!(!tracker.is_sent());
+
+        let accepted = socket
+            .write_vectored(&[IoSlice::new(b"body")])
+            .await
+            .unwrap();
+        assert_eq!(accepted, 4);
         assert_eq!(
             tracker.written.load(Ordering::Acquire),
-            19,
+            head.len() as u64,
             "discarded bytes should not be counted"
         );
-        assert!(
-            tracker
-                .record_write_error(io::ErrorKind::TimedOut.into())
-                .is_err(),
-            "only a close is hidden"
-        );
+
+        let timed_out = tracker.record_write_error(io::ErrorKind::TimedOut.into());
+        assert!(timed_out.is_err(), "only a close is hidden");
     }
 
     #[tokio::test]
     async fn request_is_not_sent_while_its_flush_is_blocked_or_after_it_failed() {
+        // The request is larger than the socket's buffer, and the peer does not read.
+        let request = vec![0; 16 * 1024 * 1024];
         let (local, _peer) = UnixStream::pair().unwrap();
-        let (tracker, mut socket) =
-            WriteTracker::new(Box::new(BufWriter::with_capacity(32 << 20, local)));
+        let buffered = BufWriter::with_capacity(2 * request.len(), local);
+        let (tracker, mut socket) = WriteTracker::new(Box::new(buffered));
         tracker.mark_body_ended();
-        socket.write_all(&vec![0; 16 << 20]).await.unwrap();
+
+        socket.write_all(&request).await.unwrap();
         assert!(socket.flush().now_or_never().is_none());
         assert!(!tracker.is_sent());
+
         tracker.socket.lock().take();
-        assert_eq!(
-            socket.flush().await.unwrap_err().kind(),
-            io::ErrorKind::NotConnected
-        );
+        let error = socket.flush().await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotConnected);
         assert!(!tracker.is_sent());
     }
 }

@@ -1,123 +1,97 @@
 //! Tests for HTTP/1.1 connection reuse.
 
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use http_body::{Body, SizeHint};
+
 use super::*;
 use crate::BoxError;
 
-/// Sends a request on a pooled connection, replies with `response` and returns the body.
-async fn send_on_pooled(
-    fixture: &TcpFixture,
-    peer: &mut Peer<TcpStream>,
-    response: &str,
-) -> String {
-    let connection = fixture
-        .upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap();
+/// Sends a request on a pooled connection, makes `peer` write `reply`, and returns the body.
+async fn send_on_pooled(fixture: &TcpFixture, peer: &mut Peer<TcpStream>, reply: &str) -> String {
+    let connection = checkout_any(&fixture.upstream).await.unwrap();
     assert!(connection.is_reused());
-    let (result, ()) = with_timeout(async {
-        tokio::join!(connection.send(get("/again")), async {
-            peer.read_head().await;
-            peer.write(response).await;
-        })
-    })
-    .await;
-    body_text(result.unwrap()).await
+
+    let response = exchange(connection, get("/again"), peer, reply).await;
+    body_text(response).await
 }
 
-/// Returns whether the connection is reused after `response` has been read.
-async fn is_reused_after(request: Request<RequestBody>, response: &str) -> bool {
+/// Returns whether the connection is reused after `reply` has been read.
+async fn is_reused_after(request: Request<RequestBody>, reply: &str) -> bool {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    let (result, ()) = with_timeout(async {
-        tokio::join!(connection.send(request), async {
-            peer.read_head().await;
-            peer.write(response).await;
-        })
-    })
-    .await;
-    let _ = with_timeout(result.unwrap().into_body().collect()).await;
+    let response = exchange(connection, request, &mut peer, reply).await;
+    let _ = with_timeout(response.into_body().collect()).await;
+
     // The connection is either closed or pooled, so one branch always completes.
-    with_timeout(async {
-        tokio::select! {
-            () = peer.wait_closed() => false,
-            () = wait_for_idle(&fixture.upstream, 1) => fixture.upstream.checkout(Freshness::Any, Purpose::Streamed).await.unwrap().is_reused(),
-        }
-    })
-    .await
+    tokio::select! {
+        () = peer.wait_closed() => return false,
+        () = wait_for_idle(&fixture.upstream, 1) => {}
+    }
+
+    let next = with_timeout(checkout_any(&fixture.upstream)).await.unwrap();
+    next.is_reused()
 }
 
 #[tokio::test]
 async fn connection_serves_sequential_requests() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
+    let head = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n";
+
     for round in 0..20 {
-        let response = format!(
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{round:02}\r\n0\r\n\r\n"
-        );
-        assert_eq!(
-            send_on_pooled(&fixture, &mut peer, &response).await,
-            format!("{round:02}")
-        );
+        let body = format!("{round:02}");
+        let reply = format!("{head}2\r\n{body}\r\n0\r\n\r\n");
+        assert_eq!(send_on_pooled(&fixture, &mut peer, &reply).await, body);
         wait_for_idle(&fixture.upstream, 1).await;
     }
+
     // No second connection was ever made.
     let second = timeout(Duration::from_millis(20), fixture.listener.accept()).await;
     assert!(second.is_err());
 }
 
-// Multi-threaded, so that the connection task can lag behind the test.
+// The runtime is multi-threaded, so that the connection task can lag behind the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn connection_is_pooled_before_permit_is_released() {
     let fixture = TcpFixture::with_settings(|settings| settings.max_connections = 1).await;
     let mut peer = fixture.add_pooled_connection().await;
-    for response in ["Content-Length: 2\r\n\r\nok", "Content-Length: 0\r\n\r\n"].repeat(500) {
+    let empty_response = "HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
+
+    for reply in [OK_RESPONSE, empty_response].repeat(500) {
         let permit = with_timeout(fixture.upstream.acquire_permit(None))
             .await
             .unwrap();
-        let connection = fixture
-            .upstream
-            .checkout(Freshness::Any, Purpose::Streamed)
-            .await
-            .unwrap();
+        let connection = checkout_any(&fixture.upstream).await.unwrap();
         assert!(connection.is_reused(), "opened a second connection");
-        let (result, ()) =
-            tokio::join!(connection.with_permit(&permit).send(get("/again")), async {
-                peer.read_head().await;
-                peer.write(&format!("HTTP/1.1 200 OK\r\n{response}")).await;
-            });
+
+        let connection = connection.with_permit(&permit);
+        let response = exchange(connection, get("/again"), &mut peer, reply).await;
         drop(permit);
-        body_text(result.unwrap()).await;
+        body_text(response).await;
     }
 }
 
 #[tokio::test]
 async fn bodyless_responses_allow_reuse() {
-    assert!(is_reused_after(get("/"), "HTTP/1.1 204 No Content\r\n\r\n").await);
-    assert!(
-        is_reused_after(
-            get("/"),
-            "HTTP/1.1 304 Not Modified\r\nContent-Length: 123\r\n\r\n"
-        )
-        .await
-    );
-    let head = Request::head("/").body(empty_body()).unwrap();
-    assert!(is_reused_after(head, "HTTP/1.1 200 OK\r\nContent-Length: 123\r\n\r\n").await);
-    let head = Request::head("/").body(empty_body()).unwrap();
-    assert!(
-        is_reused_after(
-            head,
-            "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n"
-        )
-        .await
-    );
-    assert!(
-        is_reused_after(
-            get("/"),
-            "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n"
-        )
-        .await
-    );
+    for reply in [
+        "HTTP/1.1 204 No Content\r\n\r\n",
+        "HTTP/1.1 304 Not Modified\r\nContent-Length: 123\r\n\r\n",
+        "HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",
+    ] {
+        assert!(is_reused_after(get("/"), reply).await, "{reply:?}");
+    }
+
+    for reply in [
+        "HTTP/1.1 200 OK\r\nContent-Length: 123\r\n\r\n",
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: gzip, chunked\r\n\r\n",
+    ] {
+        let request = Request::head("/").body(empty_body()).unwrap();
+        assert!(is_reused_after(request, reply).await, "{reply:?}");
+    }
 }
 
 #[tokio::test]
@@ -139,58 +113,57 @@ async fn non_persistent_connection_is_closed() {
 
 #[tokio::test]
 async fn connection_level_auth_prevents_reuse() {
-    for scheme in ["NTLM TlRMTVNTUAAB", "negotiate YII="] {
-        let mut request = get("/");
-        request
-            .headers_mut()
-            .insert("authorization", scheme.parse().unwrap());
+    for credentials in ["NTLM TlRMTVNTUAAB", "negotiate YII="] {
+        let request = get_with_header("/", "authorization", credentials);
         assert!(
-            !is_reused_after(request, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await,
-            "{scheme}"
+            !is_reused_after(request, OK_RESPONSE).await,
+            "{credentials}"
         );
     }
+
     let challenge =
         "HTTP/1.1 401 Unauthorized\r\nWWW-Authenticate: Basic, NTLM\r\nContent-Length: 2\r\n\r\nno";
     assert!(!is_reused_after(get("/"), challenge).await);
-    let mut request = get("/");
-    request
-        .headers_mut()
-        .insert("authorization", "Basic eA==".parse().unwrap());
-    assert!(is_reused_after(request, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok").await);
+
+    let basic = get_with_header("/", "authorization", "Basic eA==");
+    assert!(is_reused_after(basic, OK_RESPONSE).await);
+}
+
+/// A body that declares a length of four bytes.
+struct FourByteBody(RequestBody);
+
+impl Body for FourByteBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        Pin::new(&mut self.0).poll_frame(cx)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        SizeHint::with_exact(4)
+    }
 }
 
 #[tokio::test]
 async fn request_body_not_polled_to_end_allows_reuse() {
     // The channel stays open, and hyper stops polling at the declared length.
-    struct FixedLengthBody(RequestBody);
-    impl http_body::Body for FixedLengthBody {
-        type Data = Bytes;
-        type Error = BoxError;
-        fn poll_frame(
-            mut self: std::pin::Pin<&mut Self>,
-            cx: &mut std::task::Context<'_>,
-        ) -> std::task::Poll<Option<Result<http_body::Frame<Bytes>, BoxError>>> {
-            std::pin::Pin::new(&mut self.0).poll_frame(cx)
-        }
-        fn size_hint(&self) -> http_body::SizeHint {
-            http_body::SizeHint::with_exact(4)
-        }
-    }
     let (sender, body) = channel_body();
-    sender
-        .send(http_body::Frame::data(Bytes::from_static(b"body")))
-        .await
-        .unwrap();
+    sender.send(Frame::data(Bytes::from("body"))).await.unwrap();
     let request = Request::post("/")
-        .body(FixedLengthBody(body).boxed_unsync())
+        .body(FourByteBody(body).boxed_unsync())
         .unwrap();
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
+
     let (response, ()) = tokio::join!(connection.send(request), async {
         peer.read_until("body").await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-            .await;
+        peer.write(OK_RESPONSE).await;
     });
+
     assert_eq!(body_text(response.unwrap()).await, "ok");
     wait_for_idle(&fixture.upstream, 1).await;
     drop(sender);
@@ -200,35 +173,30 @@ async fn request_body_not_polled_to_end_allows_reuse() {
 async fn close_delimited_body_ends_at_eof() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    let (response, ()) = tokio::join!(connection.send(get("/")), async {
-        peer.read_head().await;
-        peer.write("HTTP/1.1 200 OK\r\n\r\nall of it").await;
-    });
+    let reply = "HTTP/1.1 200 OK\r\n\r\nall of it";
+
+    let response = exchange(connection, get("/"), &mut peer, reply).await;
     drop(peer);
-    assert_eq!(body_text(response.unwrap()).await, "all of it");
+
+    assert_eq!(body_text(response).await, "all of it");
     assert_eq!(idle_count(&fixture.upstream), 0);
 }
 
 #[tokio::test]
 async fn truncated_body_is_an_error() {
-    for (head, body) in [
-        ("Content-Length: 10", "half"),
-        ("Transfer-Encoding: chunked", "4\r\nhalf\r\n"),
+    for reply in [
+        "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nhalf",
+        "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n",
     ] {
         let fixture = TcpFixture::new().await;
         let (connection, mut peer) = fixture.connect().await;
-        let (response, ()) = tokio::join!(connection.send(get("/")), async {
-            peer.read_head().await;
-            peer.write(&format!("HTTP/1.1 200 OK\r\n{head}\r\n\r\n{body}"))
-                .await;
-        });
+
+        let response = exchange(connection, get("/"), &mut peer, reply).await;
         drop(peer);
-        let mut body = response.unwrap().into_body();
-        assert_eq!(
-            body.frame().await.unwrap().unwrap().into_data().unwrap(),
-            "half"
-        );
-        assert!(body.frame().await.unwrap().is_err(), "{head}");
+
+        let mut body = response.into_body();
+        assert_eq!(next_data(&mut body).await, "half");
+        assert!(body.frame().await.unwrap().is_err(), "{reply:?}");
         assert_eq!(idle_count(&fixture.upstream), 0);
     }
 }
@@ -237,12 +205,11 @@ async fn truncated_body_is_an_error() {
 async fn dropping_unread_body_closes_connection() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    let (response, ()) = tokio::join!(connection.send(get("/")), async {
-        peer.read_head().await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab")
-            .await;
-    });
+    let unfinished_reply = "HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\nab";
+
+    let response = exchange(connection, get("/"), &mut peer, unfinished_reply).await;
     drop(response);
+
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);
 }
@@ -251,17 +218,14 @@ async fn dropping_unread_body_closes_connection() {
 async fn early_response_closes_connection() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    let (body, request) = channel_body();
-    let request = Request::post("/upload").body(request).unwrap();
-    let (response, ()) = tokio::join!(connection.send(request), async {
-        peer.read_head().await;
-        peer.write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-            .await;
-    });
-    assert_eq!(body_text(response.unwrap()).await, "ok");
+    let (_sender, unfinished_body) = channel_body();
+    let request = Request::post("/upload").body(unfinished_body).unwrap();
+
+    let response = exchange(connection, request, &mut peer, OK_RESPONSE).await;
+    assert_eq!(body_text(response).await, "ok");
+
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);
-    drop(body);
 }
 
 #[tokio::test]
@@ -270,12 +234,12 @@ async fn closed_pooled_connection_is_replaced() {
     let peer = fixture.add_pooled_connection().await;
     drop(peer);
     poll_event_loop().await;
-    let (connection, mut peer) = tokio::join!(
-        fixture.upstream.checkout(Freshness::Any, Purpose::Streamed),
-        fixture.accept()
-    );
+
+    let (connection, mut peer) = tokio::join!(checkout_any(&fixture.upstream), fixture.accept());
     let connection = connection.unwrap();
-    assert!(!connection.is_reused() && pool(&fixture.upstream).is_paused());
+    assert!(!connection.is_reused());
+    assert!(pool(&fixture.upstream).is_paused());
+
     let (response, ()) = tokio::join!(connection.send(post("/pay", "body")), async {
         peer.read_until("body").await;
         peer.write("HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
@@ -288,14 +252,12 @@ async fn closed_pooled_connection_is_replaced() {
 async fn unexpected_data_closes_idle_connection() {
     let fixture = TcpFixture::new().await;
     let mut peer = fixture.add_pooled_connection().await;
+
     peer.write("HTTP/1.1 408 Request Timeout\r\nContent-Length: 0\r\n\r\n")
         .await;
     poll_event_loop().await;
-    let connection = fixture
-        .upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap();
+
+    let connection = checkout_any(&fixture.upstream).await.unwrap();
     assert!(!connection.is_reused());
     peer.wait_closed().await;
     assert_eq!(latin1(&peer.received), "");
@@ -308,6 +270,7 @@ async fn keep_alive_timeout_is_respected() {
     let response =
         "HTTP/1.1 200 OK\r\nKeep-Alive: max=10, timeout=0\r\nContent-Length: 2\r\n\r\nok";
     assert_eq!(send_on_pooled(&fixture, &mut peer, response).await, "ok");
+
     peer.wait_closed().await;
     assert_eq!(idle_count(&fixture.upstream), 0);
 }
@@ -316,6 +279,7 @@ async fn keep_alive_timeout_is_respected() {
 async fn new_checkout_bypasses_pool() {
     let fixture = TcpFixture::new().await;
     let _peer = fixture.add_pooled_connection().await;
+
     let connection = fixture
         .upstream
         .checkout(Freshness::New, Purpose::Streamed)
@@ -328,51 +292,23 @@ async fn new_checkout_bypasses_pool() {
 #[tokio::test]
 async fn most_recent_connection_is_reused_first() {
     let fixture = TcpFixture::new().await;
-    let mut first = fixture.add_pooled_connection().await;
-    let mut second = {
-        let (connection, mut peer) = fixture.connect().await;
-        let (response, ()) = tokio::join!(connection.send(get("/second")), async {
-            peer.read_head().await;
-            peer.write("HTTP/1.1 204 No Content\r\n\r\n").await;
-        });
-        response.unwrap();
-        peer
-    };
+    let mut older_peer = fixture.add_pooled_connection().await;
+    let (connection, mut newer_peer) = fixture.connect().await;
+    let no_content = "HTTP/1.1 204 No Content\r\n\r\n";
+    exchange(connection, get("/second"), &mut newer_peer, no_content).await;
     wait_for_idle(&fixture.upstream, 2).await;
-    assert_eq!(
-        send_on_pooled(
-            &fixture,
-            &mut second,
-            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2"
-        )
-        .await,
-        "2"
-    );
-    wait_for_idle(&fixture.upstream, 2).await;
-    assert_eq!(
-        send_on_pooled(
-            &fixture,
-            &mut second,
-            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n2"
-        )
-        .await,
-        "2"
-    );
-    wait_for_idle(&fixture.upstream, 2).await;
-    let _newest = fixture
-        .upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap();
-    assert_eq!(
-        send_on_pooled(
-            &fixture,
-            &mut first,
-            "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\n1"
-        )
-        .await,
-        "1"
-    );
+
+    // A request that used the other connection would get no reply.
+    for _ in 0..2 {
+        let body = send_on_pooled(&fixture, &mut newer_peer, OK_RESPONSE).await;
+        assert_eq!(body, "ok");
+        wait_for_idle(&fixture.upstream, 2).await;
+    }
+
+    // The older connection is used only while the newer one is busy.
+    let _newer = checkout_any(&fixture.upstream).await.unwrap();
+    let body = send_on_pooled(&fixture, &mut older_peer, OK_RESPONSE).await;
+    assert_eq!(body, "ok");
 }
 
 #[tokio::test]
@@ -384,13 +320,13 @@ async fn dropping_upstream_closes_connections() {
         upstream,
         listener: _listener,
     } = fixture;
+
     let (response, ()) = tokio::join!(connection.send(get("/")), async {
         busy_peer.read_head().await;
         drop(upstream);
-        busy_peer
-            .write("HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
-            .await;
+        busy_peer.write(OK_RESPONSE).await;
     });
+
     idle_peer.wait_closed().await;
     assert_eq!(
         body_text(response.unwrap()).await,
@@ -404,11 +340,14 @@ async fn dropping_upstream_closes_connections() {
 async fn no_address_is_tried_after_the_connect_timeout() {
     let fixture = TcpFixture::new().await;
     let _peer = fixture.add_pooled_connection().await;
-    let started = Instant::now() - fixture.upstream.settings.connect_timeout;
-    let result = fixture
-        .upstream
-        .connect(None, Purpose::Streamed, started, Some(http1::IDLE_TIMEOUT))
-        .await;
+    let requirements = Requirements {
+        purpose: Purpose::Streamed,
+        started: Instant::now() - fixture.upstream.settings.connect_timeout,
+        max_idle: Some(http1::IDLE_TIMEOUT),
+    };
+
+    let result = fixture.upstream.connect_to_any(None, requirements).await;
+
     assert!(matches!(result, Err(ConnectError::ConnectTimeout)));
     assert_eq!(pool(&fixture.upstream).len(), 1);
 }

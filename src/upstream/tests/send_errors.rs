@@ -1,11 +1,27 @@
 //! Tests for the [`SendState`] reported when a request fails.
 
-use futures_util::FutureExt;
+use futures_util::{FutureExt, future::try_join_all};
+use parking_lot::Mutex;
 
 use super::*;
 use crate::BoxError;
 
-/// Sends `request` while `script` acts as the server, and returns the error.
+/// A size in bytes that exceeds the buffers of a Unix socket.
+const OVER_UNIX_BUFFERS: usize = 4 * 1024 * 1024;
+
+/// A size in bytes that exceeds the buffers of a TCP socket.
+const OVER_TCP_BUFFERS: usize = 16 * 1024 * 1024;
+
+/// Sends a payment to a server that does nothing, and returns the error.
+async fn expect_payment_error(connection: Connection) -> SendError {
+    let sending = connection.send(post("/pay", "body"));
+    with_timeout(sending)
+        .await
+        .expect_err("the request should fail")
+}
+
+/// Sends `request` while `script` acts as the server, and returns the error. The server closes the
+/// connection when `script` ends.
 async fn expect_send_error<S>(
     connection: Connection,
     request: Request<RequestBody>,
@@ -21,10 +37,12 @@ async fn expect_send_error<S>(
 async fn close_after_request_is_response_lost() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
+
     let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
         peer.read_until("body").await;
     })
     .await;
+
     assert_eq!(error.state, SendState::ResponseLost);
     assert!(error.request.is_none());
 }
@@ -33,25 +51,28 @@ async fn close_after_request_is_response_lost() {
 async fn close_after_head_is_response_lost() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
-    let (body, request) = channel_body();
-    let request = Request::post("/pay").body(request).unwrap();
+    let (_sender, unfinished_body) = channel_body();
+    let request = Request::post("/pay").body(unfinished_body).unwrap();
+
     let error = expect_send_error(connection, request, peer, async |mut peer| {
         peer.read_head().await;
     })
     .await;
+
     assert_eq!(error.state, SendState::ResponseLost);
-    drop(body);
 }
 
 #[tokio::test]
 async fn reset_after_request_is_response_lost() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
+
     let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
         peer.read_until("body").await;
         peer.stream.set_zero_linger().unwrap();
     })
     .await;
+
     assert_eq!(error.state, SendState::ResponseLost);
 }
 
@@ -68,11 +89,13 @@ async fn malformed_response_is_response_lost() {
     ] {
         let fixture = TcpFixture::new().await;
         let (connection, peer) = fixture.connect().await;
+
         let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
             peer.read_until("body").await;
             peer.write(garbage).await;
         })
         .await;
+
         assert_eq!(error.state, SendState::ResponseLost, "{garbage:?}");
     }
 }
@@ -82,15 +105,15 @@ async fn unsupported_transfer_coding_is_response_lost() {
     for codings in ["gzip, chunked", "chunked, chunked", "gzip", "identity"] {
         let fixture = TcpFixture::new().await;
         let (connection, peer) = fixture.connect().await;
+        let reply = format!("HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n");
+
         let error = expect_send_error(connection, post("/pay", "body"), peer, async |mut peer| {
             peer.read_until("body").await;
-            peer.write(&format!(
-                "HTTP/1.1 200 OK\r\nTransfer-Encoding: {codings}\r\n\r\n0\r\n\r\n"
-            ))
-            .await;
+            peer.write(&reply).await;
             peer.wait_closed().await;
         })
         .await;
+
         assert_eq!(error.state, SendState::ResponseLost, "{codings:?}");
     }
 }
@@ -104,21 +127,19 @@ async fn unrequested_upgrade_is_response_lost_and_closes() {
     ] {
         let fixture = TcpFixture::new().await;
         let (connection, peer) = fixture.connect().await;
-        let mut request = get("/ws");
-        if let Some(protocol) = offered {
-            request
-                .headers_mut()
-                .insert("upgrade", protocol.parse().unwrap());
-        }
+        let request = match offered {
+            Some(protocol) => get_with_header("/ws", "upgrade", protocol),
+            None => get("/ws"),
+        };
+        let reply = format!("HTTP/1.1 101 Switching Protocols\r\nUpgrade: {switched}\r\n\r\n");
+
         let error = expect_send_error(connection, request, peer, async |mut peer| {
             peer.read_head().await;
-            peer.write(&format!(
-                "HTTP/1.1 101 Switching Protocols\r\nUpgrade: {switched}\r\n\r\n"
-            ))
-            .await;
+            peer.write(&reply).await;
             peer.wait_closed().await;
         })
         .await;
+
         assert_eq!(error.state, SendState::ResponseLost, "{switched:?}");
     }
 }
@@ -128,32 +149,26 @@ async fn new_connection_closed_before_send_is_never_written() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
     drop(peer);
-    let error = with_timeout(connection.send(post("/pay", "body")))
-        .await
-        .unwrap_err();
+
+    let error = expect_payment_error(connection).await;
+
     assert_eq!(error.state, SendState::NeverWritten);
     let request = error.request.expect("the error should return the request");
     assert_eq!(request.uri(), "/pay");
-    assert_eq!(
-        request.into_body().collect().await.unwrap().to_bytes(),
-        "body"
-    );
+    let body = request.into_body().collect().await.unwrap();
+    assert_eq!(body.to_bytes(), "body");
 }
 
 #[tokio::test]
 async fn pooled_connection_closed_after_checkout_is_never_written() {
     let fixture = TcpFixture::new().await;
     let peer = fixture.add_pooled_connection().await;
-    let connection = fixture
-        .upstream
-        .checkout(Freshness::Any, Purpose::Streamed)
-        .await
-        .unwrap();
+    let connection = checkout_any(&fixture.upstream).await.unwrap();
     assert!(connection.is_reused());
     drop(peer);
-    let error = with_timeout(connection.send(post("/pay", "body")))
-        .await
-        .unwrap_err();
+
+    let error = expect_payment_error(connection).await;
+
     assert_eq!(error.state, SendState::NeverWritten);
     let request = error.request.expect("the error should return the request");
     assert!(
@@ -171,12 +186,14 @@ async fn cancelled_request_reports_whether_it_was_written() {
         let progress = connection
             .progress()
             .expect("HTTP/1.1 connections track progress");
+
         let mut sending = Box::pin(connection.send(get("/pay")));
         // One poll queues the request. The connection task has not written it yet.
         assert!((&mut sending).now_or_never().is_none());
         if is_written {
             peer.read_head().await;
         }
+
         drop(sending);
         assert_eq!(progress.is_unwritten().await, !is_written);
     }
@@ -186,15 +203,13 @@ async fn cancelled_request_reports_whether_it_was_written() {
 async fn partially_written_head_is_head_incomplete() {
     let fixture = UnixFixture::new();
     let (connection, peer) = fixture.connect().await;
-    let mut request = get("/pay");
-    // Larger than the socket buffers.
-    request
-        .headers_mut()
-        .insert("x-large", "a".repeat(4 << 20).parse().unwrap());
+    let request = get_with_header("/pay", "x-large", &"a".repeat(OVER_UNIX_BUFFERS));
+
     let error = expect_send_error(connection, request, peer, async |mut peer| {
         assert!(peer.read_more().await > 0);
     })
     .await;
+
     assert_eq!(error.state, SendState::HeadIncomplete);
 }
 
@@ -202,15 +217,13 @@ async fn partially_written_head_is_head_incomplete() {
 async fn partially_written_body_is_response_lost() {
     let fixture = UnixFixture::new();
     let (connection, peer) = fixture.connect().await;
-    let error = expect_send_error(
-        connection,
-        post("/pay", vec![b'a'; 4 << 20]),
-        peer,
-        async |mut peer| {
-            peer.read_head().await;
-        },
-    )
+    let request = post("/pay", vec![b'a'; OVER_UNIX_BUFFERS]);
+
+    let error = expect_send_error(connection, request, peer, async |mut peer| {
+        peer.read_head().await;
+    })
     .await;
+
     assert_eq!(error.state, SendState::ResponseLost);
 }
 
@@ -219,16 +232,18 @@ async fn failed_request_body_sends_no_final_chunk() {
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
     let body = StreamBody::new(futures_util::stream::iter([
-        Ok(http_body::Frame::data(Bytes::from_static(b"half"))),
+        Ok(Frame::data(Bytes::from_static(b"half"))),
         Err(BoxError::from("the client disconnected")),
     ]));
     let request = Request::post("/upload").body(body.boxed_unsync()).unwrap();
     let mut received = String::new();
+
     let error = expect_send_error(connection, request, peer, async |mut peer| {
         peer.wait_closed().await;
         received = latin1(&peer.received);
     })
     .await;
+
     assert_ne!(error.state, SendState::HeadIncomplete);
     assert!(!received.ends_with("0\r\n\r\n"), "{received:?}");
 }
@@ -245,9 +260,11 @@ async fn assert_upload_rejected<S: AsyncRead + AsyncWrite + Unpin>(
     connection: Connection,
     peer: Peer<S>,
 ) {
-    let request = post("/upload", vec![b'a'; 16 << 20]);
+    let request = post("/upload", vec![b'a'; OVER_TCP_BUFFERS]);
+
     let (response, ()) =
         with_timeout(async { tokio::join!(connection.send(request), reject_upload(peer)) }).await;
+
     let response = response.unwrap();
     assert_eq!(response.status(), 413);
     assert_eq!(body_text(response).await, "big");
@@ -259,6 +276,7 @@ async fn early_response_is_returned_despite_write_error() {
     let (connection, peer) = fixture.connect().await;
     assert_upload_rejected(connection, peer).await;
     assert_eq!(idle_count(&fixture.upstream), 0);
+
     let fixture = TcpFixture::new().await;
     let (connection, peer) = fixture.connect().await;
     assert_upload_rejected(connection, peer).await;
@@ -271,9 +289,9 @@ async fn data_received_before_request_is_not_its_response() {
     let (connection, mut peer) = fixture.connect().await;
     peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
         .await;
-    let error = with_timeout(connection.send(post("/pay", "body")))
-        .await
-        .unwrap_err();
+
+    let error = expect_payment_error(connection).await;
+
     assert_eq!(error.state, SendState::NeverWritten);
 }
 
@@ -281,86 +299,97 @@ async fn data_received_before_request_is_not_its_response() {
 async fn cancelled_send_closes_connection() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
-    {
-        let exchange = connection.send(post("/pay", "body"));
-        tokio::pin!(exchange);
-        tokio::select! {
-            _ = &mut exchange => panic!("send finished although the server did not respond"),
-            _ = peer.read_until("body") => {}
-        }
+    let mut sending = Box::pin(connection.send(post("/pay", "body")));
+    tokio::select! {
+        _ = &mut sending => panic!("send finished although the server did not respond"),
+        _ = peer.read_until("body") => {}
     }
+
+    drop(sending);
+
     peer.wait_closed().await;
 }
 
+/// The paths of the requests that a server has received.
+type ReceivedPaths = Arc<Mutex<Vec<String>>>;
+
 /// Records and echoes each request's path, then closes without warning after `max_responses`.
-async fn serve_then_close(
-    stream: TcpStream,
-    max_responses: usize,
-    received: Arc<parking_lot::Mutex<Vec<String>>>,
-) {
+async fn serve_then_close(stream: TcpStream, max_responses: usize, received: ReceivedPaths) {
     let mut peer = Peer::new(stream);
     for _ in 0..max_responses {
-        while !peer.received.ends_with(b"\r\n\r\n") {
-            if !matches!(peer.stream.read_buf(&mut peer.received).await, Ok(1..)) {
-                return;
+        while !peer.received.ends_with(HEAD_END.as_bytes()) {
+            match peer.stream.read_buf(&mut peer.received).await {
+                Ok(0) | Err(_) => return,
+                Ok(_) => {}
             }
         }
         let head = peer.read_head().await;
         let path = head.split(' ').nth(1).unwrap().to_owned();
         received.lock().push(path.clone());
-        let response = format!(
-            "HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{path}",
-            path.len()
-        );
-        if peer.stream.write_all(response.as_bytes()).await.is_err() {
+
+        let length = path.len();
+        let response = format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{path}");
+        let written = peer.stream.write_all(response.as_bytes()).await;
+        if written.is_err() {
             return;
         }
     }
-    // Gives the client a chance to reuse the connection before it sees the close.
+
+    // This gives the client a chance to reuse the connection before it sees the close.
     tokio::task::yield_now().await;
 }
 
-/// Sends requests from several clients on one new pool. Returns each path, and its state if the
-/// request failed.
-async fn send_concurrently(settings: &Settings, round: usize) -> Vec<(String, Option<SendState>)> {
+/// What became of one request to [`serve_then_close`].
+#[derive(Clone)]
+struct Attempt {
+    path: String,
+    /// `None` if the request got its response.
+    failure: Option<SendState>,
+}
+
+async fn attempt(upstream: &Upstream, path: String) -> Attempt {
+    let connection = checkout_any(upstream).await.unwrap();
+    let failure = match connection.send(get(&path)).await {
+        Ok(response) => {
+            let echoed = body_text(response).await;
+            assert_eq!(echoed, path, "received the response to another request");
+            None
+        }
+        Err(error) => Some(error.state),
+    };
+    Attempt { path, failure }
+}
+
+/// Sends requests from several clients on one new pool.
+async fn send_concurrently(settings: &Settings, round: usize) -> Vec<Attempt> {
     let upstream = Arc::new(Upstream::new(settings.clone()));
     pool(&upstream).assume_evidence();
-    let clients = (0..4).map(|client| {
+
+    let mut clients = Vec::new();
+    for client in 0..4 {
         let upstream = Arc::clone(&upstream);
-        tokio::spawn(async move {
-            let mut outcomes = Vec::new();
+        let task = tokio::spawn(async move {
+            let mut attempts = Vec::new();
             for request in 0..4 {
                 let path = format!("/{round}/{client}/{request}");
-                let connection = upstream
-                    .checkout(Freshness::Any, Purpose::Streamed)
-                    .await
-                    .unwrap();
-                let outcome = match connection.send(get(&path)).await {
-                    Ok(response) => {
-                        assert_eq!(
-                            body_text(response).await,
-                            path,
-                            "received the response to another request"
-                        );
-                        None
-                    }
-                    Err(error) => Some(error.state),
-                };
-                outcomes.push((path, outcome));
+                attempts.push(attempt(&upstream, path).await);
             }
-            outcomes
-        })
-    });
-    with_timeout(futures_util::future::try_join_all(clients))
-        .await
-        .unwrap()
-        .concat()
+            attempts
+        });
+        clients.push(task);
+    }
+
+    let attempts_by_client = with_timeout(try_join_all(clients)).await.unwrap();
+    attempts_by_client.concat()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn never_written_is_accurate_when_racing_with_close() {
+    const MIN_ROUNDS: usize = 75;
+    const MAX_ROUNDS: usize = 5000;
+
     let TcpFixture { listener, upstream } = TcpFixture::new().await;
-    let received = Arc::new(parking_lot::Mutex::new(Vec::new()));
+    let received = ReceivedPaths::default();
     let server_log = Arc::clone(&received);
     let server = tokio::spawn(async move {
         for max_responses in (1..=4).cycle() {
@@ -372,31 +401,31 @@ async fn never_written_is_accurate_when_racing_with_close() {
             ));
         }
     });
+
     // The first close that a pool notices pauses reuse and ends the race, so each round has its own
     // pool.
-    let mut outcomes = Vec::new();
+    let mut attempts = Vec::new();
     for round in 0.. {
-        outcomes.extend(send_concurrently(upstream.settings(), round).await);
-        if round >= 75 && outcomes.iter().any(|(_, outcome)| outcome.is_some()) {
+        attempts.extend(send_concurrently(upstream.settings(), round).await);
+        let has_failure = attempts.iter().any(|attempt| attempt.failure.is_some());
+        if round >= MIN_ROUNDS && has_failure {
             break;
         }
         assert!(
-            round < 5000,
+            round < MAX_ROUNDS,
             "no request was sent on a connection that the server was closing"
         );
     }
-    for (path, outcome) in outcomes {
-        let times = received
-            .lock()
-            .iter()
-            .filter(|received| **received == path)
-            .count();
-        match outcome {
-            None => assert_eq!(times, 1, "{path}"),
+
+    let received = received.lock().clone();
+    for Attempt { path, failure } in attempts {
+        let times_received = received.iter().filter(|other| **other == path).count();
+        match failure {
+            None => assert_eq!(times_received, 1, "{path}"),
             Some(SendState::NeverWritten | SendState::HeadIncomplete | SendState::Refused) => {
-                assert_eq!(times, 0, "{path}")
+                assert_eq!(times_received, 0, "{path}");
             }
-            Some(SendState::ResponseLost) => assert!(times <= 1, "{path}"),
+            Some(SendState::ResponseLost) => assert!(times_received <= 1, "{path}"),
         }
     }
     server.abort();
@@ -412,6 +441,7 @@ fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
         .event_interval(1)
         .build()
         .unwrap();
+
     for (is_noticed_first, expected) in [
         (true, SendState::NeverWritten),
         (false, SendState::ResponseLost),
@@ -420,8 +450,10 @@ fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
             let fixture = UnixFixture::new();
             let (connection, mut peer) = fixture.connect().await;
             poll_event_loop().await;
+
             if is_noticed_first {
-                // Runs before the connection task, which then finds the close before the request.
+                // This task runs before the connection task, so the runtime polls in between. The
+                // connection task then finds the close before the request.
                 tokio::spawn(async {});
             }
             let mut sending = Box::pin(connection.send(post("/pay", "body")));
@@ -429,14 +461,14 @@ fn close_while_request_is_queued_is_never_written_only_if_no_byte_arrives() {
                 (&mut sending).now_or_never().is_none(),
                 "the request should be queued"
             );
+
             peer.stream.shutdown().await.unwrap();
             let error = with_timeout(sending).await.unwrap_err();
             peer.wait_closed().await;
+
             assert_eq!(error.state, expected);
-            assert_eq!(
-                (peer.received.is_empty(), error.request.is_some()),
-                (is_noticed_first, is_noticed_first)
-            );
+            assert_eq!(peer.received.is_empty(), is_noticed_first);
+            assert_eq!(error.request.is_some(), is_noticed_first);
         });
     }
 }
@@ -447,36 +479,41 @@ async fn failed_first_write_is_never_written() {
     let (connection, mut peer) = fixture.connect().await;
     // Writes to the server now fail, although the connection looks open.
     rustix::net::shutdown(&peer.stream, rustix::net::Shutdown::Read).unwrap();
-    let error = with_timeout(connection.send(post("/pay", "body")))
-        .await
-        .unwrap_err();
+
+    let error = expect_payment_error(connection).await;
+
     assert_eq!(error.state, SendState::NeverWritten);
     assert_eq!(peer.read_more().await, 0);
 }
 
 #[tokio::test]
 async fn response_that_arrives_while_first_write_is_blocked_is_rejected() {
+    // The socket's buffer is full, so that the request cannot be written.
     let (socket, server) = UnixStream::pair().unwrap();
     socket.writable().await.unwrap();
-    let filled: usize = std::iter::from_fn(|| socket.try_write(&[0; 4096]).ok()).sum();
+    let mut filled = 0;
+    while let Ok(written) = socket.try_write(&[0; 4096]) {
+        filled += written;
+    }
+
     let connection = http1::Http1Connection::handshake(Box::new(socket), &Arc::default())
         .await
         .unwrap();
-    let checkout = Box::new(Http1Checkout::new(
-        connection,
-        &pool(&UnixFixture::new().upstream),
-        false,
-    ));
+    let unused_pool = pool(&UnixFixture::new().upstream);
+    let checkout = Box::new(Http1Checkout::new(connection, &unused_pool));
     let mut sending = Box::pin(checkout.send(Box::new(post("/pay", "body"))));
     assert!(
         (&mut sending).now_or_never().is_none(),
         "the request should be queued"
     );
     poll_event_loop().await;
+
     let mut peer = Peer::new(server);
     peer.write("HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
         .await;
+
     let error = with_timeout(sending).await.unwrap_err();
+
     assert_eq!(
         error.to_string(),
         "request never written: the upstream responded before the request was sent"
@@ -494,13 +531,16 @@ async fn request_without_room_for_a_framing_header_is_never_written() {
     let fixture = TcpFixture::new().await;
     let (connection, mut peer) = fixture.connect().await;
     let mut request = post("/pay", "body");
-    let mut names = (0..).map(|index| header::HeaderName::try_from(format!("x-{index}")).unwrap());
-    while request
-        .headers_mut()
-        .try_insert(names.next().unwrap(), header::HeaderValue::from(1))
-        .is_ok()
-    {}
+    for index in 0.. {
+        let name = HeaderName::try_from(format!("x-{index}")).unwrap();
+        let inserted = request.headers_mut().try_insert(name, HeaderValue::from(1));
+        if inserted.is_err() {
+            break;
+        }
+    }
+
     let error = connection.send(request).await.unwrap_err();
+
     assert_eq!(error.to_string(), "request never written: too many headers");
     assert_eq!(peer.read_more().await, 0);
 }
