@@ -4,16 +4,20 @@
 //! *nominates* by listing their names. Other headers keep their order and case, except that
 //! repeated headers are grouped at the first occurrence. Values are handled as bytes and need not
 //! be UTF-8.
+//!
+//! Each lookup in a `HeaderMap` hashes the name. Headers that most messages lack are therefore
+//! found in one pass over the names that are present.
 
 pub(super) mod forwarded;
 pub(super) mod framing;
 pub(super) mod trailers;
 
-use std::{mem, net::IpAddr, num::IntErrorKind, sync::Arc};
+use std::{borrow::Cow, mem, net::IpAddr, num::IntErrorKind, sync::Arc};
 
 use bytes::Bytes;
 use http::{
-    Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version, header,
+    Extensions, HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, Version,
+    header::{self, Entry, OccupiedEntry},
     request, response,
 };
 use oncegate_core::idempotency::{
@@ -82,7 +86,7 @@ impl From<header::MaxSizeReached> for RewriteError {
 pub(crate) struct NominatedHeaders {
     names: Vec<Vec<u8>>,
     /// Additional names set by [`exclude_from_trailers`]. Hyphens and underscores compare equal.
-    excluded_trailers: Arc<[HeaderName]>,
+    excluded_trailers: Option<Arc<[HeaderName]>>,
 }
 
 /// Headers that are hop-by-hop even if `Connection` does not list them.
@@ -126,11 +130,17 @@ pub(crate) fn rewrite_request(
     settings: &Settings,
 ) -> Result<request::Parts, RewriteError> {
     let headers = &mut parts.headers;
-    let nominated = nominated(headers);
-    let own = OwnHopByHop {
-        accepts_trailers: accepts_trailers(headers),
-        upgrade: upgrade_header(headers, hop, kind),
-    };
+
+    let mut nominated = NominatedHeaders::default();
+    let mut own = OwnHopByHop::default();
+    for name in headers.keys() {
+        match *name {
+            header::CONNECTION => nominated = NominatedHeaders::listed_in(headers),
+            header::TE => own.accepts_trailers = accepts_trailers(headers),
+            header::UPGRADE => own.upgrade = upgrade_header(headers, hop, kind),
+            _ => {}
+        }
+    }
 
     // A header that is replaced below is not removed here, so that it keeps its position.
     remove_headers(headers, |name| match *name {
@@ -150,7 +160,7 @@ pub(crate) fn rewrite_request(
         convert_http2_values(headers)?;
     }
 
-    set_host(headers, host_header(hop, settings)?)?;
+    set_host(headers, &host_for_upstream(hop, settings))?;
     own.insert_into(headers)?;
     if parts.method == Method::OPTIONS
         && let Some(received) = headers.get(header::MAX_FORWARDS)
@@ -163,12 +173,16 @@ pub(crate) fn rewrite_request(
     if !nominated.names.is_empty() {
         parts.extensions.insert(nominated);
     }
-    parts.uri = request_target(&parts);
+    // A target without an authority already has the right form.
+    if parts.uri.authority().is_some() {
+        parts.uri = request_target(&parts);
+    }
     parts.version = Version::HTTP_11;
     Ok(parts)
 }
 
 /// The hop-by-hop headers that the proxy itself sends to the upstream, on the client's behalf.
+#[derive(Default)]
 struct OwnHopByHop {
     /// Whether to send `TE: trailers`.
     accepts_trailers: bool,
@@ -202,65 +216,56 @@ impl OwnHopByHop {
     }
 }
 
-/// Rewrites an upstream response head for the client.
+/// Rewrites an upstream response head for the client. Returns the names that its `Connection`
+/// listed, which must also be removed from the trailers.
 ///
 /// Removes hop-by-hop headers (except `Upgrade` on a 101) and a `Content-Length` overridden by
 /// `Transfer-Encoding` (RFC 9112 §6.3). Preserves `Trailer`, the reason phrase and header case, and
 /// does not add `Via`. The version becomes HTTP/1.1, because a truncated HTTP/1.0 response can
 /// appear complete.
-pub(super) fn rewrite_response(
-    mut parts: response::Parts,
-    nominated: &NominatedHeaders,
-) -> response::Parts {
-    let is_switching = parts.status == StatusCode::SWITCHING_PROTOCOLS;
-    let headers = &mut parts.headers;
-    let length = if headers.contains_key(header::TRANSFER_ENCODING) {
-        None
-    } else {
-        first_content_length(headers)
-    };
+#[must_use]
+pub(super) fn rewrite_response(head: &mut response::Parts) -> NominatedHeaders {
+    let is_switching = head.status == StatusCode::SWITCHING_PROTOCOLS;
+    let headers = &mut head.headers;
+
+    let mut nominated = NominatedHeaders::default();
+    let mut has_transfer_encoding = false;
+    for name in headers.keys() {
+        match *name {
+            header::CONNECTION => nominated = NominatedHeaders::listed_in(headers),
+            header::TRANSFER_ENCODING => has_transfer_encoding = true,
+            _ => {}
+        }
+    }
 
     remove_headers(headers, |name| match *name {
         header::CONNECTION | header::UPGRADE => !is_switching,
-        header::CONTENT_LENGTH => length.is_none(),
+        header::CONTENT_LENGTH => has_transfer_encoding,
         _ => is_hop_by_hop(name) || nominated.contains(name),
     });
-
-    if let Some(length) = length {
-        headers.insert(header::CONTENT_LENGTH, length);
-    }
+    keep_first_content_length(headers);
     if is_switching && headers.contains_key(header::CONNECTION) {
         headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
     }
 
-    parts.version = Version::HTTP_11;
-    parts
+    head.version = Version::HTTP_11;
+    nominated
 }
 
-/// Returns the first member of `Content-Length`. hyper has already rejected conflicting lengths.
-fn first_content_length(headers: &HeaderMap) -> Option<HeaderValue> {
-    let length = list(headers, header::CONTENT_LENGTH).next()?;
-    HeaderValue::from_bytes(length).ok()
-}
-
-/// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
-/// framing headers.
-pub(crate) fn nominated(headers: &HeaderMap) -> NominatedHeaders {
-    let names = list(headers, header::CONNECTION)
-        .filter(|member| !is_standard_connection_option(member))
-        .map(<[u8]>::to_ascii_lowercase)
-        .collect();
-    NominatedHeaders {
-        names,
-        excluded_trailers: Arc::default(),
+/// Reduces `Content-Length` to its first member, and removes it if it has none. hyper has already
+/// rejected conflicting lengths.
+fn keep_first_content_length(headers: &mut HeaderMap) {
+    let is_number = |line: &[u8]| !line.is_empty() && line.iter().all(u8::is_ascii_digit);
+    if only_line(headers, header::CONTENT_LENGTH).is_some_and(is_number) {
+        return;
     }
-}
 
-fn is_standard_connection_option(member: &[u8]) -> bool {
-    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
-    is_member("close")
-        || HOP_BY_HOP.into_iter().any(is_member)
-        || FRAMING.into_iter().any(is_member)
+    let first = list(headers, header::CONTENT_LENGTH).next();
+    if let Some(Ok(length)) = first.map(HeaderValue::from_bytes) {
+        headers.insert(header::CONTENT_LENGTH, length);
+    } else {
+        remove_headers(headers, |name| name == header::CONTENT_LENGTH);
+    }
 }
 
 /// Marks `names`, and their spellings with underscores, for removal from the request's trailers. An
@@ -268,10 +273,23 @@ fn is_standard_connection_option(member: &[u8]) -> bool {
 /// checked.
 pub(crate) fn exclude_from_trailers(head: &mut request::Parts, names: &Arc<[HeaderName]>) {
     let nominated = head.extensions.get_or_insert_default::<NominatedHeaders>();
-    nominated.excluded_trailers = Arc::clone(names);
+    nominated.excluded_trailers = Some(Arc::clone(names));
 }
 
 impl NominatedHeaders {
+    /// Returns the names listed in `Connection`, other than `close` and the standard hop-by-hop and
+    /// framing headers.
+    fn listed_in(headers: &HeaderMap) -> Self {
+        let names = list(headers, header::CONNECTION)
+            .filter(|member| !is_standard_connection_option(member))
+            .map(<[u8]>::to_ascii_lowercase)
+            .collect();
+        Self {
+            names,
+            excluded_trailers: None,
+        }
+    }
+
     /// Returns the names that are stored in the `extensions` of a rewritten request.
     pub(super) fn of_request(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
@@ -284,10 +302,18 @@ impl NominatedHeaders {
     }
 
     fn is_excluded_trailer(&self, name: &HeaderName) -> bool {
-        self.excluded_trailers
+        let excluded_names = self.excluded_trailers.as_deref().unwrap_or_default();
+        excluded_names
             .iter()
             .any(|excluded| is_same_name(excluded.as_str(), name.as_str()))
     }
+}
+
+fn is_standard_connection_option(member: &[u8]) -> bool {
+    let is_member = |name: &str| member.eq_ignore_ascii_case(name.as_bytes());
+    is_member("close")
+        || HOP_BY_HOP.into_iter().any(is_member)
+        || FRAMING.into_iter().any(is_member)
 }
 
 /// Returns the trimmed, non-empty members of a comma-separated header value (RFC 9110 §5.6.1).
@@ -304,23 +330,42 @@ pub(crate) fn list(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item 
     headers.get_all(name).into_iter().flat_map(list_members)
 }
 
-/// Joins the lines of the header `name`, followed by `last` unless that is empty, into one line.
-fn join_lines(
+/// Returns the value of the header `name` if it has exactly one line.
+fn only_line(headers: &HeaderMap, name: HeaderName) -> Option<&[u8]> {
+    let mut lines = headers.get_all(name).into_iter();
+    let first = lines.next()?;
+    match lines.next() {
+        None => Some(first.as_bytes()),
+        Some(_) => None,
+    }
+}
+
+/// Returns the entry of the header `name`, to read and change it with one lookup.
+fn entry(
     headers: &mut HeaderMap,
     name: HeaderName,
+) -> Result<Entry<'_, HeaderValue>, RewriteError> {
+    // The name is valid, so this fails only if the map is full.
+    headers
+        .try_entry(name)
+        .map_err(|_full| RewriteError::TooManyHeaders)
+}
+
+/// Joins the lines of `header`, followed by `last` unless that is empty, into one line.
+fn join_lines(
+    mut header: OccupiedEntry<'_, HeaderValue>,
     separator: &str,
     last: &str,
 ) -> Result<(), RewriteError> {
-    let mut lines: Vec<&[u8]> = headers
-        .get_all(&name)
-        .into_iter()
+    let mut lines: Vec<&[u8]> = header
+        .iter()
         .map(|line| trim_ows(line.as_bytes()))
         .collect();
     lines.push(last.as_bytes());
     lines.retain(|line| !line.is_empty());
 
     let joined = header_value(lines.join(separator.as_bytes()))?;
-    headers.try_insert(name, joined)?;
+    header.insert(joined);
     Ok(())
 }
 
@@ -349,14 +394,19 @@ fn convert_http2_values(headers: &mut HeaderMap) -> Result<(), RewriteError> {
         }
     }
 
-    if headers.contains_key(header::COOKIE) {
-        join_lines(headers, header::COOKIE, "; ", "")?;
+    if let Entry::Occupied(cookie) = entry(headers, header::COOKIE)? {
+        join_lines(cookie, "; ", "")?;
     }
     Ok(())
 }
 
 /// Replaces `Host`, or adds it as the first header (RFC 9110 §7.2).
-fn set_host(headers: &mut HeaderMap, host: HeaderValue) -> Result<(), RewriteError> {
+fn set_host(headers: &mut HeaderMap, authority: &str) -> Result<(), RewriteError> {
+    if only_line(headers, header::HOST) == Some(authority.as_bytes()) {
+        return Ok(());
+    }
+
+    let host = header_value(authority.into())?;
     if headers.contains_key(header::HOST) {
         headers.try_insert(header::HOST, host)?;
         return Ok(());
@@ -399,12 +449,11 @@ fn upgrade_header(
     HeaderValue::from_bytes(&joined).ok()
 }
 
-fn host_header(hop: &ClientHop<'_>, settings: &Settings) -> Result<HeaderValue, RewriteError> {
-    let authority = match settings.host {
-        HostPolicy::Preserve if !hop.authority.is_empty() => hop.authority.to_owned(),
-        HostPolicy::Preserve | HostPolicy::Upstream => settings.authority(),
-    };
-    header_value(authority.into_bytes())
+fn host_for_upstream<'a>(hop: &ClientHop<'a>, settings: &Settings) -> Cow<'a, str> {
+    match settings.host {
+        HostPolicy::Preserve if !hop.authority.is_empty() => Cow::Borrowed(hop.authority),
+        HostPolicy::Preserve | HostPolicy::Upstream => Cow::Owned(settings.authority()),
+    }
 }
 
 /// Returns the target in origin-form or asterisk-form (RFC 9112 §3.2), with the path and query

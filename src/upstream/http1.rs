@@ -18,7 +18,8 @@ use std::{
 };
 
 use http::{
-    HeaderMap, HeaderName, Method, Request, Response, StatusCode, Version, header, response,
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
+    response,
 };
 use http_body::Body as _;
 use hyper::{
@@ -70,6 +71,8 @@ const UPLOAD_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often to check the progress of a request body that is still being sent after the upstream
 /// has responded.
 const UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 
 /// Uploads (request bodies) that outlast their response, over all addresses of the upstream.
 #[derive(Debug, Default)]
@@ -123,6 +126,17 @@ struct RequestInfo {
     upgrade: Vec<Vec<u8>>,
     /// Whether the credentials authenticate the whole connection (NTLM or Negotiate).
     uses_connection_auth: bool,
+}
+
+/// What a response head says about its connection and its framing.
+struct ResponseInfo {
+    /// Whether the upstream keeps the connection open after the response.
+    is_persistent: bool,
+    has_transfer_encoding: bool,
+    /// Whether a challenge offers to authenticate the whole connection (NTLM or Negotiate).
+    uses_connection_auth: bool,
+    /// The maximum idle time that `Keep-Alive` implies.
+    keep_alive: Option<Duration>,
 }
 
 impl Http1Checkout {
@@ -250,8 +264,9 @@ impl Http1Checkout {
             return Err(Box::pin(self.close_with_error(reason, Duration::ZERO)).await);
         }
 
-        let (head, body) = response.into_parts();
-        if let Err(reason) = request_info.validate_response(&head) {
+        let (mut head, body) = response.into_parts();
+        let response_info = ResponseInfo::new(&head);
+        if let Err(reason) = request_info.validate_response(&head, &response_info) {
             return Err(SendError {
                 state: SendState::ResponseLost,
                 request: None,
@@ -259,17 +274,16 @@ impl Http1Checkout {
             });
         }
 
-        let nominated = headers::nominated(&head.headers);
+        let nominated = headers::rewrite_response(&mut head);
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
             self.connection.detach();
-            let head = headers::rewrite_response(head, &nominated);
             return Ok(Response::from_parts(head, UpstreamBody::detached(body)));
         }
 
-        self.connection.after_response = self.choose_after_response(request_info, &head, &body);
-        self.connection.keep_alive = parse_keep_alive(&head.headers).unwrap_or(IDLE_TIMEOUT);
+        self.connection.after_response =
+            self.choose_after_response(request_info, &response_info, head.status, &body);
+        self.connection.keep_alive = response_info.keep_alive.unwrap_or(IDLE_TIMEOUT);
 
-        let head = headers::rewrite_response(head, &nominated);
         let body = UpstreamBody::new(body, ConnectionKind::Http1(self), nominated);
         Ok(Response::from_parts(head, body))
     }
@@ -277,10 +291,11 @@ impl Http1Checkout {
     fn choose_after_response(
         &self,
         request_info: &RequestInfo,
-        head: &response::Parts,
+        response_info: &ResponseInfo,
+        status: StatusCode,
         body: &Incoming,
     ) -> AfterResponse {
-        if !is_persistent(head) {
+        if !response_info.is_persistent {
             return AfterResponse::Close;
         }
 
@@ -289,7 +304,7 @@ impl Http1Checkout {
         // still be delivered. A protected request is recognized by its permit.
         let tracker = self.tracker();
         if !tracker.is_sent() {
-            let is_error = head.status.is_client_error() || head.status.is_server_error();
+            let is_error = status.is_client_error() || status.is_server_error();
             return if tracker.has_permit() && !is_error {
                 AfterResponse::FinishUpload
             } else {
@@ -299,10 +314,9 @@ impl Http1Checkout {
 
         // The upstream ends a body without framing by closing the connection (RFC 9112 §6.3). The
         // pool must not take that for a close without notice.
-        let is_framed = body.size_hint().exact().is_some()
-            || head.headers.contains_key(header::TRANSFER_ENCODING);
-        let is_tied_to_caller = request_info.uses_connection_auth
-            || uses_connection_auth(&head.headers, header::WWW_AUTHENTICATE);
+        let is_framed = body.size_hint().exact().is_some() || response_info.has_transfer_encoding;
+        let is_tied_to_caller =
+            request_info.uses_connection_auth || response_info.uses_connection_auth;
         if is_framed && !is_tied_to_caller {
             AfterResponse::Reuse
         } else {
@@ -328,18 +342,31 @@ impl Http1Checkout {
 
 impl RequestInfo {
     fn new(request: &Request<RequestBody>) -> Self {
-        let upgrade = headers::list(request.headers(), header::UPGRADE)
-            .map(<[u8]>::to_ascii_lowercase)
-            .collect();
-        Self {
+        let mut info = Self {
             method: request.method().clone(),
-            upgrade,
-            uses_connection_auth: uses_connection_auth(request.headers(), header::AUTHORIZATION),
+            upgrade: Vec::new(),
+            uses_connection_auth: false,
+        };
+
+        for (name, value) in request.headers() {
+            match *name {
+                header::UPGRADE => {
+                    let protocols = headers::list_members(value).map(<[u8]>::to_ascii_lowercase);
+                    info.upgrade.extend(protocols);
+                }
+                header::AUTHORIZATION => info.uses_connection_auth |= uses_connection_auth(value),
+                _ => {}
+            }
         }
+        info
     }
 
     /// Checks that the response can be forwarded, and otherwise returns the reason.
-    fn validate_response(&self, head: &response::Parts) -> Result<(), &'static str> {
+    fn validate_response(
+        &self,
+        head: &response::Parts,
+        response_info: &ResponseInfo,
+    ) -> Result<(), &'static str> {
         if head.status == StatusCode::SWITCHING_PROTOCOLS {
             if !self.offered_upgrade(&head.headers) {
                 return Err("the upstream switched to a protocol that the request did not offer");
@@ -350,7 +377,10 @@ impl RequestInfo {
         let is_bodyless = self.method == Method::HEAD
             || head.status == StatusCode::NO_CONTENT
             || head.status == StatusCode::NOT_MODIFIED;
-        if !is_bodyless && has_unsupported_coding(&head.headers) {
+        if !is_bodyless
+            && response_info.has_transfer_encoding
+            && has_unsupported_coding(&head.headers)
+        {
             return Err("the upstream used a transfer coding other than chunked");
         }
         Ok(())
@@ -361,6 +391,32 @@ impl RequestInfo {
         let mut chosen = headers::list(response_headers, header::UPGRADE).peekable();
         chosen.peek().is_some()
             && chosen.all(|protocol| self.upgrade.contains(&protocol.to_ascii_lowercase()))
+    }
+}
+
+impl ResponseInfo {
+    fn new(head: &response::Parts) -> Self {
+        let mut info = Self {
+            is_persistent: head.version == Version::HTTP_11,
+            has_transfer_encoding: false,
+            uses_connection_auth: false,
+            keep_alive: None,
+        };
+
+        let headers = &head.headers;
+        for name in headers.keys() {
+            match *name {
+                header::CONNECTION if announces_close(headers) => info.is_persistent = false,
+                header::TRANSFER_ENCODING => info.has_transfer_encoding = true,
+                header::WWW_AUTHENTICATE => {
+                    let mut challenges = headers.get_all(name).iter();
+                    info.uses_connection_auth = challenges.any(uses_connection_auth);
+                }
+                _ if *name == KEEP_ALIVE => info.keep_alive = parse_keep_alive(headers),
+                _ => {}
+            }
+        }
+        info
     }
 }
 
@@ -383,17 +439,15 @@ fn unsent_error(request: Box<Request<RequestBody>>, reason: impl Into<BoxError>)
     }
 }
 
-/// Returns whether the response allows the connection to be reused.
-fn is_persistent(head: &response::Parts) -> bool {
-    let closes = headers::list(&head.headers, header::CONNECTION)
-        .any(|name| name.eq_ignore_ascii_case(b"close"));
-    head.version == Version::HTTP_11 && !closes
+/// Returns whether `Connection` says that the connection closes after this message.
+fn announces_close(headers: &HeaderMap) -> bool {
+    headers::list(headers, header::CONNECTION).any(|option| option.eq_ignore_ascii_case(b"close"))
 }
 
-/// Returns whether header `name` uses NTLM or Negotiate. These schemes authenticate the connection,
-/// so it must not be reused for another caller.
-fn uses_connection_auth(headers: &HeaderMap, name: HeaderName) -> bool {
-    headers::list(headers, name).any(|member| {
+/// Returns whether credentials or a challenge use NTLM or Negotiate. These schemes authenticate the
+/// connection, so it must not be reused for another caller.
+fn uses_connection_auth(value: &HeaderValue) -> bool {
+    headers::list_members(value).any(|member| {
         let scheme = member
             .split(|byte| *byte == b' ')
             .next()
@@ -405,8 +459,7 @@ fn uses_connection_auth(headers: &HeaderMap, name: HeaderName) -> bool {
 /// Returns the maximum idle time implied by `Keep-Alive: timeout=N`. Subtracts one second, or half
 /// of N if that is less, to avoid reusing the connection just as the upstream closes it.
 fn parse_keep_alive(headers: &HeaderMap) -> Option<Duration> {
-    const KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
-    let parameters = headers.get(KEEP_ALIVE)?.to_str().ok()?;
+    let parameters = headers.get(&KEEP_ALIVE)?.to_str().ok()?;
     let announced = parameters.split(',').find_map(parse_timeout_parameter)?;
 
     let margin = (announced / 2).min(Duration::from_secs(1));
@@ -564,7 +617,6 @@ impl Http1Connection {
 #[cfg(test)]
 mod tests {
     use futures_util::FutureExt;
-    use http::HeaderValue;
     use tokio::net::UnixStream;
 
     use super::*;

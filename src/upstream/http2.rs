@@ -237,9 +237,8 @@ impl Http2Stream {
             Err(failure) => return Err(send_error(failure, original_head)),
         };
 
-        let (head, body) = response.into_parts();
-        let nominated = headers::nominated(&head.headers);
-        let head = headers::rewrite_response(head, &nominated);
+        let (mut head, body) = response.into_parts();
+        let nominated = headers::rewrite_response(&mut head);
         let body = UpstreamBody::new(body, ConnectionKind::Http2(self), nominated);
         Ok(Response::from_parts(head, body))
     }

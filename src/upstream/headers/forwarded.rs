@@ -5,10 +5,13 @@
 
 use std::net::IpAddr;
 
-use http::{HeaderMap, HeaderName, HeaderValue, Version, header};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Version,
+    header::{self, Entry},
+};
 use oncegate_core::idempotency::message::request::is_same_name;
 
-use super::{ClientHop, RewriteError, header_value, join_lines};
+use super::{ClientHop, RewriteError, entry, header_value, join_lines};
 use crate::upstream::ForwardedStyle;
 
 const X_FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -58,27 +61,44 @@ fn add_via(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteEr
         _ => "1.1 ",
     };
     let member = [version, hop.pseudonym].concat();
-    join_lines(headers, header::VIA, ", ", &member)
+    append_member(headers, header::VIA, member)
 }
 
 fn add_x_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
     if let Some(peer) = hop.peer {
         let address = peer.to_canonical().to_string();
-        join_lines(headers, X_FORWARDED_FOR, ", ", &address)?;
+        append_member(headers, X_FORWARDED_FOR, address)?;
     }
 
     // These two describe the original request, so the values of a trusted peer take precedence.
-    if !hop.authority.is_empty() && !headers.contains_key(X_FORWARDED_HOST) {
-        headers.try_insert(X_FORWARDED_HOST, header_value(hop.authority.into())?)?;
+    if !hop.authority.is_empty()
+        && let Entry::Vacant(host) = entry(headers, X_FORWARDED_HOST)?
+    {
+        host.try_insert(header_value(hop.authority.into())?)?;
     }
-    if !headers.contains_key(X_FORWARDED_PROTO) {
-        headers.try_insert(X_FORWARDED_PROTO, HeaderValue::from_static(hop.scheme))?;
+    if let Entry::Vacant(proto) = entry(headers, X_FORWARDED_PROTO)? {
+        proto.try_insert(HeaderValue::from_static(hop.scheme))?;
     }
     Ok(())
 }
 
 fn add_forwarded(headers: &mut HeaderMap, hop: &ClientHop<'_>) -> Result<(), RewriteError> {
-    join_lines(headers, header::FORWARDED, ", ", &forwarded_element(hop))
+    append_member(headers, header::FORWARDED, forwarded_element(hop))
+}
+
+/// Appends `member` to the comma-separated header `name`, which then has one line.
+fn append_member(
+    headers: &mut HeaderMap,
+    name: HeaderName,
+    member: String,
+) -> Result<(), RewriteError> {
+    match entry(headers, name)? {
+        Entry::Occupied(received) => join_lines(received, ", ", &member),
+        Entry::Vacant(absent) => {
+            absent.try_insert(header_value(member.into_bytes())?)?;
+            Ok(())
+        }
+    }
 }
 
 /// Returns the `Forwarded` element for this hop (RFC 7239 §4).

@@ -7,6 +7,7 @@ use http::{
 };
 use http_body::Body;
 
+use super::only_line;
 use crate::upstream::RequestBody;
 
 /// Replaces any `Content-Length` and `Transfer-Encoding` with the one header that matches the body,
@@ -32,19 +33,33 @@ pub(crate) fn set_framing(request: &mut Request<RequestBody>) -> Result<(), MaxS
         return Ok(());
     }
 
-    let (name, value) = match length {
-        Some(length) => (CONTENT_LENGTH, HeaderValue::from(length)),
-        None => (TRANSFER_ENCODING, HeaderValue::from_static("chunked")),
+    let name = match length {
+        Some(_) => CONTENT_LENGTH,
+        None => TRANSFER_ENCODING,
     };
     let has_other_framing = headers
         .keys()
         .any(|other| is_framing(other) && *other != name);
+
+    let value = match length {
+        Some(length) if !has_other_framing && has_content_length(headers, length) => return Ok(()),
+        Some(length) => HeaderValue::from(length),
+        None => HeaderValue::from_static("chunked"),
+    };
     if has_other_framing {
         *headers = replace_framing(headers, &name, &value);
     } else {
         headers.try_insert(name, value)?;
     }
     Ok(())
+}
+
+/// Returns whether there is one `Content-Length`, which is `length` without a sign or padding.
+fn has_content_length(headers: &HeaderMap, length: u64) -> bool {
+    let Some(line @ [b'1'..=b'9', ..]) = only_line(headers, CONTENT_LENGTH) else {
+        return false;
+    };
+    str::from_utf8(line).is_ok_and(|digits| digits.parse() == Ok(length))
 }
 
 fn is_framing(name: &HeaderName) -> bool {
@@ -130,6 +145,21 @@ mod tests {
         let repeated = ["content-length: 5", "content-length: 5"];
         assert_eq!(
             framed("GET", &repeated, five_byte_body()),
+            ["content-length: 5"]
+        );
+    }
+
+    #[test]
+    fn content_length_is_kept_only_if_it_is_exact() {
+        for received in ["5", "05", "+5", "5, 5", "5 ", "50", "7", ""] {
+            let line = format!("content-length: {received}");
+            let lines = framed("POST", &[&line, "a: 1"], five_byte_body());
+            assert_eq!(lines, ["content-length: 5", "a: 1"], "{received:?}");
+        }
+
+        let also_chunked = ["content-length: 5", "transfer-encoding: chunked"];
+        assert_eq!(
+            framed("POST", &also_chunked, five_byte_body()),
             ["content-length: 5"]
         );
     }

@@ -116,8 +116,8 @@ fn rewritten_response(status: u16, lines: &[&str]) -> Vec<String> {
     let (mut head, ()) = response.unwrap().into_parts();
     head.headers = header_map(lines);
 
-    let nominated = nominated(&head.headers);
-    header_lines(&rewrite_response(head, &nominated).headers)
+    let _nominated = rewrite_response(&mut head);
+    header_lines(&head.headers)
 }
 
 #[test]
@@ -192,6 +192,15 @@ fn host_keeps_its_position() {
     assert_eq!(
         header_lines(&added.headers),
         ["host: api.test", "a: 1", "via: 1.1 proxy"]
+    );
+}
+
+#[test]
+fn only_one_host_is_forwarded() {
+    let sent = Case::new().rewrite(&["host: api.test", "host: other.test"]);
+    assert_eq!(
+        header_lines(&sent.headers),
+        ["host: api.test", "via: 1.1 proxy"]
     );
 }
 
@@ -558,6 +567,12 @@ fn response_hop_by_hop_headers_are_removed() {
 
     let overridden = ["content-length: 5", "transfer-encoding: chunked"];
     assert!(rewritten_response(200, &overridden).is_empty());
+}
+
+#[test]
+fn empty_response_content_length_is_removed() {
+    let lines = ["content-length: ", "a: 1", "b: 2"];
+    assert_eq!(rewritten_response(204, &lines), ["a: 1", "b: 2"]);
 }
 
 #[test]

@@ -70,10 +70,7 @@ fn is_forbidden_in_any_message(name: &HeaderName, nominated: &NominatedHeaders) 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::upstream::{
-        headers::nominated,
-        tests::{header_lines, header_map},
-    };
+    use crate::upstream::tests::{header_lines, header_map};
 
     #[test]
     fn forbidden_trailers_are_removed() {
@@ -93,7 +90,7 @@ mod tests {
             "x-sum: 2",
             "grpc-status: 0",
         ]);
-        let nominated_headers = nominated(&header_map(&["connection: X-Hop"]));
+        let nominated_headers = NominatedHeaders::listed_in(&header_map(&["connection: X-Hop"]));
 
         let request_trailers = filter_request(trailers.clone(), &nominated_headers);
         assert_eq!(
