@@ -2,8 +2,11 @@
 //!
 //! Identical requests with different keys are usually separate operations. An execution is
 //! therefore a *case* only if its client did not receive the result, an identical request then
-//! succeeded, and its own key has not come back. The retry often ends before the first attempt, and
-//! an honest retry can come at any time, so the cases are counted when they are read.
+//! succeeded, and its own key has not been sent again.
+//!
+//! The retry often ends before the first attempt, and a correct retry with the original key can
+//! arrive at any time. [`RecentKeys`] therefore keeps the evidence, and counts the cases only when
+//! the report asks for them.
 
 use std::time::Duration;
 
@@ -20,7 +23,7 @@ const MAX_ENTRIES: usize = 1024;
 /// This many certain cases can be a problem. Fewer may be coincidences.
 const PROBLEM_CASES: u64 = 3;
 
-/// The start of a SHA-256 hash.
+/// The first bytes of a SHA-256 hash. They save memory, and a collision only affects a count.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct ShortHash([u8; 8]);
 
@@ -42,6 +45,7 @@ pub struct KeyedRequest {
 }
 
 impl KeyedRequest {
+    /// Keeps the start of each hash.
     pub fn new(
         record: RecordId,
         fingerprint: Fingerprint,
@@ -60,12 +64,14 @@ impl KeyedRequest {
 /// How a request has ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Ending {
-    /// It was not executed, or the API answered with an error.
+    /// The request was not executed, or the API answered with an error.
     #[default]
     NoSuccess,
+    /// The outcome is unknown.
     Unknown,
     /// The response may be a success or a refusal, such as a redirect to a login page.
     PossibleSuccess,
+    /// The API answered with a 2xx that reports no failure.
     Success,
 }
 
@@ -90,6 +96,7 @@ impl Ending {
 /// What is known about a request when both its execution and its client are done.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Conclusion {
+    /// How the execution has ended.
     pub ending: Ending,
     /// Whether the client may have received the API's response.
     pub is_delivered: bool,
@@ -98,8 +105,9 @@ pub struct Conclusion {
 /// The cases of one route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Cases {
+    /// The number of cases.
     pub total: u64,
-    /// Those that no request which the API refuses can have caused.
+    /// The number of cases that a stranger cannot have caused with requests that the API refuses.
     certain: u64,
     /// Whether any key has arrived twice, which shows that some client retries correctly.
     pub has_repeated_key: bool,
@@ -111,6 +119,7 @@ impl Cases {
         self.certain >= PROBLEM_CASES && !self.has_repeated_key
     }
 
+    /// Counts `entry` if it is a case.
     fn add(&mut self, entry: &Entry) {
         let (Some(missed), Some(retry)) = (entry.missed, entry.retry) else {
             return;
@@ -125,7 +134,9 @@ impl Cases {
         };
 
         self.total += 1;
-        self.certain += u64::from(is_certain);
+        if is_certain {
+            self.certain += 1;
+        }
     }
 }
 
@@ -133,14 +144,15 @@ impl Cases {
 #[derive(Debug)]
 struct Entry {
     request: KeyedRequest,
-    /// `None` while the request is running.
+    /// The result that the client has missed, or `None` while the request is running.
     missed: Option<Missed>,
-    /// Whether the key came back while the request was running.
+    /// Whether the key was sent again while the request was running.
     is_repeated: bool,
     /// The strongest evidence of a retry so far.
     retry: Option<Retry>,
 }
 
+/// A result that did not reach its client.
 #[derive(Clone, Copy, Debug)]
 struct Missed {
     ending: Ending,
@@ -150,15 +162,21 @@ struct Missed {
 /// A later, identical request of the same caller, from the weakest evidence to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Retry {
+    /// The API may have refused the later request.
     PossibleSuccess,
+    /// The later request succeeded with other credentials, such as a refreshed token.
     OtherCredentials,
+    /// The later request succeeded with the same credentials.
     SameCredentials,
 }
 
 impl Entry {
+    /// Returns whether an identical request would still count as a retry of this one.
     fn awaits_retry(&self, now: WallMillis) -> bool {
-        self.missed
-            .is_none_or(|missed| now.since(missed.ended_at) <= RETRY_WINDOW)
+        match self.missed {
+            Some(missed) => now.since(missed.ended_at) <= RETRY_WINDOW,
+            None => true,
+        }
     }
 
     /// Returns what `later`, which ended with `ending`, shows about this request.
@@ -181,37 +199,28 @@ impl Entry {
 /// One route's running requests and missed results.
 #[derive(Debug, Default)]
 pub struct RecentKeys {
-    /// In order of arrival, with one entry per record. A delivered result leaves none, so the list
-    /// is usually short.
+    /// The entries are in order of arrival, with one for each record. An entry is removed when its
+    /// result is delivered, so the list is usually short.
     entries: Vec<Entry>,
-    /// The cases whose entries had to make room.
+    /// The cases whose entries were removed from a full list.
     evicted: Cases,
+    /// Whether any key has arrived twice.
     has_repeated_key: bool,
 }
 
 impl RecentKeys {
-    /// Records the arrival of `request`. Returns whether it is followed, in which case the caller
-    /// must call [`Self::end`] for it.
+    /// Records the arrival of `request`. Returns whether the request now has an entry, in which
+    /// case the caller must call [`Self::end`] for it.
+    #[must_use]
     pub fn begin(&mut self, request: KeyedRequest, now: WallMillis) -> bool {
         if let Some(index) = self.position(&request) {
-            self.has_repeated_key = true;
-            if self.entries[index].missed.is_some() {
-                self.entries.remove(index);
-            } else {
-                self.entries[index].is_repeated = true;
-            }
+            self.record_same_key_retry(index);
             return false;
         }
 
-        self.entries
-            .retain(|entry| entry.retry.is_some() || entry.awaits_retry(now));
+        self.make_room(now);
         if self.entries.len() == MAX_ENTRIES {
-            let oldest_missed = self.entries.iter().position(|entry| entry.missed.is_some());
-            let Some(index) = oldest_missed else {
-                return false;
-            };
-            let evicted = self.entries.remove(index);
-            self.evicted.add(&evicted);
+            return false;
         }
 
         self.entries.push(Entry {
@@ -223,24 +232,56 @@ impl RecentKeys {
         true
     }
 
+    /// Records that the key of the entry at `index` was sent again, so that it is not a case.
+    fn record_same_key_retry(&mut self, index: usize) {
+        self.has_repeated_key = true;
+
+        let entry = &mut self.entries[index];
+        if entry.missed.is_some() {
+            self.entries.remove(index);
+        } else {
+            // The request is still running, and `end` needs its entry.
+            entry.is_repeated = true;
+        }
+    }
+
+    /// Removes the entries that can no longer become cases. If the list is still full, this also
+    /// evicts the oldest missed result. It never removes a running request.
+    fn make_room(&mut self, now: WallMillis) {
+        self.entries
+            .retain(|entry| entry.retry.is_some() || entry.awaits_retry(now));
+        if self.entries.len() < MAX_ENTRIES {
+            return;
+        }
+
+        let oldest_missed = self.entries.iter().position(|entry| entry.missed.is_some());
+        if let Some(index) = oldest_missed {
+            let entry = self.entries.remove(index);
+            self.evicted.add(&entry);
+        }
+    }
+
     /// Records that a request found its key in the store.
     pub fn record_repeated_key(&mut self) {
         self.has_repeated_key = true;
     }
 
-    /// Records how a followed request has ended.
+    /// Records how a request has ended, after [`Self::begin`] returned `true` for it.
     pub fn end(&mut self, request: &KeyedRequest, conclusion: Conclusion, now: WallMillis) {
         let Some(index) = self.position(request) else {
             return;
         };
         let ending = conclusion.ending;
 
+        // This request may be the retry of any request that arrived before it.
         for earlier in &mut self.entries[..index] {
             if earlier.awaits_retry(now) {
-                earlier.retry = earlier.retry.max(earlier.retry_by(request, ending));
+                let evidence = earlier.retry_by(request, ending);
+                earlier.retry = earlier.retry.max(evidence);
             }
         }
 
+        // This request can itself become a case only if its client missed a possible execution.
         let entry = &mut self.entries[index];
         if conclusion.is_delivered || entry.is_repeated || ending == Ending::NoSuccess {
             self.entries.remove(index);
@@ -252,6 +293,7 @@ impl RecentKeys {
         }
     }
 
+    /// Counts the cases so far.
     pub fn cases(&self) -> Cases {
         let mut cases = Cases {
             has_repeated_key: self.has_repeated_key,
@@ -263,6 +305,7 @@ impl RecentKeys {
         cases
     }
 
+    /// Returns the index of the entry with the same record as `request`.
     fn position(&self, request: &KeyedRequest) -> Option<usize> {
         self.entries
             .iter()
@@ -310,6 +353,7 @@ mod tests {
         }
     }
 
+    /// Begins and ends `request`.
     fn run(keys: &mut RecentKeys, request: KeyedRequest, conclusion: Conclusion, now: WallMillis) {
         assert!(keys.begin(request, now));
         keys.end(&request, conclusion, now);

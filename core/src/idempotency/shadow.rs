@@ -1,12 +1,14 @@
-//! Decisions and statistics for shadow mode, including the busiest paths that match no route.
+//! Decisions and statistics for shadow mode.
 //!
-//! A shadow route forwards every request and records the decision that enforce mode would have
-//! made. `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the
-//! totals.
+//! A shadow route forwards every request, and records the decision that enforce mode would have
+//! made. To recognize duplicates, it writes *shadow records*, which hold only the status of a
+//! response and which enforcing routes never read.
+//!
+//! `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the totals.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, Method, StatusCode};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -35,7 +37,7 @@ pub enum ShadowDecision {
     Execute,
     /// Replay the first response.
     Replay {
-        /// The status of the first response.
+        /// The status of the first response, if its record has one.
         first_status: Option<StatusCode>,
     },
     /// Wait or reject, because the first request was still executing.
@@ -80,16 +82,19 @@ impl ShadowDecision {
     /// Returns the first request's outcome as seen by this duplicate: a status, `running` or
     /// `unknown`. Returns an empty string if the request is not a duplicate.
     pub fn first_outcome(&self) -> String {
-        match self {
-            Self::Replay { first_status } => first_status
-                .map_or_else(|| "unknown".to_owned(), |status| status.as_str().to_owned()),
-            Self::Block => "running".to_owned(),
-            Self::Reject(OUTCOME_UNKNOWN) => "unknown".to_owned(),
-            Self::Execute | Self::Reject(_) => String::new(),
-        }
+        let outcome = match self {
+            Self::Replay {
+                first_status: Some(status),
+            } => status.as_str(),
+            Self::Replay { first_status: None } | Self::Reject(OUTCOME_UNKNOWN) => "unknown",
+            Self::Block => "running",
+            Self::Execute | Self::Reject(_) => "",
+        };
+        outcome.to_owned()
     }
 }
 
+/// The [`Rejection::label`] for a retry of an unknown outcome.
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
 /// The log target for shadow decisions, which `oncegate report` filters on.
@@ -118,8 +123,8 @@ pub struct ShadowStats {
     /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
     /// followed by the duplicate's status, such as `201 -> 201`.
     pub duplicates: BTreeMap<String, u64>,
-    /// The repeated requests that reached the upstream, including those under a changed credential,
-    /// but without those that it [refused](is_refused). Any of these is a problem.
+    /// Repeated requests that reached the upstream, and that it did not [refuse](is_refused). This
+    /// includes retries with a changed credential. The report shows even one as a problem.
     #[serde(skip)]
     pub accepted_duplicates: u64,
 }
@@ -129,9 +134,13 @@ pub struct ShadowStats {
 const MAX_STATUS_PAIRS: usize = 64;
 
 impl ShadowStats {
-    /// Counts one request. `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`]. `reason`
-    /// and `first_outcome` come from the decision's methods of those names, and `status` is the
-    /// upstream's response status.
+    /// Counts one request. The arguments are the fields of its log line, so that `oncegate report`
+    /// can also count the requests in a log:
+    ///
+    /// - `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`].
+    /// - `reason` is a [`ShadowDecision::reason`].
+    /// - `first_outcome` is a [`ShadowDecision::first_outcome`].
+    /// - `status` is that of the upstream's response, if there was one.
     ///
     /// Returns `false` and counts nothing if `decision` is not recognized.
     pub fn add(
@@ -150,33 +159,35 @@ impl ShadowStats {
             _ => return false,
         }
 
-        let is_repeated = !first_outcome.is_empty() || reason == Rejection::CallerChanged.label();
-        if is_repeated && !is_refused(first_outcome, status) {
-            self.accepted_duplicates += 1;
+        let is_duplicate = !first_outcome.is_empty();
+        if is_duplicate {
+            self.count_duplicate(first_outcome, status);
         }
 
-        if !first_outcome.is_empty() {
-            let duplicate_status =
-                status.map_or_else(|| "no response".to_owned(), |status| status.to_string());
-            let pair = format!("{first_outcome} -> {duplicate_status}");
-            let pair = if self.duplicates.len() < MAX_STATUS_PAIRS
-                || self.duplicates.contains_key(&pair)
-            {
-                pair
-            } else {
-                "other".to_owned()
-            };
-            *self.duplicates.entry(pair).or_default() += 1;
+        let is_repeated = is_duplicate || reason == Rejection::CallerChanged.label();
+        if is_repeated && !is_refused(first_outcome, status) {
+            self.accepted_duplicates += 1;
         }
         true
     }
 
+    fn count_duplicate(&mut self, first_outcome: &str, status: Option<u16>) {
+        let mut pair = match status {
+            Some(status) => format!("{first_outcome} -> {status}"),
+            None => format!("{first_outcome} -> no response"),
+        };
+
+        let is_full = self.duplicates.len() >= MAX_STATUS_PAIRS;
+        if is_full && !self.duplicates.contains_key(&pair) {
+            pair = "other".to_owned();
+        }
+        *self.duplicates.entry(pair).or_default() += 1;
+    }
+
     /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
     pub fn observed(&self) -> u64 {
-        self.would_execute
-            + self.would_replay
-            + self.would_block
-            + self.would_reject.values().sum::<u64>()
+        let would_reject: u64 = self.would_reject.values().sum();
+        self.would_execute + self.would_replay + self.would_block + would_reject
     }
 
     /// Returns the number of duplicates that reached the upstream.
@@ -186,7 +197,8 @@ impl ShadowStats {
 }
 
 /// Returns whether the upstream answered a repeated request with a 4xx, and is not known to have
-/// accepted the first one. A stranger with invented credentials can cause that.
+/// accepted the first one. A stranger with invented credentials can cause that, so it is not
+/// reported as a problem.
 fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
     let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
     !first_has_succeeded && matches!(status, Some(400..500))
@@ -195,7 +207,8 @@ fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
 /// namespace can, so enforcing routes never read shadow records.
 pub fn record_id(namespace: &str, caller: &Caller, key: &IdempotencyKey) -> RecordId {
-    RecordId::derive(&format!("{namespace}\n{}", RouteName::SHADOW), caller, key)
+    let shadow_namespace = format!("{namespace}\n{}", RouteName::SHADOW);
+    RecordId::derive(&shadow_namespace, caller, key)
 }
 
 /// Returns the length in bytes up to which the fingerprint needs the whole body, or `None` if it
@@ -230,13 +243,15 @@ impl BodyHasher {
             body: BodyFormat::None,
             ..rules.clone()
         };
+        let head_fingerprint = Fingerprint::compute(&bodiless, head, b"");
+
         let mut digest = Digest::new("oncegate/fingerprint/shadow/v1");
-        digest.part(&Fingerprint::compute(&bodiless, head, b"").0);
+        digest.part(&head_fingerprint.0);
         if rules.body == BodyFormat::None {
-            digest.number(0)
+            digest.number(0);
         } else {
-            digest.part(&self.0.finalize())
-        };
+            digest.part(&self.0.finalize());
+        }
         Fingerprint(digest.finish())
     }
 }
@@ -256,53 +271,66 @@ pub fn status_only(status: StatusCode) -> StoredResponse {
 pub fn claim_request(
     request: ClaimRequest,
     policy: &Policy,
-    max_execution: std::time::Duration,
+    max_execution: Duration,
 ) -> ClaimRequest {
+    let extended_lease = max_execution.max(policy.lease);
+
     ClaimRequest {
-        lease: max_execution.max(policy.lease).min(policy.retention),
+        lease: extended_lease.min(policy.retention),
         route: RouteName::from(RouteName::SHADOW),
         ..request
     }
 }
 
+/// The most paths that have a count at one time.
 const MAX_COUNTED: usize = 1000;
+
+/// The number of paths that [`UnmatchedPaths::busiest`] returns.
 const MAX_LISTED: usize = 20;
 
-/// Request counts by method and path, such as `POST /payments`.
+// The client chooses the method and the path, so longer ones are truncated.
+const MAX_METHOD_CHARACTERS: usize = 20;
+const MAX_PATH_CHARACTERS: usize = 200;
+
+/// Counts the requests that match no route, by method and path, such as `POST /payments`.
 ///
-/// This is the Misra-Gries summary. It is exact up to 1,000 different paths. Beyond that, a count
-/// can be too low by a thousandth of all requests.
+/// The counts are a Misra-Gries summary, which finds frequent items in bounded memory. They are
+/// exact up to 1,000 different paths. Beyond that, a count can be too low by a thousandth of all
+/// requests.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct UnmatchedPaths(BTreeMap<String, u64>);
+pub struct UnmatchedPaths {
+    counts: BTreeMap<String, u64>,
+}
 
 impl UnmatchedPaths {
-    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route. Long
-    /// values are truncated.
+    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route.
     pub fn add(&mut self, method: &str, path: &str) {
-        if method
-            .parse::<http::Method>()
-            .is_ok_and(|method| method.is_safe())
-        {
+        let is_safe = method.parse().is_ok_and(|method: Method| method.is_safe());
+        if is_safe {
             return;
         }
-        let request = format!("{method:.20} {path:.200}");
-        if self.0.len() < MAX_COUNTED || self.0.contains_key(&request) {
-            *self.0.entry(request).or_default() += 1;
-        } else {
-            // The map is full. Drop this request and one of each counted path, which evicts the
-            // rare paths.
-            self.0.retain(|_, count| {
-                *count -= 1;
-                *count > 0
-            });
+
+        let request = format!("{method:.MAX_METHOD_CHARACTERS$} {path:.MAX_PATH_CHARACTERS$}");
+        if self.counts.len() < MAX_COUNTED || self.counts.contains_key(&request) {
+            *self.counts.entry(request).or_default() += 1;
+            return;
         }
+
+        // The map is full. Dropping this request and one of each counted path evicts the rare
+        // paths.
+        self.counts.retain(|_, count| {
+            *count -= 1;
+            *count > 0
+        });
     }
 
     /// Returns the 20 highest counts.
     pub fn busiest(&self) -> BTreeMap<String, u64> {
-        let mut all: Vec<_> = self.0.iter().collect();
-        all.sort_by_key(|(_, count)| Reverse(**count));
-        all.into_iter()
+        let mut by_count: Vec<_> = self.counts.iter().collect();
+        by_count.sort_by_key(|(_, count)| Reverse(**count));
+
+        by_count
+            .into_iter()
             .take(MAX_LISTED)
             .map(|(request, count)| (request.clone(), *count))
             .collect()
@@ -311,7 +339,7 @@ impl UnmatchedPaths {
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderMap, Method, StatusCode};
+    use http::header;
 
     use super::*;
     use crate::idempotency::{
@@ -321,97 +349,77 @@ mod tests {
         samples,
     };
 
-    fn decision_for(state: State, idle_for: std::time::Duration) -> ShadowDecision {
-        let (policy, first, second) = (
-            samples::policy(),
-            samples::claim(1, &samples::policy()),
-            samples::claim(2, &samples::policy()),
-        );
-        let current = StoredRecord {
+    /// Returns the decision for a retry that finds a record in `state`, which was last written
+    /// `idle` ago.
+    fn decision_for(state: State, idle: Duration) -> ShadowDecision {
+        let policy = samples::policy();
+        let first = samples::claim(1, &policy);
+        let retry = samples::claim(2, &policy);
+        let existing = StoredRecord {
             record: first.record(state),
-            idle: idle_for,
+            idle,
         };
-        ShadowDecision::from_decision(&on_existing(
-            &policy,
-            second.caller,
-            second.fingerprint,
-            &current,
-        ))
+
+        let decision = on_existing(&policy, retry.caller, retry.fingerprint, &existing);
+        ShadowDecision::from_decision(&decision)
     }
 
     #[test]
     fn completed_record_would_replay() {
-        let decision = decision_for(
-            State::Completed(status_only(StatusCode::CREATED)),
-            std::time::Duration::ZERO,
-        );
-        assert_eq!(
-            decision,
-            ShadowDecision::Replay {
-                first_status: Some(StatusCode::CREATED)
-            }
-        );
-        assert_eq!(
-            (
-                decision.label(),
-                decision.reason(),
-                decision.first_outcome().as_str()
-            ),
-            ("would_replay", "", "201")
-        );
+        let completed = State::Completed(status_only(StatusCode::CREATED));
+
+        let decision = decision_for(completed, Duration::ZERO);
+
+        let first_status = Some(StatusCode::CREATED);
+        assert_eq!(decision, ShadowDecision::Replay { first_status });
+        assert_eq!(decision.label(), "would_replay");
+        assert_eq!(decision.reason(), "");
+        assert_eq!(decision.first_outcome(), "201");
     }
 
     #[test]
     fn live_claim_would_block_and_unknown_would_reject() {
-        let decision = decision_for(State::Claimed, std::time::Duration::ZERO);
-        assert_eq!(
-            (decision.label(), decision.first_outcome().as_str()),
-            ("would_block", "running")
-        );
-        let expired = decision_for(State::Claimed, std::time::Duration::from_secs(3600));
-        let unknown = decision_for(
-            State::Unknown {
-                reason: UnknownReason::ResponseLost,
-                response: None,
-            },
-            std::time::Duration::ZERO,
-        );
+        let live = decision_for(State::Claimed, Duration::ZERO);
+        assert_eq!(live.label(), "would_block");
+        assert_eq!(live.first_outcome(), "running");
+
+        let response_lost = State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
+        let unknown = decision_for(response_lost, Duration::ZERO);
+        let expired = decision_for(State::Claimed, Duration::from_secs(3600));
+
         for decision in [expired, unknown] {
-            let labels = (
-                decision.label(),
-                decision.reason(),
-                decision.first_outcome(),
-            );
-            assert_eq!(
-                labels,
-                ("would_reject", "outcome-unknown", "unknown".to_owned())
-            );
+            assert_eq!(decision.label(), "would_reject");
+            assert_eq!(decision.reason(), "outcome-unknown");
+            assert_eq!(decision.first_outcome(), "unknown");
         }
     }
 
     #[test]
     fn stats_count_decisions_and_duplicates() {
         let mut stats = ShadowStats::default();
-        assert!(stats.add("would_execute", "", "", Some(201)));
-        assert!(stats.add("would_replay", "", "201", Some(201)));
-        assert!(stats.add("would_replay", "", "201", Some(409)));
-        assert!(stats.add("would_block", "", "running", None));
-        assert!(stats.add("would_reject", "key-reused", "", Some(201)));
-        assert!(!stats.add("something", "", "201", Some(201)));
-        assert_eq!((stats.observed(), stats.total_duplicates()), (5, 3));
-        let pairs: Vec<_> = stats
-            .duplicates
-            .iter()
-            .map(|(pair, count)| (pair.as_str(), *count))
-            .collect();
-        assert_eq!(
-            pairs,
-            [
-                ("201 -> 201", 1),
-                ("201 -> 409", 1),
-                ("running -> no response", 1)
-            ]
-        );
+        for (decision, reason, first_outcome, status, is_counted) in [
+            ("would_execute", "", "", Some(201), true),
+            ("would_replay", "", "201", Some(201), true),
+            ("would_replay", "", "201", Some(409), true),
+            ("would_block", "", "running", None, true),
+            ("would_reject", "key-reused", "", Some(201), true),
+            ("something", "", "201", Some(201), false),
+        ] {
+            let result = stats.add(decision, reason, first_outcome, status);
+            assert_eq!(result, is_counted, "{decision}");
+        }
+
+        assert_eq!(stats.observed(), 5);
+        assert_eq!(stats.total_duplicates(), 3);
+        let expected_pairs = BTreeMap::from([
+            ("201 -> 201".to_owned(), 1),
+            ("201 -> 409".to_owned(), 1),
+            ("running -> no response".to_owned(), 1),
+        ]);
+        assert_eq!(stats.duplicates, expected_pairs);
 
         // The report's JSON has this count only as a problem.
         stats.accepted_duplicates = 0;
@@ -425,6 +433,8 @@ mod tests {
         for status in 100..900 {
             stats.add("would_replay", "", "201", Some(status));
         }
+
+        // The additional entry is `other`.
         assert_eq!(stats.duplicates.len(), MAX_STATUS_PAIRS + 1);
         assert_eq!(stats.total_duplicates(), 800);
     }
@@ -440,15 +450,19 @@ mod tests {
         };
         let fingerprint = |rules: &FingerprintRules, chunks: &[&[u8]]| {
             let mut hasher = BodyHasher::default();
-            chunks.iter().for_each(|chunk| hasher.update(chunk));
+            for chunk in chunks {
+                hasher.update(chunk);
+            }
             hasher.fingerprint(rules, &head)
         };
+
         let raw = samples::policy().fingerprint;
         assert_eq!(
             fingerprint(&raw, &[b"abc", b"", b"def"]),
             fingerprint(&raw, &[b"abcdef"])
         );
         assert_ne!(fingerprint(&raw, &[b"abc"]), fingerprint(&raw, &[b"abd"]));
+
         let none = FingerprintRules {
             body: BodyFormat::None,
             ..raw
@@ -470,8 +484,8 @@ mod tests {
                 body,
                 ..samples::policy().fingerprint
             };
-            let header = (http::header::CONTENT_TYPE, content_type.parse().unwrap());
-            let headers = HeaderMap::from_iter([header]);
+            let mut headers = HeaderMap::new();
+            headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
 
             let limit = buffer_limit(&rules, &headers);
             assert_eq!(limit, expected, "{body} {content_type}");
@@ -480,35 +494,43 @@ mod tests {
 
     #[test]
     fn shadow_records_have_separate_ids() {
-        let key = IdempotencyKey::parse(b"k", &samples::policy().key).unwrap();
-        let headers =
-            HeaderMap::from_iter([(http::header::AUTHORIZATION, "Bearer a".parse().unwrap())]);
-        let caller = Caller::identify(
-            &samples::policy().scope,
-            &headers,
-            "",
-            &VerifiedIdentity::default(),
-        )
-        .unwrap();
-        assert_ne!(
-            record_id("oncegate", &caller, &key),
-            RecordId::derive("oncegate", &caller, &key)
-        );
+        let policy = samples::policy();
+        let key = IdempotencyKey::parse(b"k", &policy.key).unwrap();
+        let mut headers = HeaderMap::new();
+        headers.insert(header::AUTHORIZATION, "Bearer a".parse().unwrap());
+        let verified = VerifiedIdentity::default();
+        let caller = Caller::identify(&policy.scope, &headers, "", &verified).unwrap();
+
+        let shadow_id = record_id("oncegate", &caller, &key);
+        let enforced_id = RecordId::derive("oncegate", &caller, &key);
+        assert_ne!(shadow_id, enforced_id);
     }
 
     #[test]
     fn busy_path_is_found_among_invented_ones_in_bounded_memory() {
         let mut paths = UnmatchedPaths::default();
+        let long_segment = "x".repeat(1000);
+
         for number in 0..10_000 {
-            paths.add("POST", &format!("/{number}/{}", "x".repeat(1000)));
+            paths.add("POST", &format!("/{number}/{long_segment}"));
+            // The busy path gets 100 requests, and only after the map has filled up.
             if number >= 5000 && number % 50 == 0 {
                 paths.add("POST", "/pay");
             }
-            assert!(paths.0.len() <= MAX_COUNTED);
+            assert!(paths.counts.len() <= MAX_COUNTED);
         }
+
         let busiest = paths.busiest();
-        assert!((90..=100).contains(&busiest["POST /pay"]) && busiest.len() <= MAX_LISTED);
-        assert!(paths.0.keys().all(|request| request.len() <= 205));
+        assert!((90..=100).contains(&busiest["POST /pay"]));
+        assert!(busiest.len() <= MAX_LISTED);
+
+        let max_length = "POST ".len() + 200;
+        assert!(
+            paths
+                .counts
+                .keys()
+                .all(|request| request.len() <= max_length)
+        );
     }
 
     #[test]
