@@ -8,7 +8,6 @@ use oncegate_core::{
     idempotency::{
         FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
         policy::probe_plan::{Placeholder, escape},
-        protocol::acquire::ProbeOutcome,
         record::FirstAttempt,
     },
     routes::Route,
@@ -16,7 +15,7 @@ use oncegate_core::{
 
 use crate::{
     config::{Settings, is_credential_name},
-    proxy::protect::probe::{Subject, run_for_operator},
+    proxy::protect::probe::{Proof, Subject, run_for_operator},
     telemetry::timestamp,
 };
 
@@ -104,7 +103,7 @@ impl TrialProbe<'_> {
             });
         }
         match outcome.map_err(|reason| format!("the probe is inconclusive: {reason}"))? {
-            ProbeOutcome::Executed(StoredResponse {
+            Proof::Executed(StoredResponse {
                 status: Some(status),
                 body: StoredBody::Full { bytes, .. },
                 ..
@@ -113,13 +112,10 @@ impl TrialProbe<'_> {
                 status.as_u16(),
                 String::from_utf8_lossy(&bytes)
             )),
-            ProbeOutcome::Executed(_) => {
+            Proof::Executed(_) => {
                 Ok("executed: a retry would get 409 response-not-stored".to_owned())
             }
-            // The lookup returns the last two as errors.
-            ProbeOutcome::NotExecuted
-            | ProbeOutcome::Inconclusive
-            | ProbeOutcome::Overloaded(_) => Ok(match plan.settle {
+            Proof::NotExecuted => Ok(match plan.settle {
                 Some(_) => {
                     "not executed: a retry would execute once probe.settle has passed".to_owned()
                 }

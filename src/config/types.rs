@@ -11,7 +11,8 @@ use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
 use http::{HeaderName, Method};
 use oncegate_core::idempotency::policy::{
-    Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, Preset, StatusPattern, Uniqueness,
+    Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, ParseStatusError, Preset, StatusPattern,
+    Uniqueness,
 };
 use schemars::{Schema, json_schema};
 use strum::{EnumString, VariantNames};
@@ -373,7 +374,7 @@ impl FromText for StatusPattern {
             parse_integer(text, 200..=999)?;
         }
         text.parse()
-            .map_err(|(message, hint): (String, String)| ParseError::new(message).hint(hint))
+            .map_err(|error: ParseStatusError| ParseError::new(error.message).hint(error.hint))
     }
 }
 

@@ -1,4 +1,7 @@
-//! Per-route idempotency settings, as resolved from the configuration.
+//! The idempotency settings of a route, after defaults and inheritance have been applied.
+//!
+//! [`Policy`] holds all of them. `docs/reference/configuration.md` describes each setting for
+//! operators.
 
 pub mod condition;
 mod key_rules;
@@ -12,11 +15,10 @@ use std::{fmt, str::FromStr, time::Duration};
 
 use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 
-pub use self::key_rules::KeyRules;
 use self::{condition::Condition, probe_plan::ProbePlan};
 pub use self::{
-    key_rules::{KeyPattern, KeySource},
-    upstream_status::{Preset, StatusClass, StatusClasses, StatusPattern},
+    key_rules::{KeyPattern, KeyRules, KeySource},
+    upstream_status::{ParseStatusError, Preset, StatusClass, StatusClasses, StatusPattern},
 };
 use super::message::{FieldSource, JsonPointer, ParseSourceError};
 
@@ -45,8 +47,8 @@ pub struct Policy {
     pub stamp: Option<FieldSource>,
     /// The parts of a request that are stored to identify its record.
     pub reference: Vec<ReferenceSource>,
-    /// Whether the path is stored until the record is completed. It takes the place of one
-    /// reference.
+    /// Whether the request's path is stored until the record is completed. The path counts towards
+    /// the limit on the number of references.
     pub keep_path: bool,
     /// Which response statuses store the response, release the key or leave the outcome unknown.
     pub outcome: StatusClasses,
@@ -84,18 +86,15 @@ impl Policy {
 
     /// Returns whether `release_if` or `unknown_if` needs the body of a response.
     pub fn outcome_reads_body(&self) -> bool {
-        self.release_if
-            .iter()
-            .chain(&self.unknown_if)
-            .any(|condition| condition.field.reads_body())
+        let mut conditions = self.release_if.iter().chain(&self.unknown_if);
+        conditions.any(|condition| condition.field.reads_body())
     }
 
     /// Returns the probe settings, if `unknown = "probe"`.
     pub fn probe(&self) -> Option<&ProbePlan> {
-        if let OnUnknown::Probe(plan) = &self.unknown {
-            Some(plan)
-        } else {
-            None
+        match &self.unknown {
+            OnUnknown::Probe(plan) => Some(plan),
+            OnUnknown::Hold | OnUnknown::Retry => None,
         }
     }
 }
@@ -140,7 +139,7 @@ pub struct ScopeRules {
     pub anonymous: Anonymous,
     /// `key.uniqueness`: whether the caller is part of the record ID.
     pub uniqueness: Uniqueness,
-    /// The `forward_auth` settings. Present exactly if `sources` contains
+    /// The `forward_auth` settings. They are present if and only if `sources` contains
     /// [`ScopeSource::ForwardAuth`].
     pub forward_auth: Option<ForwardAuth>,
     /// Adjusts which tenant and credential headers must not differ in a retry. This never affects
@@ -200,12 +199,14 @@ pub struct ForwardAuth {
     pub cache_ttl: Duration,
 }
 
-/// Headers whose names suggest a tenant or credential, such as `X-Tenant-Id`, must not differ in a
-/// retry even if `scope` does not list them. This type holds the exceptions to that rule.
+/// Exceptions to the rule that decides which headers belong to the caller.
+///
+/// By that rule, a header whose name suggests a tenant or credential, such as `X-Tenant-Id`, must
+/// not differ in a retry even if `scope` does not list it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CallerHeaders {
-    /// Headers that must not differ in a retry, whatever their name. Takes precedence over
-    /// `exclude`.
+    /// Headers that must not differ in a retry, whatever their name. This list takes precedence
+    /// over `exclude`.
     pub include: Vec<HeaderName>,
     /// Headers that are not compared as part of the caller: `caller_headers.exclude`,
     /// `fingerprint.headers` and the headers that carry the key.
@@ -312,8 +313,9 @@ pub struct FingerprintRules {
     pub ignore: Vec<String>,
     /// Additional headers to include.
     pub headers: Vec<HeaderName>,
-    /// Whether `Auto` recognizes JSON. It does not on a route with `request-hash`, where a retry
-    /// that crosses the size limit would get another key and execute again.
+    /// Whether [`BodyFormat::Auto`] recognizes JSON. This is false on a route with `request-hash`,
+    /// where the fingerprint is the key. A retry whose formatting takes it across the 64 KiB limit
+    /// of `Auto` would get another key there, and execute again.
     pub detects_json: bool,
     /// `replay.echo`: the JSON field whose value may differ in a retry, and is put into its replay.
     pub echo: Option<JsonPointer>,
@@ -343,7 +345,10 @@ pub enum BodyFormat {
 impl BodyFormat {
     /// Returns whether bodies are expected to be in one format, which is normalized.
     pub fn names_a_format(self) -> bool {
-        !matches!(self, Self::Auto | Self::Raw | Self::None)
+        match self {
+            Self::Json | Self::Xml | Self::Form | Self::Multipart => true,
+            Self::Auto | Self::Raw | Self::None => false,
+        }
     }
 }
 
@@ -466,9 +471,8 @@ mod tests {
     fn scope_source_displays_in_config_syntax() {
         let header = ScopeSource::Header(HeaderName::from_static("x-api-key"));
         assert_eq!(header.to_string(), "header:x-api-key");
-        assert_eq!(
-            ScopeSource::Cookie("Session".into()).to_string(),
-            "cookie:Session"
-        );
+
+        let cookie = ScopeSource::Cookie("Session".into());
+        assert_eq!(cookie.to_string(), "cookie:Session");
     }
 }

@@ -280,7 +280,7 @@ impl Report {
                         let conditions = search
                             .conditions
                             .iter()
-                            .map(|(at, value)| format!("{} = {value}", at.as_str()));
+                            .map(|entry| format!("{} = {}", entry.pointer.as_str(), entry.value));
                         format!("match {}", conditions.collect::<Vec<_>>().join(" and "))
                     });
             let settle = plan.settle.map_or(

@@ -102,7 +102,7 @@ fn may_read(field: &FieldSource, echo: &JsonPointer) -> bool {
 fn request_fields(plan: &ProbePlan) -> Vec<&FieldSource> {
     let mut placeholders: Vec<&Placeholder> = plan.placeholders().collect();
     if let Some(fetch) = plan.fetch() {
-        placeholders.extend(fetch.0.placeholders().map(|(_, placeholder)| placeholder));
+        placeholders.extend(fetch.0.placeholders());
     }
 
     let mut fields = Vec::new();

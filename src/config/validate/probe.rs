@@ -12,7 +12,7 @@ use oncegate_core::{
         message::JsonPointer,
         policy::{
             BodyFormat, KeySource, Mode, OnUnknown, StatusPattern,
-            probe_plan::{Placeholder, ProbePath, Search, Template},
+            probe_plan::{MatchCondition, Placeholder, ProbePath, Search, Template},
         },
     },
     routes::PathTemplate,
@@ -257,7 +257,10 @@ fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Opt
     let mut parsed = Vec::new();
     for (member, template) in conditions {
         if let Ok(member_pointer) = JsonPointer::parse(member) {
-            parsed.push((member_pointer, template.value.clone()));
+            parsed.push(MatchCondition {
+                pointer: member_pointer,
+                value: template.value.clone(),
+            });
         } else {
             let message = format!("`{member}` in `probe.match` is not a JSON Pointer");
             report
@@ -297,7 +300,6 @@ fn check_identifies_attempt(
         conditions
             .values()
             .flat_map(|template| template.value.placeholders())
-            .map(|(_, placeholder)| placeholder)
             .collect()
     };
     let has = |wanted: Placeholder| compared.contains(&&wanted);
@@ -376,7 +378,7 @@ fn check_placeholders(
     );
     for (template, span) in templates {
         let is_fetch_template = *span == fetch.span;
-        for (name, placeholder) in template.placeholders() {
+        for (name, placeholder) in template.named_placeholders() {
             let is_withheld = withheld().any(|header| {
                 *placeholder == Placeholder::Key
                     || matches!(placeholder, Placeholder::Field(field) if field == header)

@@ -28,7 +28,7 @@ use oncegate_core::{
         },
         probe::{
             control::{self, Control},
-            verdict::{self, ProbeResponse, Verdict},
+            verdict::{self, InconclusiveReason, ProbeResponse, Verdict},
         },
         protocol::acquire::{Event, ProbeOutcome},
         record::{
@@ -190,9 +190,10 @@ async fn send_probe(
 ) -> ProbeOutcome {
     let Operation { context, route, .. } = *operation;
     let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
+    // This yields `Ok(None)` if the runtime is shutting down.
     let run = async {
         let Some(subject) = read_subject(operation, attempt).await else {
-            return Ok(ProbeOutcome::Inconclusive);
+            return Ok(None);
         };
         let permit = config
             .probe_upstream(route)
@@ -203,14 +204,14 @@ async fn send_probe(
         let inbound = &context.inbound;
         let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
         check::record_control(proxy, config, route, probed.control);
-        probed.outcome
+        probed.outcome.map(Some)
     };
     let result = tokio::select! {
         result = run => result,
         () = proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
     };
     match result {
-        Ok(ProbeOutcome::NotExecuted) => {
+        Ok(Some(Proof::NotExecuted)) => {
             let reason = match plan.settle {
                 None => Some("probe.settle is not set"),
                 Some(_) if plan.verify => proxy.probe_checks.distrust(route),
@@ -226,7 +227,8 @@ async fn send_probe(
             );
             ProbeOutcome::Inconclusive
         }
-        Ok(outcome) => outcome,
+        Ok(Some(Proof::Executed(replay))) => ProbeOutcome::Executed(replay),
+        Ok(None) => ProbeOutcome::Inconclusive,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
         Err(error) => {
             tracing::warn!(
@@ -303,7 +305,7 @@ impl Subject {
             .and_then(ProbePlan::fetch)
             .into_iter()
             .flat_map(|fetch| fetch.0.placeholders());
-        let placeholders = in_verdict().chain(in_fetch.map(|(_, placeholder)| placeholder));
+        let placeholders = in_verdict().chain(in_fetch);
         let values = placeholders
             .filter_map(|placeholder| Some((placeholder.clone(), value(placeholder)?)))
             .collect();
@@ -364,10 +366,24 @@ impl From<String> for Failure {
     }
 }
 
+impl From<InconclusiveReason> for Failure {
+    fn from(reason: InconclusiveReason) -> Self {
+        Self::Inconclusive(reason.to_string())
+    }
+}
+
+/// What a conclusive probe has shown.
+#[must_use]
+pub(crate) enum Proof {
+    /// The operation was executed, and this response is to be replayed.
+    Executed(StoredResponse),
+    /// The operation has not been executed so far.
+    NotExecuted,
+}
+
 /// The result of a probe for a client's request.
 struct Probed {
-    /// [`ProbeOutcome::Executed`], [`ProbeOutcome::NotExecuted`] or a failure.
-    outcome: Result<ProbeOutcome, Failure>,
+    outcome: Result<Proof, Failure>,
     /// The verdict of the control, if there was one.
     control: Option<Control>,
 }
@@ -414,7 +430,7 @@ pub(crate) async fn run_for_operator(
     authority: &str,
     subject: Subject,
     trace: &mut Vec<String>,
-) -> Result<ProbeOutcome, Failure> {
+) -> Result<Proof, Failure> {
     let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
     let hop = ClientHop {
         peer: None,
@@ -516,8 +532,8 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
 }
 
 impl Lookup<'_> {
-    /// Returns [`ProbeOutcome::Executed`] or [`ProbeOutcome::NotExecuted`].
-    async fn run(&mut self, mut subject: Subject) -> Result<ProbeOutcome, Failure> {
+    /// Runs the probe, and repeats it with the quoted key if it finds nothing.
+    async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
         let plan = self
             .route
             .policy
@@ -528,7 +544,7 @@ impl Lookup<'_> {
             subject.quoted_key.take(),
         ) {
             // The upstream received the quotes, and may have stored them.
-            (ProbeOutcome::NotExecuted, Some(quoted)) => {
+            (Proof::NotExecuted, Some(quoted)) => {
                 subject.values.insert(Placeholder::Key, quoted);
                 self.look_up(plan, &subject).await
             }
@@ -538,11 +554,7 @@ impl Lookup<'_> {
 
     /// Looks for the operation. The response to replay is that of `probe.fetch`, or else the
     /// matching element of `probe.results`, or else the probe's own.
-    async fn look_up(
-        &mut self,
-        plan: &ProbePlan,
-        subject: &Subject,
-    ) -> Result<ProbeOutcome, Failure> {
+    async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<Proof, Failure> {
         let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
         let target = plan.path.target(values)?;
         let fetched = self.get(plan, "probe.path", &target).await?;
@@ -566,7 +578,7 @@ impl Lookup<'_> {
 
         let verdict = plan.verdict(subject.started_at, values, &response)?;
         let Verdict::Executed(element) = verdict else {
-            return Ok(ProbeOutcome::NotExecuted);
+            return Ok(Proof::NotExecuted);
         };
         self.run_control(plan, subject).await?;
 
@@ -592,7 +604,7 @@ impl Lookup<'_> {
             }
             (Some(_), None) | (None, _) => fetched,
         };
-        Ok(ProbeOutcome::Executed(self.replay(plan, found)))
+        Ok(Proof::Executed(self.replay(plan, found)))
     }
 
     /// Returns `fetched` unless its body may report a failure. Messages refer to it as `setting`.
@@ -697,7 +709,7 @@ impl Lookup<'_> {
         let has_field = path
             .0
             .placeholders()
-            .any(|(_, placeholder)| matches!(placeholder, Placeholder::Field(_)));
+            .any(|placeholder| matches!(placeholder, Placeholder::Field(_)));
         let location = target
             .split_once('?')
             .filter(|_| has_field)

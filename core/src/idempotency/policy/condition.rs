@@ -8,8 +8,12 @@ use crate::idempotency::message::{
     fields::{Fields, Reading},
 };
 
-/// `FIELD`, which holds if the field is present, or `FIELD=VALUE`. `FromStr` and `Display` use this
-/// syntax.
+/// A test of one field of a request or response.
+///
+/// `FromStr` and `Display` use the configuration syntax, which has two forms:
+///
+/// - `FIELD`, such as `json:/errors`, holds if the field is present.
+/// - `FIELD=VALUE`, such as `json:/code=Busy`, holds if the field has exactly that value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Condition {
     /// The field to test.
@@ -28,7 +32,10 @@ impl Condition {
         self.holds_for(fields.get(&self.field))
     }
 
-    /// Like [`holds`](Self::holds), for a field that has been read.
+    /// Returns whether the condition holds, given the `reading` of its field.
+    ///
+    /// # Errors
+    /// Fails if the field could not be read.
     pub fn holds_for(&self, reading: &Reading) -> Result<bool, ExtractError> {
         let Some(expected) = &self.value else {
             return reading.is_present;
@@ -42,23 +49,29 @@ impl Condition {
 
     /// Returns whether the two conditions require different values of one field.
     pub fn contradicts(&self, other: &Self) -> bool {
-        self.field == other.field
-            && self.value.is_some()
-            && other.value.is_some()
-            && self.value != other.value
+        let (Some(value), Some(other_value)) = (&self.value, &other.value) else {
+            return false;
+        };
+
+        self.field == other.field && value != other_value
     }
 
-    /// Returns whether `other` holds whenever this condition does. A JSON `false` has a value, but
-    /// counts as absent.
+    /// Returns whether `other` holds whenever this condition does.
     pub fn implies(&self, other: &Self) -> bool {
-        self == other
-            || (self.field == other.field
-                && other.value.is_none()
-                && self.value.as_deref() != Some("false"))
+        if self.field != other.field {
+            return false;
+        }
+
+        match other.value {
+            Some(_) => self.value == other.value,
+            // `other` tests for presence, and a JSON `false` counts as absent.
+            None => self.value.as_deref() != Some("false"),
+        }
     }
 }
 
 impl FromStr for Condition {
+    /// A message for the operator.
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -67,24 +80,15 @@ impl FromStr for Condition {
             None => (text, None),
         };
 
-        let is_padded = |text: &str| text.trim() != text;
-        if is_padded(field) || value.is_some_and(|value| value.is_empty() || is_padded(value)) {
-            return Err(
-                "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded"
-                    .to_owned(),
-            );
+        let has_invalid_value = value.is_some_and(|value| value.is_empty() || is_padded(value));
+        if is_padded(field) || has_invalid_value {
+            let message =
+                "expected `FIELD` or `FIELD=VALUE`, with a value that is not empty or padded";
+            return Err(message.to_owned());
         }
 
-        let field = match field.parse::<FieldSource>() {
-            Ok(field) => field,
-            Err(_) if field == "body" => FieldSource::Body,
-            Err(error @ ParseSourceError::UnknownKind) => {
-                return Err(format!("{error}, or `body` for a response"));
-            }
-            Err(error) => return Err(error.to_string()),
-        };
         Ok(Self {
-            field,
+            field: parse_field(field)?,
             value: value.map(str::to_owned),
         })
     }
@@ -92,11 +96,32 @@ impl FromStr for Condition {
 
 impl fmt::Display for Condition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.field)?;
-        self.value
-            .iter()
-            .try_for_each(|value| write!(f, "={value}"))
+        match &self.value {
+            Some(value) => write!(f, "{}={value}", self.field),
+            None => write!(f, "{}", self.field),
+        }
     }
+}
+
+/// Parses the field of a condition. Unlike any other setting, a condition can name the whole
+/// `body`.
+fn parse_field(text: &str) -> Result<FieldSource, String> {
+    if text == "body" {
+        return Ok(FieldSource::Body);
+    }
+
+    match text.parse() {
+        Ok(field) => Ok(field),
+        Err(error @ ParseSourceError::UnknownKind) => {
+            Err(format!("{error}, or `body` for a response"))
+        }
+        Err(error) => Err(error.to_string()),
+    }
+}
+
+/// Returns whether `text` starts or ends with whitespace.
+fn is_padded(text: &str) -> bool {
+    text.trim() != text
 }
 
 #[cfg(test)]
@@ -105,6 +130,7 @@ mod tests {
 
     use super::{ExtractError::*, *};
 
+    /// Tests `condition` on a message that has `content` as both its query and its body.
     fn holds(condition: &str, content: &str) -> Result<bool, ExtractError> {
         let message = Message {
             headers: &HeaderMap::new(),
@@ -131,30 +157,23 @@ mod tests {
             ("query:a=x y", "a=x+y", Ok(true)),
             ("query:a=x", "a=x&a=x", Err(Ambiguous)),
         ] {
-            assert_eq!(
-                holds(condition, content),
-                expected,
-                "{condition} in {content}"
-            );
+            let actual = holds(condition, content);
+            assert_eq!(actual, expected, "{condition} in {content}");
         }
     }
 
     #[test]
     fn only_null_false_and_an_empty_array_are_absent() {
         for value in ["null", "false", "[]", "[ \n]"] {
-            assert_eq!(
-                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
-                Ok(false),
-                "{value}"
-            );
+            let content = format!(r#"{{"a": {value}}}"#);
+            assert_eq!(holds("json:/a", &content), Ok(false), "{value}");
         }
+
         for value in ["true", "0", r#""""#, r#""false""#, "{}", "[null]", "[[]]"] {
-            assert_eq!(
-                holds("json:/a", &format!(r#"{{"a": {value}}}"#)),
-                Ok(true),
-                "{value}"
-            );
+            let content = format!(r#"{{"a": {value}}}"#);
+            assert_eq!(holds("json:/a", &content), Ok(true), "{value}");
         }
+
         for (condition, content, expected) in [
             ("json:/a", "{}", Ok(false)),
             ("json:/a", r#"{"a": 1, "a": 1}"#, Err(Ambiguous)),
@@ -166,11 +185,8 @@ mod tests {
             ("query:a", "a=%FF", Ok(true)),
             ("query:a", "a&a", Err(Ambiguous)),
         ] {
-            assert_eq!(
-                holds(condition, content),
-                expected,
-                "{condition} in {content}"
-            );
+            let actual = holds(condition, content);
+            assert_eq!(actual, expected, "{condition} in {content}");
         }
     }
 
@@ -233,12 +249,11 @@ mod tests {
             ("xml:/r/e", "<r/>", Ok(false)),
         ] {
             let content = format!("<!DOCTYPE r SYSTEM 'r.dtd'>{root}");
-            assert_eq!(
-                holds(condition, &content),
-                expected,
-                "{condition} in {root}"
-            );
+            let actual = holds(condition, &content);
+            assert_eq!(actual, expected, "{condition} in {root}");
         }
+
+        // Without a DTD, the absence of an attribute is certain.
         assert_eq!(holds("xml:/r/@a", "<r/>"), Ok(false));
     }
 
@@ -254,12 +269,11 @@ mod tests {
             ("json:/a=x", "json:/b=y", false, false),
             ("json:/a=x", "json:/b", false, false),
         ] {
-            let [one, other] = [one, other].map(|text| text.parse::<Condition>().unwrap());
-            assert_eq!(
-                (one.contradicts(&other), one.implies(&other)),
-                (contradicts, implies),
-                "{one}, {other}"
-            );
+            let one: Condition = one.parse().unwrap();
+            let other: Condition = other.parse().unwrap();
+
+            assert_eq!(one.contradicts(&other), contradicts, "{one}, {other}");
+            assert_eq!(one.implies(&other), implies, "{one}, {other}");
         }
     }
 
@@ -276,6 +290,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<Condition>().unwrap().to_string(), text);
         }
+
         for text in [
             "",
             "json:/a=",

@@ -3,6 +3,7 @@
 use std::{str::FromStr, time::Duration};
 
 use http::HeaderName;
+use regex::Regex;
 
 use crate::idempotency::message::{FieldSource, ParseSourceError};
 
@@ -28,10 +29,10 @@ pub struct KeyRules {
 impl Default for KeyRules {
     /// Returns the defaults of the configuration file.
     fn default() -> Self {
+        let standard_header = HeaderName::from_static("idempotency-key");
+
         Self {
-            sources: vec![KeySource::header(HeaderName::from_static(
-                "idempotency-key",
-            ))],
+            sources: vec![KeySource::header(standard_header)],
             window: Duration::from_secs(10),
             required: false,
             per_path: false,
@@ -59,22 +60,18 @@ impl KeyRules {
         self.sources.iter().flat_map(KeySource::fields)
     }
 
-    /// Lists the sources for a message, as in `a or b and c`, naming each field with `describe`.
-    /// Omits `request-hash`.
-    pub fn describe(&self, describe: impl Fn(&FieldSource) -> String) -> String {
-        let sources = self
-            .sources
-            .iter()
-            .map(KeySource::fields)
-            .filter(|fields| !fields.is_empty());
-        let sources = sources.map(|fields| {
-            fields
-                .iter()
-                .map(&describe)
-                .collect::<Vec<_>>()
-                .join(" and ")
-        });
-        sources.collect::<Vec<_>>().join(" or ")
+    /// Lists the sources for a message, as in `a or b and c`. `describe_field` names each field.
+    pub fn describe(&self, describe_field: impl Fn(&FieldSource) -> String) -> String {
+        let mut alternatives = Vec::new();
+
+        for source in &self.sources {
+            let names: Vec<String> = source.fields().iter().map(&describe_field).collect();
+            // `request-hash` has no fields, and is left out because a client cannot send it.
+            if !names.is_empty() {
+                alternatives.push(names.join(" and "));
+            }
+        }
+        alternatives.join(" or ")
     }
 
     /// Returns whether a client can send the key in the body.
@@ -91,8 +88,10 @@ impl KeyRules {
 /// A regular expression that must match the whole key.
 #[derive(Clone, Debug)]
 pub struct KeyPattern {
+    /// The pattern as configured.
     source: String,
-    anchored: regex::Regex,
+    /// The compiled pattern, anchored at both ends.
+    anchored: Regex,
 }
 
 impl KeyPattern {
@@ -103,11 +102,14 @@ impl KeyPattern {
     pub fn new(source: &str) -> Result<Self, regex::Error> {
         // Validate the pattern alone first, because `a)(b` would be valid inside the anchoring
         // group.
-        regex::Regex::new(source)?;
-        // In verbose mode (`(?x)`), a trailing `#` comment would include the closing parenthesis.
-        // Retry with a newline before it.
-        let anchored = regex::Regex::new(&format!(r"\A(?:{source})\z"))
-            .or_else(|_| regex::Regex::new(&format!("\\A(?:{source}\n)\\z")))?;
+        Regex::new(source)?;
+
+        let anchored = match Regex::new(&format!(r"\A(?:{source})\z")) {
+            Ok(anchored) => anchored,
+            // In verbose mode (`(?x)`), a trailing `#` comment includes the group's closing
+            // parenthesis, unless a newline ends the comment first.
+            Err(_) => Regex::new(&format!("\\A(?:{source}\n)\\z"))?,
+        };
         Ok(Self {
             source: source.to_owned(),
             anchored,
@@ -137,7 +139,7 @@ impl PartialEq for KeyPattern {
 pub enum KeySource {
     /// A value that the client sends.
     Field(FieldSource),
-    /// Several values that together are the key. It is present only if all of them are.
+    /// Several values that together are the key. The key is present only if all of them are.
     #[display("{:?}", _0.iter().map(ToString::to_string).collect::<Vec<_>>())]
     Combined(Vec<FieldSource>),
     /// `request-hash`: the request's fingerprint. Every request has one.

@@ -1,6 +1,8 @@
 //! Probe settings: how to query the upstream about an unknown outcome.
 //!
-//! A probe is answered either by its status or, with `probe.match`, by its JSON body.
+//! There are two kinds of probe. In a *probe by status*, the status of the response decides the
+//! verdict. A *search*, which has `probe.match`, looks for the operation among the *elements* of a
+//! JSON body. [`verdict`](crate::idempotency::probe::verdict) has the rules for both.
 
 use std::{fmt, time::Duration};
 
@@ -8,7 +10,7 @@ use http::StatusCode;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::StatusPattern;
-use crate::idempotency::message::{FieldSource, JsonPointer};
+use crate::idempotency::message::{FieldSource, JsonPointer, ParseSourceError};
 
 /// A route's `probe` settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +43,7 @@ pub struct Search {
     /// element.
     pub results: Option<JsonPointer>,
     /// `probe.match`: the members that the operation's element has, and their values.
-    pub conditions: Vec<(JsonPointer, Template)>,
+    pub conditions: Vec<MatchCondition>,
     /// `probe.timestamp`: the member with the time at which an element was created or changed.
     pub timestamp: Option<JsonPointer>,
     /// `probe.total`: the location of the number of elements on all pages.
@@ -50,19 +52,24 @@ pub struct Search {
     pub fetch: Option<ProbePath>,
 }
 
+/// An entry of `probe.match`, such as `"/reference" = "{stamp}"`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MatchCondition {
+    /// The location of a member in an element.
+    pub pointer: JsonPointer,
+    /// The value that the member must have.
+    pub value: Template,
+}
+
 impl ProbePlan {
-    /// Returns the placeholders that the verdict depends on: those of `probe.path` and
-    /// `probe.match`.
+    /// Returns the placeholders that the verdict depends on: those of `probe.match` and
+    /// `probe.path`.
     pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
-        let conditions = self
-            .search
-            .iter()
-            .flat_map(|search| &search.conditions)
-            .map(|(_, template)| template);
-        conditions
-            .chain([&self.path.0])
-            .flat_map(Template::placeholders)
-            .map(|(_, placeholder)| placeholder)
+        let conditions = self.search.iter().flat_map(|search| &search.conditions);
+        let in_match = conditions.flat_map(|condition| condition.value.placeholders());
+        let in_path = self.path.0.placeholders();
+
+        in_match.chain(in_path)
     }
 
     /// Returns `probe.fetch`.
@@ -72,19 +79,32 @@ impl ProbePlan {
 
     /// Returns whether `status` is in `probe.executed`.
     pub fn is_executed_status(&self, status: StatusCode) -> bool {
-        self.executed
-            .iter()
-            .any(|pattern| pattern.covers(status.as_u16()))
+        any_covers(&self.executed, status)
     }
 
-    pub fn depends_on_time(&self) -> bool {
-        self.search
-            .as_ref()
-            .is_some_and(|search| search.timestamp.is_some())
-            || self
-                .placeholders()
-                .any(|placeholder| *placeholder == Placeholder::Since)
+    /// Returns whether `status` is in `probe.not_executed`.
+    pub fn is_not_executed_status(&self, status: StatusCode) -> bool {
+        any_covers(&self.not_executed, status)
     }
+
+    /// Returns whether the verdict depends on the upstream's clock, because the probe uses
+    /// `probe.timestamp` or `{since}`.
+    pub fn depends_on_time(&self) -> bool {
+        if let Some(search) = &self.search
+            && search.timestamp.is_some()
+        {
+            return true;
+        }
+
+        self.placeholders()
+            .any(|placeholder| *placeholder == Placeholder::Since)
+    }
+}
+
+fn any_covers(patterns: &[StatusPattern], status: StatusCode) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| pattern.covers(status.as_u16()))
 }
 
 /// Percent-encodes all but the unreserved characters (RFC 3986 §2.3).
@@ -97,7 +117,7 @@ pub fn escape(value: &str) -> String {
     utf8_percent_encode(value, ESCAPED).to_string()
 }
 
-/// A value in braces.
+/// A name in braces, which a [`Template`] replaces with a value.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Placeholder {
     /// `{key}`: the idempotency key.
@@ -117,7 +137,27 @@ pub enum Placeholder {
     Result(JsonPointer),
 }
 
-/// Returns the value of a placeholder, or `None` if it is missing or unreadable.
+impl Placeholder {
+    /// Parses the `name` between the braces.
+    fn parse(name: &str) -> Result<Self, ParseSourceError> {
+        if let Some(pointer) = name.strip_prefix("result:") {
+            return JsonPointer::parse(pointer).map(Self::Result);
+        }
+        if name.contains(':') {
+            return name.parse().map(Self::Field);
+        }
+
+        Ok(match name {
+            "key" => Self::Key,
+            "record_id" => Self::RecordId,
+            "stamp" => Self::Stamp,
+            "since" => Self::Since,
+            _ => Self::Parameter(name.to_owned()),
+        })
+    }
+}
+
+/// A function that returns the value of a placeholder, or `None` if it is missing or unreadable.
 pub type Values<'a> = &'a (dyn Fn(&Placeholder) -> Option<String> + Sync);
 
 /// Text with placeholders, such as `/shops/{shop}/payments?order_id={json:/order_id}`. `Display`
@@ -127,89 +167,121 @@ pub type Values<'a> = &'a (dyn Fn(&Placeholder) -> Option<String> + Sync);
 /// of a probe is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Template {
-    /// The text before each placeholder, the placeholder's name, and its meaning.
-    parts: Vec<(String, String, Placeholder)>,
-    end: String,
+    parts: Vec<Part>,
+    /// The literal text after the last placeholder.
+    suffix: String,
 }
+
+/// A placeholder of a [`Template`], with the literal text before it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Part {
+    /// The literal text between the previous placeholder and this one.
+    prefix: String,
+    /// The text between the braces, as configured.
+    name: String,
+    placeholder: Placeholder,
+}
+
+/// Prepares a value for its position in a template. The arguments are the text so far, and the
+/// value. An error says why the value is refused, in words that follow the placeholder's name.
+type Encode = fn(&str, String) -> Result<String, &'static str>;
 
 impl Template {
     /// Parses `text`.
     ///
     /// # Errors
     /// Returns a message if a brace is not part of a valid placeholder.
-    pub fn parse(mut text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, String> {
         let mut parts = Vec::new();
-        while let Some(start) = text.find(['{', '}']) {
-            let braced = text[start..]
-                .strip_prefix('{')
-                .and_then(|rest| rest.split_once('}'));
-            let (name, rest) = braced
-                .filter(|(name, _)| !name.contains('{'))
-                .ok_or("the braces are not balanced")?;
-            let placeholder = match (name, name.split_once(':')) {
-                ("key", _) => Ok(Placeholder::Key),
-                ("record_id", _) => Ok(Placeholder::RecordId),
-                ("stamp", _) => Ok(Placeholder::Stamp),
-                ("since", _) => Ok(Placeholder::Since),
-                (_, None) => Ok(Placeholder::Parameter(name.to_owned())),
-                (_, Some(("result", pointer))) => {
-                    JsonPointer::parse(pointer).map(Placeholder::Result)
-                }
-                (_, Some(_)) => name.parse().map(Placeholder::Field),
-            };
-            let placeholder = placeholder
+        let mut rest = text;
+
+        while let Some(brace) = rest.find(['{', '}']) {
+            let (prefix, braced) = rest.split_at(brace);
+            let (name, after) = split_braced(braced).ok_or("the braces are not balanced")?;
+            let placeholder = Placeholder::parse(name)
                 .map_err(|error| format!("invalid placeholder `{{{name}}}`: {error}"))?;
-            parts.push((text[..start].to_owned(), name.to_owned(), placeholder));
-            text = rest;
+
+            parts.push(Part {
+                prefix: prefix.to_owned(),
+                name: name.to_owned(),
+                placeholder,
+            });
+            rest = after;
         }
+
         Ok(Self {
             parts,
-            end: text.to_owned(),
+            suffix: rest.to_owned(),
         })
     }
 
-    /// Returns the name and meaning of each placeholder.
-    pub fn placeholders(&self) -> impl Iterator<Item = (&str, &Placeholder)> {
-        self.parts
-            .iter()
-            .map(|(_, name, placeholder)| (name.as_str(), placeholder))
+    /// Returns the placeholders, in order.
+    pub fn placeholders(&self) -> impl Iterator<Item = &Placeholder> {
+        self.parts.iter().map(|part| &part.placeholder)
     }
 
-    /// Replaces each placeholder with its value.
+    /// Returns each placeholder after its name, which is the text between its braces.
+    pub fn named_placeholders(&self) -> impl Iterator<Item = (&str, &Placeholder)> {
+        self.parts
+            .iter()
+            .map(|part| (part.name.as_str(), &part.placeholder))
+    }
+
+    /// Replaces each placeholder with its value, without escaping.
+    ///
+    /// # Errors
+    /// Returns a message, which quotes no request data, if a value is missing, empty, `.` or `..`.
     pub fn text(&self, values: Values<'_>) -> Result<String, String> {
         self.fill(values, |_, value| Ok(value))
     }
 
-    /// Replaces each placeholder with the result of `escape`, which is given the text so far and
-    /// the value.
-    fn fill(
-        &self,
-        values: Values<'_>,
-        escape: fn(&str, String) -> Result<String, &'static str>,
-    ) -> Result<String, String> {
+    /// Replaces each placeholder with its value, after passing that through `encode`.
+    fn fill(&self, values: Values<'_>, encode: Encode) -> Result<String, String> {
         let mut text = String::new();
-        for (before, name, placeholder) in &self.parts {
-            text += before;
-            // An API may ignore an empty filter, and escaping does not neutralize a dot segment
-            // (RFC 3986 §6.2.2.2).
-            let value =
-                values(placeholder).filter(|value| !matches!(value.as_str(), "" | "." | ".."));
-            let value = value.ok_or("is missing, unreadable, empty or a dot segment");
-            text += &value
-                .and_then(|value| escape(&text, value))
-                .map_err(|problem| format!("{{{name}}} {problem}"))?;
+
+        for part in &self.parts {
+            text.push_str(&part.prefix);
+
+            let encoded = match values(&part.placeholder) {
+                Some(value) if is_usable(&value) => encode(&text, value),
+                Some(_) | None => Err("is missing, unreadable, empty or a dot segment"),
+            };
+            let encoded = encoded.map_err(|problem| format!("{{{}}} {problem}", part.name))?;
+            text.push_str(&encoded);
         }
-        Ok(text + &self.end)
+
+        text.push_str(&self.suffix);
+        Ok(text)
     }
 }
 
 impl fmt::Display for Template {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.parts
-            .iter()
-            .try_for_each(|(before, name, _)| write!(f, "{before}{{{name}}}"))?;
-        f.write_str(&self.end)
+        for Part { prefix, name, .. } in &self.parts {
+            write!(f, "{prefix}{{{name}}}")?;
+        }
+        f.write_str(&self.suffix)
     }
+}
+
+/// Splits `{name}rest` into the name and the rest. Returns `None` if `text` has another form.
+fn split_braced(text: &str) -> Option<(&str, &str)> {
+    let (name, rest) = text.strip_prefix('{')?.split_once('}')?;
+    if name.contains('{') {
+        return None;
+    }
+
+    Some((name, rest))
+}
+
+/// Returns whether a placeholder may have `value`. An API may ignore an empty filter, and escaping
+/// does not neutralize a dot segment (RFC 3986 §6.2.2.2).
+fn is_usable(value: &str) -> bool {
+    !value.is_empty() && !is_dot_segment(value)
+}
+
+fn is_dot_segment(segment: &str) -> bool {
+    segment == "." || segment == ".."
 }
 
 /// The path and optional query of a probe.
@@ -223,41 +295,38 @@ impl ProbePath {
     /// Returns a message if `text` is not an absolute path.
     pub fn parse(text: &str) -> Result<Self, String> {
         let template = Template::parse(text)?;
-        // Validate the literal text by filling the placeholders with a harmless value.
-        let sample = template.text(&|_| Some("x".to_owned()))?;
-        // RFC 3986 §3.3 and §3.4.
-        let is_allowed =
-            |c: &char| c.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(*c);
-        let path = sample
-            .split('?')
-            .next()
-            .unwrap_or_default()
-            .to_ascii_lowercase()
-            .replace("%2e", ".");
         if !text.starts_with('/') {
-            Err("the path must start with `/`".to_owned())
-        } else if let Some(character) = sample.chars().find(|c| !is_allowed(c)) {
-            Err(format!(
-                "`{character}` is not allowed in a path; percent-encode it"
-            ))
-        } else if path.split('/').any(|segment| matches!(segment, "." | "..")) {
-            Err("the path must not contain a `.` or `..` segment".to_owned())
-        } else {
-            Ok(Self(template))
+            return Err("the path must start with `/`".to_owned());
         }
+
+        // A harmless value in each placeholder leaves only the literal text to be validated.
+        let sample = template.text(&|_| Some("x".to_owned()))?;
+        let invalid_character = sample
+            .chars()
+            .find(|&character| !is_allowed_in_target(character));
+        if let Some(character) = invalid_character {
+            return Err(format!(
+                "`{character}` is not allowed in a path; percent-encode it"
+            ));
+        }
+        if has_dot_segment(&sample) {
+            return Err("the path must not contain a `.` or `..` segment".to_owned());
+        }
+
+        Ok(Self(template))
     }
 
     /// Returns whether a placeholder is in the query.
     pub fn has_query_placeholder(&self) -> bool {
-        self.0.parts.iter().any(|(before, ..)| before.contains('?'))
+        self.0.parts.iter().any(|part| part.prefix.contains('?'))
     }
 
     /// Returns the placeholders before the `?`.
     pub fn placeholders_before_query(&self) -> impl Iterator<Item = &Placeholder> {
         let parts = self.0.parts.iter();
         parts
-            .take_while(|(before, ..)| !before.contains('?'))
-            .map(|(_, _, placeholder)| placeholder)
+            .take_while(|part| !part.prefix.contains('?'))
+            .map(|part| &part.placeholder)
     }
 
     /// Returns the request target, in which each value is percent-encoded.
@@ -266,12 +335,9 @@ impl ProbePath {
     /// Returns a message, which quotes no request data, if a value is missing or could select
     /// another endpoint.
     pub fn target(&self, values: Values<'_>) -> Result<String, String> {
-        self.0.fill(values, |before, value| {
-            // Many servers decode `%2F` and `%5C` before routing. Servlet containers ignore what
-            // follows a `;`.
-            let is_one_segment =
-                !value.contains(['/', '\\']) && !value.trim_start_matches('.').starts_with(';');
-            if before.contains('?') || is_one_segment {
+        self.0.fill(values, |text_so_far, value| {
+            let is_in_query = text_so_far.contains('?');
+            if is_in_query || is_one_segment(&value) {
                 Ok(escape(&value))
             } else {
                 Err("is not a single path segment; put it in the query instead")
@@ -280,13 +346,39 @@ impl ProbePath {
     }
 }
 
+/// Returns whether a path or query may contain `character` (RFC 3986 §3.3 and §3.4).
+fn is_allowed_in_target(character: char) -> bool {
+    character.is_ascii_alphanumeric() || "-._~!$&'()*+,;=:@/?%".contains(character)
+}
+
+/// Returns whether the path of `target` has a `.` or `..` segment, even a percent-encoded one.
+fn has_dot_segment(target: &str) -> bool {
+    let (path, _query) = target.split_once('?').unwrap_or((target, ""));
+    let decoded = path.to_ascii_lowercase().replace("%2e", ".");
+
+    decoded.split('/').any(is_dot_segment)
+}
+
+/// Returns whether servers take `value` as one ordinary path segment, once it is percent-encoded.
+fn is_one_segment(value: &str) -> bool {
+    // Many servers decode `%2F` and `%5C` before routing.
+    let has_separator = value.contains(['/', '\\']);
+    // Servlet containers ignore what follows a `;`, so they take `..;x` for `..`.
+    let hides_dot_segment = value.trim_start_matches('.').starts_with(';');
+
+    !has_separator && !hides_dot_segment
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns the target of `path` with `value` in every placeholder. Also checks that `path` is
+    /// displayed as it was written.
     fn target(path: &str, value: &str) -> Result<String, String> {
         let parsed = ProbePath::parse(path).expect(path);
         assert_eq!(parsed.0.to_string(), path);
+
         parsed.target(&|_| Some(value.to_owned()))
     }
 
@@ -327,12 +419,8 @@ mod tests {
     fn empty_value_or_dot_segment_is_refused() {
         for value in ["", ".", ".."] {
             for path in ["/payments/{key}", "/payments/.{key}", "/payments?key={key}"] {
-                assert!(
-                    target(path, value)
-                        .unwrap_err()
-                        .starts_with("{key} is missing"),
-                    "{path} {value}"
-                );
+                let error = target(path, value).unwrap_err();
+                assert!(error.starts_with("{key} is missing"), "{path} {value}");
             }
         }
     }
@@ -347,10 +435,9 @@ mod tests {
             ";a",
         ] {
             for path in ["/payments/{key}", "/payments/{key}/state?a={key}"] {
+                let error = target(path, value).unwrap_err();
                 assert!(
-                    target(path, value)
-                        .unwrap_err()
-                        .contains("not a single path segment"),
+                    error.contains("not a single path segment"),
                     "{path} {value}"
                 );
             }
@@ -372,7 +459,7 @@ mod tests {
 
     #[test]
     fn invalid_path_is_rejected() {
-        for (text, error) in [
+        for (text, expected) in [
             ("", "start with `/`"),
             ("{key}/a", "start with `/`"),
             ("http://api/{key}", "start with `/`"),
@@ -387,10 +474,8 @@ mod tests {
             ("/a/../{key}", "`..` segment"),
             ("/a/%2e%2E/{key}", "`..` segment"),
         ] {
-            assert!(
-                ProbePath::parse(text).unwrap_err().contains(error),
-                "{text}"
-            );
+            let error = ProbePath::parse(text).unwrap_err();
+            assert!(error.contains(expected), "{text}");
         }
     }
 }

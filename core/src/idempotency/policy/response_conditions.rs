@@ -1,7 +1,12 @@
 //! Applies `outcome.release_if` and `outcome.unknown_if` to a response.
 //!
+//! Some APIs report failures inside a 200. `release_if` names the failures that have no effect, so
+//! that the key is released. `unknown_if` names those that may have one.
+//!
 //! A field can be unreadable, so a condition has three results. An unreadable field never releases
 //! a key, and never lets a probe prove anything.
+
+use std::sync::LazyLock;
 
 use http::{HeaderMap, StatusCode, header};
 use serde::de::IgnoredAny;
@@ -11,12 +16,17 @@ use crate::idempotency::message::{
     ExtractError, FieldSource, Message, fields::Fields, xml::XmlPath,
 };
 
+/// The condition that holds for an HTML page that is also well-formed XML.
+static HTML_ROOT: LazyLock<Condition> =
+    LazyLock::new(|| "xml:/html".parse().expect("the condition is valid"));
+
 /// The parts of a response that conditions read.
 #[derive(Clone, Copy)]
 pub struct ResponseFields<'a> {
+    /// The headers as the upstream sent them.
     pub headers: &'a HeaderMap,
-    /// The complete body without content coding. `None` if it is truncated, too large or cannot be
-    /// decoded.
+    /// The complete body without content coding, or `None` if the body is truncated, is too large
+    /// or cannot be decoded.
     pub content: Option<&'a [u8]>,
 }
 
@@ -28,11 +38,26 @@ enum Truth {
     Unreadable,
 }
 
+impl Truth {
+    fn of(condition: &Condition, message: &Message<'_>) -> Self {
+        match condition.holds(message) {
+            Ok(true) => Self::True,
+            Ok(false) => Self::False,
+            // JSON has no XML fields, and XML has no JSON fields. Any other format, such as an
+            // event stream or a multipart body, can contain either.
+            Err(ExtractError::OtherFormat) if is_json_or_xml(message) => Self::False,
+            Err(_) => Self::Unreadable,
+        }
+    }
+}
+
 /// Why a response released its key.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum ReleaseCause {
+    /// The route releases the key for this status.
     #[display("status {}", _0.as_u16())]
     Status(StatusCode),
+    /// This condition in `release_if` holds.
     #[display("the condition `{_0}` in outcome.release_if")]
     Condition(Condition),
 }
@@ -40,8 +65,10 @@ pub enum ReleaseCause {
 /// Why the body of a probe's response proves nothing. The messages quote only the configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PossibleFailure {
+    /// This condition holds.
     #[error("the body matches `{0}` in outcome.unknown_if or outcome.release_if")]
     Matches(Condition),
+    /// The field of this condition cannot be read.
     #[error("the body cannot be read for `{0}` in outcome.unknown_if or outcome.release_if")]
     Unreadable(Condition),
 }
@@ -50,30 +77,33 @@ impl Policy {
     /// Returns the class that the conditions give a response whose status is stored, or `None` if
     /// they leave it stored.
     pub fn class_by_conditions(&self, response: ResponseFields<'_>) -> Option<StatusClass> {
-        let mut unknown_if = self.unknown_if.iter();
-
-        if self.matching_release_condition(response).is_none() {
-            let is_unknown = unknown_if.any(|condition| response.test(condition) == Truth::True);
-            return is_unknown.then_some(StatusClass::Unknown);
+        if response.first_match(&self.release_if).is_some() {
+            return if self.may_override_release(response) {
+                Some(StatusClass::Unknown)
+            } else {
+                Some(StatusClass::Release)
+            };
         }
 
+        if response.first_match(&self.unknown_if).is_some() {
+            return Some(StatusClass::Unknown);
+        }
+        None
+    }
+
+    /// Returns whether a condition in `unknown_if` may hold and take precedence over `release_if`.
+    fn may_override_release(&self, response: ResponseFields<'_>) -> bool {
         // A condition without a value is less specific than `release_if`, so it cannot override it.
-        let is_certainly_harmless = unknown_if
+        self.unknown_if
+            .iter()
             .filter(|condition| condition.value.is_some())
-            .all(|condition| {
-                response.test(condition) == Truth::False && !response.has_array_for(condition)
-            });
-        if is_certainly_harmless {
-            Some(StatusClass::Release)
-        } else {
-            Some(StatusClass::Unknown)
-        }
+            .any(|condition| !response.is_certainly_false(condition))
     }
 
     /// Returns the cause for a response that is known to have released its key.
     pub fn release_cause(&self, status: StatusCode, response: ResponseFields<'_>) -> ReleaseCause {
         let condition = match self.outcome.class(status, response.headers) {
-            StatusClass::Store => self.matching_release_condition(response),
+            StatusClass::Store => response.first_match(&self.release_if),
             StatusClass::Release | StatusClass::Unknown => None,
         };
 
@@ -83,7 +113,7 @@ impl Policy {
         }
     }
 
-    /// Checks that the body of a probe's response does not report a failure.
+    /// Checks that the body of a response does not report a failure.
     ///
     /// # Errors
     /// Fails unless every condition on the body, in both lists, is certainly false.
@@ -99,44 +129,46 @@ impl Policy {
         }
         Ok(())
     }
-
-    fn matching_release_condition(&self, response: ResponseFields<'_>) -> Option<&Condition> {
-        self.release_if
-            .iter()
-            .find(|condition| response.test(condition) == Truth::True)
-    }
 }
 
 impl ResponseFields<'_> {
+    /// Returns the first of `conditions` that certainly holds.
+    fn first_match(self, conditions: &[Condition]) -> Option<&Condition> {
+        conditions
+            .iter()
+            .find(|condition| self.test(condition) == Truth::True)
+    }
+
+    /// Returns whether `condition` is false, and no array can hide its field.
+    fn is_certainly_false(self, condition: &Condition) -> bool {
+        self.test(condition) == Truth::False && !self.has_array_for(condition)
+    }
+
     fn test(self, condition: &Condition) -> Truth {
-        let reads_body = condition.field.reads_body();
-        if reads_body && self.content.is_none() {
-            return Truth::Unreadable;
+        if !condition.field.reads_body() {
+            let head = Message {
+                headers: self.headers,
+                query: "",
+                body: &[],
+            };
+            return Truth::of(condition, &head);
         }
 
-        // The content is already decoded, so it is read without `Content-Encoding`.
-        let mut body_headers = HeaderMap::new();
-        if reads_body && let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
-            body_headers.insert(header::CONTENT_TYPE, content_type.clone());
-        }
-        let message = Message {
-            headers: if reads_body {
-                &body_headers
-            } else {
-                self.headers
-            },
-            query: "",
-            body: self.content.unwrap_or_default(),
+        let Some(content) = self.content else {
+            return Truth::Unreadable;
         };
 
-        match condition.holds(&message) {
-            Ok(true) => Truth::True,
-            Ok(false) => Truth::False,
-            // JSON has no XML fields, and XML has no JSON fields. Any other format, such as an
-            // event stream or a multipart body, can contain either.
-            Err(ExtractError::OtherFormat) if is_json_or_xml(&message) => Truth::False,
-            Err(_) => Truth::Unreadable,
+        // The content is already decoded, so it is read without `Content-Encoding`.
+        let mut headers = HeaderMap::new();
+        if let Some(content_type) = self.headers.get(header::CONTENT_TYPE) {
+            headers.insert(header::CONTENT_TYPE, content_type.clone());
         }
+        let message = Message {
+            headers: &headers,
+            query: "",
+            body: content,
+        };
+        Truth::of(condition, &message)
     }
 
     /// Returns whether a JSON array is where the pointer of `condition` needs an object. An API may
@@ -157,15 +189,17 @@ impl ResponseFields<'_> {
 /// Returns whether the body is a well-formed JSON or XML document, other than an HTML page.
 fn is_json_or_xml(message: &Message<'_>) -> bool {
     // The error page of a server in front of the API is often well-formed.
-    let html_root = "xml:/html".parse::<Condition>();
-    if html_root.is_ok_and(|root| root.holds(message) == Ok(true)) {
+    if HTML_ROOT.holds(message) == Ok(true) {
         return false;
+    }
+
+    if serde_json::from_slice::<IgnoredAny>(message.body).is_ok() {
+        return true;
     }
 
     // The default path selects nothing, but checks the whole document.
     let any_xml = FieldSource::Xml(XmlPath::default());
-
-    serde_json::from_slice::<IgnoredAny>(message.body).is_ok() || any_xml.extract(message).is_ok()
+    any_xml.extract(message).is_ok()
 }
 
 #[cfg(test)]
@@ -187,7 +221,7 @@ mod tests {
 
     /// Returns a response with the headers `Busy: 1`, `Twice: 1` and `Twice: 2`.
     fn response(content: Option<&str>) -> ResponseFields<'_> {
-        static HEADERS: std::sync::LazyLock<HeaderMap> = std::sync::LazyLock::new(|| {
+        static HEADERS: LazyLock<HeaderMap> = LazyLock::new(|| {
             let mut headers = HeaderMap::new();
             headers.append("busy", 1.into());
             headers.append("twice", 1.into());

@@ -55,7 +55,8 @@ impl Risk {
             return risks;
         }
 
-        // A webhook has one sender, which signs each event and redelivers it after any error.
+        // These three settings are normal for a webhook. It has one sender, which signs each event
+        // and redelivers it after any error.
         if !policy.outcome.is_webhook() {
             if policy.scope.sources.is_empty() && policy.key.pattern.is_none() {
                 risks.push(Self::SharedScope);
@@ -151,6 +152,7 @@ mod tests {
         Risk::of(&policy)
     }
 
+    /// Returns an `outcome` that releases the key for the statuses in `pattern`.
     fn releasing(pattern: &str) -> StatusClasses {
         StatusClasses::new(&[(pattern.parse().unwrap(), StatusClass::Release)]).unwrap()
     }

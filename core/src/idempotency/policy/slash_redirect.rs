@@ -1,5 +1,5 @@
-//! Recognizes a redirect that only corrects a trailing slash. It releases the key although its
-//! status is stored.
+//! Recognizes a redirect that only corrects a trailing slash, such as one from `/orders` to
+//! `/orders/`. Such a redirect releases the key, although other 301 responses are stored.
 
 use http::{HeaderMap, StatusCode, header};
 
@@ -21,26 +21,67 @@ pub(crate) fn is_slash_redirect(
     if !policy.outcome.is_default_redirect(status) {
         return false;
     }
-    let mut lines = headers.get_all(header::LOCATION).iter();
-    let (Some(Ok(location)), None) = (lines.next().map(|line| line.to_str()), lines.next()) else {
+    let Some(location) = single_location(headers) else {
         return false;
     };
-    // Ignore the scheme of an absolute URL: behind a TLS terminator, the request's own scheme is
-    // not known.
-    let (authority, target) = match ["http://", "https://", "//"]
-        .iter()
-        .find_map(|start| location.strip_prefix(start))
-    {
-        Some(rest) => rest.split_at(rest.find('/').unwrap_or(rest.len())),
-        None => (request.authority, location),
-    };
-    let [(old_path, old_query), (new_path, new_query)] =
-        [request.target, target].map(|target| target.split_once('?').unwrap_or((target, "")));
-    normalize_authority(authority) == normalize_authority(request.authority)
-        && old_query == new_query
-        && new_path.starts_with('/')
-        && (new_path.strip_suffix('/') == Some(old_path)
-            || old_path.strip_suffix('/') == Some(new_path))
+
+    let requested = Url::new(request.authority, request.target);
+    let redirected = Url::from_location(location, request.authority);
+
+    normalize_authority(redirected.authority) == normalize_authority(requested.authority)
+        && redirected.query == requested.query
+        && redirected.path.starts_with('/')
+        && differ_by_trailing_slash(redirected.path, requested.path)
+}
+
+/// Returns the value of `Location`, unless that header is missing, repeated or not ASCII.
+fn single_location(headers: &HeaderMap) -> Option<&str> {
+    let mut values = headers.get_all(header::LOCATION).iter();
+    let first = values.next()?;
+    let second = values.next();
+    if second.is_some() {
+        return None;
+    }
+
+    first.to_str().ok()
+}
+
+fn differ_by_trailing_slash(one: &str, other: &str) -> bool {
+    one.strip_suffix('/') == Some(other) || other.strip_suffix('/') == Some(one)
+}
+
+/// The parts of a URL that are compared. The scheme is not among them, because the request's own
+/// scheme is unknown behind a TLS terminator.
+struct Url<'a> {
+    authority: &'a str,
+    path: &'a str,
+    /// The query without the `?`, or an empty string if there is none.
+    query: &'a str,
+}
+
+impl<'a> Url<'a> {
+    /// Splits `target` into a path and a query.
+    fn new(authority: &'a str, target: &'a str) -> Self {
+        let (path, query) = target.split_once('?').unwrap_or((target, ""));
+        Self {
+            authority,
+            path,
+            query,
+        }
+    }
+
+    /// Parses the value of a `Location` header. A relative one gets `request_authority`.
+    fn from_location(location: &'a str, request_authority: &'a str) -> Self {
+        for prefix in ["http://", "https://", "//"] {
+            if let Some(rest) = location.strip_prefix(prefix) {
+                let authority_end = rest.find('/').unwrap_or(rest.len());
+                let (authority, target) = rest.split_at(authority_end);
+                return Self::new(authority, target);
+            }
+        }
+
+        Self::new(request_authority, location)
+    }
 }
 
 #[cfg(test)]
@@ -77,12 +118,9 @@ mod tests {
                 .iter()
                 .map(|location| (header::LOCATION, location.parse().unwrap()))
                 .collect();
-            let found = is_slash_redirect(
-                &samples::policy(),
-                &request,
-                StatusCode::MOVED_PERMANENTLY,
-                &headers,
-            );
+
+            let status = StatusCode::MOVED_PERMANENTLY;
+            let found = is_slash_redirect(&samples::policy(), &request, status, &headers);
             assert_eq!(found, expected, "{target} to {locations:?}");
         }
     }

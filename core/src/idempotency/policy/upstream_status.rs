@@ -6,6 +6,12 @@ use std::str::FromStr;
 
 use http::{HeaderMap, StatusCode, header};
 
+/// The lowest status of a final response (RFC 9110 §15).
+const MIN_FINAL_STATUS: u16 = 200;
+
+/// The highest status with three digits.
+const MAX_STATUS: u16 = 999;
+
 /// The effect of a response status on the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::AsRefStr)]
 #[strum(serialize_all = "lowercase")]
@@ -30,9 +36,26 @@ pub enum Preset {
     Webhook,
 }
 
+impl Preset {
+    fn class(self, status: StatusCode) -> StatusClass {
+        match (self, status.as_u16()) {
+            (Self::Stripe, 401 | 403 | 409 | 429) => StatusClass::Release,
+            (Self::Stripe, _) => StatusClass::Store,
+
+            (Self::SuccessOnly, 200..=399) => StatusClass::Store,
+            (Self::SuccessOnly, 400..=499) => StatusClass::Release,
+            (Self::SuccessOnly, _) => StatusClass::Unknown,
+
+            (Self::Webhook, 200..=299) => StatusClass::Store,
+            (Self::Webhook, _) => StatusClass::Release,
+        }
+    }
+}
+
 /// A route's mapping from every status to its [`StatusClass`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatusClasses {
+    /// A preset classifies every status, so `lists` is empty if there is one.
     preset: Option<Preset>,
     /// The route's own lists, which are free of conflicts and take precedence over the defaults.
     lists: Vec<(StatusPattern, StatusClass)>,
@@ -53,19 +76,13 @@ pub enum StatusPattern {
 }
 
 impl StatusPattern {
-    /// Returns the lowest and highest matching status.
-    pub fn bounds(self) -> (u16, u16) {
-        match self {
-            Self::Exact(status) => (status, status),
-            Self::Range(first, last) => (first, last),
-            Self::Class(digit) => (u16::from(digit) * 100, u16::from(digit) * 100 + 99),
-        }
-    }
-
     /// Returns whether the pattern matches `status`.
     pub fn covers(self, status: u16) -> bool {
-        let (first, last) = self.bounds();
-        (first..=last).contains(&status)
+        match self {
+            Self::Exact(exact) => status == exact,
+            Self::Range(first, last) => (first..=last).contains(&status),
+            Self::Class(digit) => status / 100 == u16::from(digit),
+        }
     }
 
     /// Returns the pattern's precedence. Higher values win.
@@ -79,36 +96,66 @@ impl StatusPattern {
 }
 
 impl FromStr for StatusPattern {
-    /// A message and a hint.
-    type Err = (String, String);
+    type Err = ParseStatusError;
 
     /// Parses `404`, `4xx` or `411-415`. Every status must be at least 200.
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const IN_RANGE: &str = "use a status from 200 to 999";
-        let invalid = |hint: &str| (format!("`{text}` is not a status"), hint.to_owned());
-        let status = |text: &str| {
-            let digits = text.len() == 3 && text.bytes().all(|byte| byte.is_ascii_digit());
-            match text.parse::<u16>().ok().filter(|_| digits) {
-                Some(status @ 200..) => Ok(status),
-                Some(status) => Err((format!("{status} is out of range"), IN_RANGE.to_owned())),
-                None => Err(invalid("for example 404, \"4xx\" or \"411-415\"")),
-            }
-        };
+    fn from_str(text: &str) -> Result<Self, ParseStatusError> {
         if let Some((first, last)) = text.split_once('-') {
-            let (first, last) = (status(first)?, status(last)?);
+            let first = parse_status(first, text)?;
+            let last = parse_status(last, text)?;
             if first > last {
-                return Err((
-                    format!("the range `{text}` is reversed"),
-                    format!("did you mean \"{last}-{first}\"?"),
-                ));
+                return Err(ParseStatusError {
+                    message: format!("the range `{text}` is reversed"),
+                    hint: format!("did you mean \"{last}-{first}\"?"),
+                });
             }
             return Ok(Self::Range(first, last));
         }
+
         match text.as_bytes() {
             [digit @ b'2'..=b'9', b'x' | b'X', b'x' | b'X'] => Ok(Self::Class(digit - b'0')),
-            [b'1', b'x' | b'X', b'x' | b'X'] => Err(invalid(IN_RANGE)),
-            _ => status(text).map(Self::Exact),
+            [b'1', b'x' | b'X', b'x' | b'X'] => Err(not_a_status(text, RANGE_HINT)),
+            _ => parse_status(text, text).map(Self::Exact),
         }
+    }
+}
+
+/// Why a text is not a [`StatusPattern`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ParseStatusError {
+    /// What is wrong with the text.
+    pub message: String,
+    /// How to correct it.
+    pub hint: String,
+}
+
+const RANGE_HINT: &str = "use a status from 200 to 999";
+const SYNTAX_HINT: &str = "for example 404, \"4xx\" or \"411-415\"";
+
+/// Parses the three `digits` of a status. They are a part of `pattern`, which an error quotes.
+fn parse_status(digits: &str, pattern: &str) -> Result<u16, ParseStatusError> {
+    // `parse` alone would also accept `+40` and `0404`.
+    let has_three_digits = digits.len() == 3 && digits.bytes().all(|byte| byte.is_ascii_digit());
+    if !has_three_digits {
+        return Err(not_a_status(pattern, SYNTAX_HINT));
+    }
+
+    let status = digits
+        .parse()
+        .map_err(|_| not_a_status(pattern, SYNTAX_HINT))?;
+    if status < MIN_FINAL_STATUS {
+        return Err(ParseStatusError {
+            message: format!("{status} is out of range"),
+            hint: RANGE_HINT.to_owned(),
+        });
+    }
+    Ok(status)
+}
+
+fn not_a_status(pattern: &str, hint: &str) -> ParseStatusError {
+    ParseStatusError {
+        message: format!("`{pattern}` is not a status"),
+        hint: hint.to_owned(),
     }
 }
 
@@ -129,7 +176,10 @@ impl StatusClasses {
     /// # Errors
     /// Fails if the most specific patterns for a status assign it different classes.
     pub fn new(lists: &[(StatusPattern, StatusClass)]) -> Result<Self, StatusConflict> {
-        (200..=999).try_for_each(|status| configured_class(lists, status).map(drop))?;
+        for status in MIN_FINAL_STATUS..=MAX_STATUS {
+            configured_class(lists, status)?;
+        }
+
         Ok(Self {
             preset: None,
             lists: lists.to_vec(),
@@ -161,20 +211,11 @@ impl StatusClasses {
     /// Returns the class that the route's preset or lists give `status`, or `None` if the default
     /// applies.
     fn chosen_class(&self, status: StatusCode) -> Option<StatusClass> {
-        let Some(preset) = self.preset else {
-            return configured_class(&self.lists, status.as_u16())
-                .ok()
-                .flatten();
-        };
-        Some(match (preset, status.as_u16()) {
-            (Preset::Stripe, 401 | 403 | 409 | 429) => StatusClass::Release,
-            (Preset::Stripe, _) => StatusClass::Store,
-            (Preset::SuccessOnly, 200..=399) => StatusClass::Store,
-            (Preset::SuccessOnly, 400..=499) => StatusClass::Release,
-            (Preset::SuccessOnly, _) => StatusClass::Unknown,
-            (Preset::Webhook, 200..=299) => StatusClass::Store,
-            (Preset::Webhook, _) => StatusClass::Release,
-        })
+        match self.preset {
+            Some(preset) => Some(preset.class(status)),
+            // `new` has refused lists with a conflict.
+            None => configured_class(&self.lists, status.as_u16()).unwrap_or(None),
+        }
     }
 }
 
@@ -192,52 +233,52 @@ fn configured_class(
     lists: &[(StatusPattern, StatusClass)],
     status: u16,
 ) -> Result<Option<StatusClass>, StatusConflict> {
-    let covering = || lists.iter().filter(|(pattern, _)| pattern.covers(status));
-    let Some(specificity) = covering().map(|(pattern, _)| pattern.specificity()).max() else {
+    let covering = lists.iter().filter(|(pattern, _)| pattern.covers(status));
+    let specificities = covering.clone().map(|(pattern, _)| pattern.specificity());
+    let Some(highest_specificity) = specificities.max() else {
         return Ok(None);
     };
-    let mut classes = covering()
-        .filter(|(pattern, _)| pattern.specificity() == specificity)
-        .map(|&(_, class)| class);
-    let Some(first) = classes.next() else {
-        return Ok(None);
-    };
-    match classes.find(|&class| class != first) {
-        Some(second) => Err(StatusConflict {
-            status,
-            first,
-            second,
-        }),
-        None => Ok(Some(first)),
+
+    let mut chosen = None;
+    for &(pattern, class) in covering {
+        if pattern.specificity() != highest_specificity {
+            continue;
+        }
+        if let Some(earlier) = chosen
+            && earlier != class
+        {
+            return Err(StatusConflict {
+                status,
+                first: earlier,
+                second: class,
+            });
+        }
+        chosen = Some(class);
     }
+    Ok(chosen)
 }
 
 /// Releases the key for statuses that are sent before processing, treats gateway errors as unknown,
 /// and stores the rest.
 fn default_class(status: StatusCode, headers: &HeaderMap) -> StatusClass {
     match status.as_u16() {
-        307
-        | 308
-        | 401
-        | 403..=405
-        | 407..=409
-        | 411..=415
-        | 417
-        | 421
-        | 423
-        | 425
-        | 426
-        | 428
-        | 429
-        | 431 => StatusClass::Release,
+        // These redirects ask the client to send the same request elsewhere.
+        307 | 308 => StatusClass::Release,
+        // The server refused the request before it processed it.
+        401 | 403..=405 | 407..=409 | 411..=415 | 417 => StatusClass::Release,
+        421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
         // Laravel refused an expired CSRF token.
         419 => StatusClass::Release,
         // Cloudflare could not connect to the origin.
         521 | 523 | 525 | 526 => StatusClass::Release,
+        // `Retry-After` shows that the server refused the request on purpose.
         503 if headers.contains_key(header::RETRY_AFTER) => StatusClass::Release,
-        502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
-        // Not a final response.
-        ..=199 => StatusClass::Unknown,
+
+        // A gateway may have failed after the API received the request.
+        502 | 503 | 504 | 520 | 522 | 524 | 530 => StatusClass::Unknown,
+        // HTTP defines no final response with such a status.
+        ..=199 | 600.. => StatusClass::Unknown,
+
         _ => StatusClass::Store,
     }
 }
@@ -249,17 +290,20 @@ mod tests {
 
     use super::{
         Preset,
-        StatusClass::{Release, Store, Unknown},
+        StatusClass::{self, Release, Store, Unknown},
         StatusClasses, StatusConflict,
         StatusPattern::{self, Class, Exact, Range},
     };
 
-    fn class(classes: &StatusClasses, status: u16) -> super::StatusClass {
+    /// Returns the class of a response without headers.
+    fn class(classes: &StatusClasses, status: u16) -> StatusClass {
         classes.class(StatusCode::from_u16(status).unwrap(), &HeaderMap::new())
     }
 
-    fn retry_after() -> HeaderMap {
-        HeaderMap::from_iter([(header::RETRY_AFTER, 1.into())])
+    /// Returns the class of a response with `Retry-After`.
+    fn class_with_retry_after(classes: &StatusClasses, status: u16) -> StatusClass {
+        let headers = HeaderMap::from_iter([(header::RETRY_AFTER, 1.into())]);
+        classes.class(StatusCode::from_u16(status).unwrap(), &headers)
     }
 
     /// Statuses that release the key by default (503 only with `Retry-After`).
@@ -290,47 +334,34 @@ mod tests {
     #[test]
     fn other_final_statuses_are_stored_by_default() {
         let classes = StatusClasses::default();
-        for status in
-            (200..=599).filter(|status| !RELEASED.contains(status) && !UNKNOWN.contains(status))
-        {
+        let is_other = |status: &u16| !RELEASED.contains(status) && !UNKNOWN.contains(status);
+
+        for status in (200..=599).filter(is_other) {
             assert_eq!(class(&classes, status), Store, "{status}");
         }
     }
 
     #[test]
     fn informational_status_is_unknown() {
+        let classes = StatusClasses::default();
         for status in 100..=199 {
-            assert_eq!(
-                class(&StatusClasses::default(), status),
-                Unknown,
-                "{status}"
-            );
+            assert_eq!(class(&classes, status), Unknown, "{status}");
         }
     }
 
     #[test]
     fn status_503_releases_only_with_retry_after() {
         let classes = StatusClasses::default();
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
-            Release
-        );
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
-            Unknown
-        );
+        assert_eq!(class_with_retry_after(&classes, 503), Release);
+        assert_eq!(class(&classes, 503), Unknown);
     }
 
     #[test]
     fn retry_after_affects_only_503() {
         let classes = StatusClasses::default();
         for status in (100..=999).filter(|&status| status != 503) {
-            let status = StatusCode::from_u16(status).unwrap();
-            assert_eq!(
-                classes.class(status, &retry_after()),
-                classes.class(status, &HeaderMap::new()),
-                "{status}"
-            );
+            let with_header = class_with_retry_after(&classes, status);
+            assert_eq!(with_header, class(&classes, status), "{status}");
         }
     }
 
@@ -343,16 +374,8 @@ mod tests {
             (Exact(503), Release),
         ] {
             let classes = StatusClasses::new(&[(pattern, listed)]).unwrap();
-            assert_eq!(
-                classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
-                listed,
-                "{pattern:?}"
-            );
-            assert_eq!(
-                classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
-                listed,
-                "{pattern:?}"
-            );
+            assert_eq!(class_with_retry_after(&classes, 503), listed, "{pattern:?}");
+            assert_eq!(class(&classes, 503), listed, "{pattern:?}");
         }
     }
 
@@ -364,35 +387,34 @@ mod tests {
             (Range(504, 599), Store),
         ])
         .unwrap();
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
-            Release
-        );
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &HeaderMap::new()),
-            Unknown
-        );
+
+        assert_eq!(class_with_retry_after(&classes, 503), Release);
+        assert_eq!(class(&classes, 503), Unknown);
     }
 
     #[test]
     fn most_specific_pattern_wins() {
-        let mut lists = [
-            (Class(4), Release),
-            (Range(402, 410), Unknown),
-            (Exact(404), Store),
-        ];
-        for _ in 0..lists.len() {
-            lists.rotate_left(1);
-            for lists in [lists, [lists[2], lists[1], lists[0]]] {
-                let classes = StatusClasses::new(&lists).unwrap();
-                assert_eq!(class(&classes, 400), Release);
-                assert_eq!(class(&classes, 402), Unknown);
-                assert_eq!(class(&classes, 404), Store);
-                assert_eq!(class(&classes, 410), Unknown);
-                assert_eq!(class(&classes, 411), Release);
-                assert_eq!(class(&classes, 499), Release);
-                assert_eq!(class(&classes, 500), Store, "the default");
-            }
+        let broad = (Class(4), Release);
+        let narrow = (Range(402, 410), Unknown);
+        let exact = (Exact(404), Store);
+
+        for lists in [
+            [broad, narrow, exact],
+            [broad, exact, narrow],
+            [narrow, broad, exact],
+            [narrow, exact, broad],
+            [exact, broad, narrow],
+            [exact, narrow, broad],
+        ] {
+            let classes = StatusClasses::new(&lists).unwrap();
+
+            assert_eq!(class(&classes, 400), Release);
+            assert_eq!(class(&classes, 402), Unknown);
+            assert_eq!(class(&classes, 404), Store);
+            assert_eq!(class(&classes, 410), Unknown);
+            assert_eq!(class(&classes, 411), Release);
+            assert_eq!(class(&classes, 499), Release);
+            assert_eq!(class(&classes, 500), Store, "the default");
         }
     }
 
@@ -415,31 +437,20 @@ mod tests {
 
     #[test]
     fn status_in_two_lists_is_a_conflict() {
-        let conflict = |lists: &[_]| StatusClasses::new(lists).unwrap_err();
-        assert_eq!(
-            conflict(&[(Exact(404), Store), (Exact(404), Release)]),
-            StatusConflict {
-                status: 404,
+        for (stored, other, other_class, status) in [
+            (Exact(404), Exact(404), Release, 404),
+            (Range(400, 410), Range(410, 420), Unknown, 410),
+            (Class(5), Class(5), Unknown, 500),
+        ] {
+            let result = StatusClasses::new(&[(stored, Store), (other, other_class)]);
+
+            let conflict = StatusConflict {
+                status,
                 first: Store,
-                second: Release
-            }
-        );
-        assert_eq!(
-            conflict(&[(Range(400, 410), Store), (Range(410, 420), Unknown)]),
-            StatusConflict {
-                status: 410,
-                first: Store,
-                second: Unknown
-            }
-        );
-        assert_eq!(
-            conflict(&[(Class(5), Store), (Class(5), Unknown)]),
-            StatusConflict {
-                status: 500,
-                first: Store,
-                second: Unknown
-            }
-        );
+                second: other_class,
+            };
+            assert_eq!(result, Err(conflict));
+        }
     }
 
     #[test]
@@ -476,10 +487,8 @@ mod tests {
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
-            Store
-        );
+
+        assert_eq!(class_with_retry_after(&classes, 503), Store);
     }
 
     #[test]
@@ -493,27 +502,26 @@ mod tests {
             };
             assert_eq!(class(&classes, status), expected, "{status}");
         }
-        assert_eq!(
-            classes.class(StatusCode::SERVICE_UNAVAILABLE, &retry_after()),
-            Unknown
-        );
+
+        assert_eq!(class_with_retry_after(&classes, 503), Unknown);
     }
 
     #[test]
     fn webhook_preset() {
         let classes = StatusClasses::from(Preset::Webhook);
         for status in 100..=999 {
-            assert_eq!(
-                class(&classes, status),
-                if status / 100 == 2 { Store } else { Release },
-                "{status}"
-            );
+            let expected = match status {
+                200..=299 => Store,
+                _ => Release,
+            };
+            assert_eq!(class(&classes, status), expected, "{status}");
         }
     }
 
     #[test]
     fn patterns_round_trip_and_invalid_ones_are_refused() {
         for (text, pattern) in [
+            ("200", Exact(200)),
             ("404", Exact(404)),
             ("4xx", Class(4)),
             ("411-415", Range(411, 415)),
@@ -522,6 +530,7 @@ mod tests {
             assert_eq!(text.parse(), Ok(pattern));
             assert_eq!(pattern.to_string(), text);
         }
+
         for (text, hint) in [
             ("0404", "for example"),
             ("+40", "for example"),
@@ -529,7 +538,7 @@ mod tests {
             ("1xx", "use a status from 200"),
             ("415-411", "did you mean \"411-415\""),
         ] {
-            let (_, found) = text.parse::<StatusPattern>().unwrap_err();
+            let found = text.parse::<StatusPattern>().unwrap_err().hint;
             assert!(found.starts_with(hint), "{text}: {found}");
         }
     }
@@ -537,7 +546,11 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_patterns_do_not_panic(exact: u16, first: u16, last: u16, digit: u8) {
-            let lists = [(Exact(exact), Store), (Range(first, last), Release), (Class(digit), Unknown)];
+            let lists = [
+                (Exact(exact), Store),
+                (Range(first, last), Release),
+                (Class(digit), Unknown),
+            ];
             prop_assert!(StatusClasses::new(&lists).is_ok());
         }
     }

@@ -1,11 +1,15 @@
 //! The negative control: the probe, repeated for an operation that does not exist.
 //!
 //! A catch-all page, or a lookup that answers 200 with `null`, says "executed" about anything. Only
-//! a control tells such a response from a real one.
+//! a control tells such a response from a real one. It replaces each value that identifies the
+//! operation with a [`decoy`], which is a random value in the same format.
 
+use std::iter;
+
+use http::StatusCode;
 use uuid::Uuid;
 
-use super::verdict::{ProbeResponse, Verdict};
+use super::verdict::{InconclusiveReason, ProbeResponse, Verdict};
 use crate::idempotency::{
     WallMillis,
     policy::{
@@ -18,20 +22,54 @@ use crate::idempotency::{
 /// integer.
 const MIN_RANDOM_CHARACTERS: usize = 9;
 
+// A decoy replaces each character with another from the same alphabet. Hexadecimal letters have
+// their own alphabets, so that a hexadecimal value stays valid. The other letters exclude those
+// that Crockford's Base32 lacks, so that a ULID stays valid.
+const DIGITS: &str = "0123456789";
+const NONZERO_DIGITS: &str = "123456789";
+const LOWERCASE_HEX_LETTERS: &str = "abcdef";
+const UPPERCASE_HEX_LETTERS: &str = "ABCDEF";
+const OTHER_LOWERCASE_LETTERS: &str = "ghjkmnpqrstvwxyz";
+const OTHER_UPPERCASE_LETTERS: &str = "GHJKMNPQRSTVWXYZ";
+
+/// A way to write a UUID, with the positions of its version and variant (RFC 9562 §4).
+struct UuidLayout {
+    length: usize,
+    version_index: usize,
+    variant_index: usize,
+}
+
+const HYPHENATED_UUID: UuidLayout = UuidLayout {
+    length: 36,
+    version_index: 14,
+    variant_index: 19,
+};
+
+const UUID_WITHOUT_HYPHENS: UuidLayout = UuidLayout {
+    length: 32,
+    version_index: 12,
+    variant_index: 16,
+};
+
 /// What a probe says about an operation that does not exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Control {
-    /// "Not executed", so the probe can show absence.
+    /// The probe says "not executed", so it can show absence.
     NotExecuted,
-    /// Neither verdict, as from a list without a total. The probe can only confirm.
+    /// The probe gives neither verdict, as for a list without a total. It can only confirm
+    /// executions.
     Inconclusive,
-    /// "Executed", so the same verdict about a real operation proves nothing.
+    /// The probe says "executed", so the same verdict about a real operation proves nothing.
     Executed,
 }
 
 impl Control {
-    /// Returns what the control still shows if its body may report a failure. Returns `None` if
-    /// only that failure can have kept the probe from finding an operation that does not exist.
+    /// Returns what the control still shows if its body may report a failure.
+    ///
+    /// Returns `None` if it shows nothing: the control would have said "executed", and might say so
+    /// again once the failure is over.
+    #[must_use]
     pub fn despite_failure(self) -> Option<Self> {
         match self {
             Self::Executed => None,
@@ -56,34 +94,36 @@ impl ProbePlan {
     /// Interprets the `response` to a control that had these `values`.
     ///
     /// # Errors
-    /// Fails if the status shows that nothing was looked up, such as a 400 for a value in the wrong
-    /// format.
+    /// Returns a message if the response does not test the probe. For example, a 400 for a value in
+    /// the wrong format shows that nothing was looked up.
     pub fn control(
         &self,
         started_at: WallMillis,
         values: Values<'_>,
         response: &ProbeResponse<'_>,
     ) -> Result<Control, String> {
-        let status = response.status.as_u16();
-        if !matches!(status, 200..=299 | 404)
-            && !self
-                .not_executed
-                .iter()
-                .any(|pattern| pattern.covers(status))
-        {
+        if !self.is_lookup_status(response.status) {
+            let status = response.status.as_u16();
             return Err(format!(
                 "control: status {status} is not 2xx, 404 or in probe.not_executed"
             ));
         }
+
         match self.verdict(started_at, values, response) {
             Ok(Verdict::Executed(_)) => Ok(Control::Executed),
             Ok(Verdict::NotExecuted) => Ok(Control::NotExecuted),
-            // Only its `Date` kept this response from saying "executed".
-            Err(reason) if self.search.is_none() && self.is_executed_status(response.status) => {
-                Err(reason)
-            }
+            // Only its `Date` kept this response from saying "executed", so the probe must not
+            // pass.
+            Err(InconclusiveReason::ExecutedWithoutDate(error)) => Err(error.to_string()),
             Err(_) => Ok(Control::Inconclusive),
         }
+    }
+
+    /// Returns whether `status` shows that the API has looked the value up.
+    fn is_lookup_status(&self, status: StatusCode) -> bool {
+        status.is_success()
+            || status == StatusCode::NOT_FOUND
+            || self.is_not_executed_status(status)
     }
 }
 
@@ -93,66 +133,118 @@ impl ProbePlan {
 /// Each digit and letter is replaced by another of its kind, and a short value is extended.
 /// Punctuation, a prefix such as `pay_`, and a UUID's version and variant stay.
 pub fn decoy(original: &str, random: [u8; 16]) -> String {
-    // The letters that Crockford's Base32 lacks are left out, so that a ULID stays valid.
-    const KINDS: [&str; 5] = [
-        "0123456789",
-        "abcdef",
-        "ABCDEF",
-        "ghjkmnpqrstvwxyz",
-        "GHJKMNPQRSTVWXYZ",
-    ];
-    if let Some(unquoted) = original
-        .strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'))
-        .filter(|text| !text.starts_with('"'))
-    {
+    if let Some(unquoted) = strip_quotes(original) {
         return format!("\"{}\"", decoy(unquoted, random));
     }
-    let (prefix, fixed): (usize, &[usize]) = match (Uuid::try_parse(original), original.len()) {
-        (Ok(_), 36) => (0, &[14, 19]),
-        (Ok(_), 32) => (0, &[12, 16]),
-        _ => (
-            original
-                .find(['-', '_'])
-                .filter(|&end| original[..end].chars().all(char::is_alphabetic))
-                .unwrap_or(0),
-            &[],
-        ),
+
+    let uuid = UuidLayout::of(original);
+    let prefix_length = match uuid {
+        Some(_) => 0,
+        None => word_prefix_length(original),
     };
-    let (prefix, rest) = original.split_at(prefix);
-    let missing = MIN_RANDOM_CHARACTERS
-        .saturating_sub(rest.chars().filter(char::is_ascii_alphanumeric).count());
-    let padding = std::iter::repeat_n(
-        rest.chars()
-            .rfind(char::is_ascii_alphanumeric)
-            .unwrap_or('0'),
-        missing,
-    );
-    let replace = |(index, old): (usize, char)| {
-        let kind = match old {
-            _ if fixed.contains(&index) || !old.is_ascii_alphanumeric() => return old,
-            // A number must neither start with zero nor outgrow its integer type.
-            '0'..='9' if index == 0 && rest.len() > MIN_RANDOM_CHARACTERS => return '1',
-            '0'..='9' if index == 0 => &KINDS[0][1..],
-            _ => KINDS
-                .iter()
-                .find(|kind| kind.contains(old))
-                .unwrap_or(&KINDS[3 + usize::from(old.is_uppercase())]),
+    let (prefix, rest) = original.split_at(prefix_length);
+
+    let mut result = prefix.to_owned();
+    for (index, old) in padded(rest).enumerate() {
+        let random_byte = random[index % random.len()];
+
+        let new = if uuid.is_some_and(|layout| layout.is_version_or_variant(index)) {
+            old
+        } else if index == 0 && old.is_ascii_digit() {
+            leading_digit(old, rest.len(), random_byte)
+        } else {
+            replace_character(old, random_byte)
         };
-        let mut others = kind.chars().filter(|&other| other != old).cycle();
-        others
-            .nth(random[index % random.len()].into())
-            .unwrap_or(old)
+        result.push(new);
+    }
+    result
+}
+
+/// Returns the text inside one pair of double quotes. Nested pairs are refused, which bounds the
+/// recursion of [`decoy`].
+fn strip_quotes(text: &str) -> Option<&str> {
+    let unquoted = text.strip_prefix('"')?.strip_suffix('"')?;
+    if unquoted.starts_with('"') {
+        return None;
+    }
+
+    Some(unquoted)
+}
+
+impl UuidLayout {
+    /// Returns the layout of `text`, if it is a UUID.
+    fn of(text: &str) -> Option<&'static Self> {
+        Uuid::try_parse(text).ok()?;
+
+        let layouts = [&HYPHENATED_UUID, &UUID_WITHOUT_HYPHENS];
+        layouts
+            .into_iter()
+            .find(|layout| layout.length == text.len())
+    }
+
+    fn is_version_or_variant(&self, index: usize) -> bool {
+        index == self.version_index || index == self.variant_index
+    }
+}
+
+/// Returns the length in bytes of the word before the first `-` or `_`, such as `pay` in `pay_7`.
+/// Returns 0 if `text` does not start with such a word.
+fn word_prefix_length(text: &str) -> usize {
+    let Some((first_part, _)) = text.split_once(['-', '_']) else {
+        return 0;
     };
-    prefix
-        .chars()
-        .chain(rest.chars().chain(padding).enumerate().map(replace))
-        .collect()
+
+    if first_part.chars().all(char::is_alphabetic) {
+        first_part.len()
+    } else {
+        0
+    }
+}
+
+/// Returns the characters of `text`, and repeats its last digit or letter until there are
+/// [`MIN_RANDOM_CHARACTERS`] of those.
+fn padded(text: &str) -> impl Iterator<Item = char> {
+    let replaceable = text.chars().filter(char::is_ascii_alphanumeric).count();
+    let missing = MIN_RANDOM_CHARACTERS.saturating_sub(replaceable);
+    let last = text.chars().rfind(char::is_ascii_alphanumeric);
+
+    let padding = iter::repeat_n(last.unwrap_or('0'), missing);
+    text.chars().chain(padding)
+}
+
+/// Replaces the first digit of a value of `length` bytes. The value may be a number, which must
+/// neither start with zero nor exceed its integer type.
+fn leading_digit(old: char, length: usize, random_byte: u8) -> char {
+    if length > MIN_RANDOM_CHARACTERS {
+        '1'
+    } else {
+        pick_other(NONZERO_DIGITS, old, random_byte)
+    }
+}
+
+/// Returns another character of the same kind as `old`, or `old` itself if it is not an ASCII digit
+/// or letter.
+fn replace_character(old: char, random_byte: u8) -> char {
+    let alphabet = match old {
+        '0'..='9' => DIGITS,
+        'a'..='f' => LOWERCASE_HEX_LETTERS,
+        'A'..='F' => UPPERCASE_HEX_LETTERS,
+        'g'..='z' => OTHER_LOWERCASE_LETTERS,
+        'G'..='Z' => OTHER_UPPERCASE_LETTERS,
+        _ => return old,
+    };
+    pick_other(alphabet, old, random_byte)
+}
+
+/// Returns a character of `alphabet` other than `old`.
+fn pick_other(alphabet: &str, old: char, random_byte: u8) -> char {
+    let others = alphabet.chars().filter(|&other| other != old);
+    others.cycle().nth(random_byte.into()).unwrap_or(old)
 }
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderMap, StatusCode};
+    use http::HeaderMap;
 
     use super::*;
     use crate::idempotency::{
@@ -186,12 +278,11 @@ mod tests {
             ("ü", "ü[0-9]{9}"),
         ] {
             let format = regex::Regex::new(&format!("^{format}$")).unwrap();
+
             for byte in 0..=255 {
                 let value = decoy(original, [byte; 16]);
-                assert!(
-                    format.is_match(&value) && value != original,
-                    "{original}: {value}"
-                );
+                assert!(format.is_match(&value), "{original}: {value}");
+                assert_ne!(value, original);
             }
             assert_ne!(decoy(original, [0; 16]), decoy(original, [1; 16]));
         }
@@ -205,9 +296,30 @@ mod tests {
     }
 
     #[test]
+    fn every_digit_and_letter_of_a_decoy_is_replaced() {
+        assert_eq!(decoy("aAgG0.fFzZ9", [0; 16]), "bBhH1.aAgG0");
+    }
+
+    #[test]
+    fn only_a_uuid_keeps_its_version_and_variant() {
+        let uuid = "aaaaaaaa-aaaa-4aaa-8aaa-aaaaaaaaaaaa";
+        assert_eq!(decoy(uuid, [0; 16]), "bbbbbbbb-bbbb-4bbb-8bbb-bbbbbbbbbbbb");
+
+        let as_long_as_a_uuid = "g".repeat(32);
+        assert_eq!(decoy(&as_long_as_a_uuid, [0; 16]), "h".repeat(32));
+    }
+
+    #[test]
+    fn only_the_outer_quotes_of_a_decoy_are_special() {
+        assert_eq!(decoy(r#""a""#, [0; 16]), r#""bbbbbbbbb""#);
+        assert_eq!(decoy(r#"""a"""#, [0; 16]), r#"""b""bbbbbbbb"#);
+    }
+
+    #[test]
     fn only_the_key_and_what_derives_from_it_identify_an_operation() {
         let key = KeyRules::default();
         let field = |text: &str| Placeholder::Field(text.parse().unwrap());
+
         for placeholder in [
             Placeholder::Key,
             Placeholder::Stamp,
@@ -216,6 +328,7 @@ mod tests {
         ] {
             assert!(placeholder.identifies_operation(&key), "{placeholder:?}");
         }
+
         for placeholder in [
             Placeholder::Since,
             Placeholder::Parameter("shop".to_owned()),
@@ -236,28 +349,26 @@ mod tests {
         }
     }
 
+    /// Returns the control of a probe by status that has `not_executed = [410]`, for a response
+    /// without headers. Returns `None` for an error.
+    fn control(path: &str, status: u16) -> Option<Control> {
+        let plan = ProbePlan {
+            path: ProbePath::parse(path).unwrap(),
+            not_executed: vec![StatusPattern::Exact(410)],
+            ..samples::probe_plan(None)
+        };
+        let response = ProbeResponse {
+            status: StatusCode::from_u16(status).unwrap(),
+            headers: &HeaderMap::new(),
+            body: None,
+            received_at: WallMillis(0),
+        };
+
+        plan.control(WallMillis(0), &|_| None, &response).ok()
+    }
+
     #[test]
     fn control_needs_the_status_of_a_lookup() {
-        let control = |path, status| {
-            let (path, not_executed) = (
-                ProbePath::parse(path).unwrap(),
-                vec![StatusPattern::Exact(410)],
-            );
-            let (status, headers) = (StatusCode::from_u16(status).unwrap(), &HeaderMap::new());
-            let response = ProbeResponse {
-                status,
-                headers,
-                body: None,
-                received_at: WallMillis(0),
-            };
-            ProbePlan {
-                path,
-                not_executed,
-                ..samples::probe_plan(None)
-            }
-            .control(WallMillis(0), &|_| None, &response)
-            .ok()
-        };
         for (status, expected) in [
             (200, Some(Control::Executed)),
             (204, Some(Control::Inconclusive)),
@@ -269,6 +380,13 @@ mod tests {
         ] {
             assert_eq!(control("/{key}", status), expected, "{status}");
         }
-        assert_eq!(control("/{key}/{since}", 200), None);
+    }
+
+    #[test]
+    fn control_without_a_date_fails_only_if_its_status_says_executed() {
+        let path = "/{key}/{since}";
+
+        assert_eq!(control(path, 200), None);
+        assert_eq!(control(path, 410), Some(Control::Inconclusive));
     }
 }

@@ -1,5 +1,7 @@
-//! Compares the response that a probe would replay with the real one, which is what clients are
-//! written for.
+//! Compares the response that a probe would replay with the real response to the same operation.
+//!
+//! Clients are written for the real response, so they may fail on a replay with another shape. The
+//! shape is the status, the media type, and the [`paths`] of the members or elements in the body.
 
 mod paths;
 
@@ -15,11 +17,15 @@ const MAX_BODY_BYTES: usize = 1 << 20;
 /// A description names at most this many missing paths, and as many added ones.
 const MAX_NAMED_PATHS: usize = 10;
 
+/// A description shows at most this many characters of a name.
+const MAX_QUOTED_CHARACTERS: usize = 200;
+
 /// The parts of a response that are compared.
 pub struct Sample {
     status: StatusCode,
-    /// Only `Content-Type`.
+    /// The `Content-Type` header, and no other.
     headers: HeaderMap,
+    /// The body without content coding, or `None` if it is unavailable or too large.
     content: Option<Bytes>,
 }
 
@@ -35,7 +41,8 @@ pub struct Difference {
 }
 
 impl Sample {
-    /// `content` is the complete body without content coding, if that is available.
+    /// Keeps the parts of a response that are compared. `content` is the complete body without
+    /// content coding, if that is available.
     pub fn new(status: StatusCode, headers: &HeaderMap, content: Option<Bytes>) -> Self {
         let mut kept_headers = HeaderMap::new();
         if let Some(content_type) = headers.get(header::CONTENT_TYPE) {
@@ -83,8 +90,9 @@ pub fn difference(replay: &Sample, real: &Sample) -> Option<Difference> {
     let mut is_lacking = false;
 
     if replay.status != real.status {
-        let status = replay.status.as_u16();
-        phrases.push(format!("has status {status}, not {}", real.status.as_u16()));
+        let replay_status = replay.status.as_u16();
+        let real_status = real.status.as_u16();
+        phrases.push(format!("has status {replay_status}, not {real_status}"));
     }
 
     if let Some(real_type) = real.media_type()
@@ -117,7 +125,7 @@ pub fn difference(replay: &Sample, real: &Sample) -> Option<Difference> {
     })
 }
 
-/// Lists the first of `paths`, and counts the rest.
+/// Lists the first few of `paths`, and counts the rest.
 fn name_some(paths: &[&str]) -> String {
     let named = paths.iter().copied().take(MAX_NAMED_PATHS);
     let list = named.map(quote).collect::<Vec<_>>().join(", ");
@@ -131,7 +139,7 @@ fn name_some(paths: &[&str]) -> String {
 /// Makes a name from a response safe to print on one line.
 fn quote(name: &str) -> String {
     let escaped = name.escape_debug().to_string();
-    format!("`{escaped:.200}`")
+    format!("`{escaped:.MAX_QUOTED_CHARACTERS$}`")
 }
 
 #[cfg(test)]
@@ -140,6 +148,7 @@ mod tests {
 
     const JSON: &str = "application/json";
 
+    /// An empty `content_type` stands for a missing header.
     fn sample(status: u16, content_type: &str, content: Option<&str>) -> Sample {
         let mut headers = HeaderMap::new();
         if !content_type.is_empty() {
@@ -201,6 +210,7 @@ mod tests {
         let description = name_some(&["/a"; 12]);
         assert_eq!(description, ["`/a`"; 10].join(", ") + " and 2 more");
 
+        // The name is cut to 200 characters, between two backticks.
         assert_eq!(quote(&"n".repeat(1000)).len(), 202);
     }
 

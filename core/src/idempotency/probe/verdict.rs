@@ -1,4 +1,9 @@
-//! What the response to a probe proves. `docs/reference/probes.md` has the same rules as a table.
+//! Decides what the response to a probe proves. `docs/reference/probes.md` has the same rules as
+//! tables, with examples.
+//!
+//! In a probe by status, the status decides. A search, which has `probe.match`, looks for the
+//! operation among the *elements* of a JSON body: those of the array at `probe.results`, or else
+//! the body itself.
 //!
 //! Times are compared in whole seconds, which is the resolution of `Date` and of many APIs.
 
@@ -8,26 +13,18 @@ use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::idempotency::{
     WallMillis,
-    message::{JsonPointer, Message},
+    message::{FieldSource, JsonPointer, Message},
     policy::probe_plan::{ProbePlan, Search, Values},
 };
 
 /// How far the upstream's clock may differ from ours, in seconds.
 const MAX_SKEW: i64 = 2;
 
-/// The operation's own element is at most this many seconds older than its attempt: [`MAX_SKEW`]
-/// between the upstream and this instance, as much between instances, and one second of rounding.
+/// How much older than its attempt the operation's own element can appear, in seconds.
+///
+/// This is the sum of [`MAX_SKEW`] between the upstream and this instance, the same skew between
+/// two instances, and one second of rounding.
 const MAX_BACKDATING: i64 = 5;
-
-/// Returns the value of `{since}`: the earliest time that the element of an attempt made at
-/// `started_at` can have.
-pub fn since(started_at: WallMillis) -> WallMillis {
-    WallMillis(
-        started_at
-            .0
-            .saturating_sub(MAX_BACKDATING.unsigned_abs() * 1000),
-    )
-}
 
 /// The response to `probe.path`.
 #[derive(Clone, Copy, Debug)]
@@ -44,23 +41,83 @@ pub struct ProbeResponse<'b> {
 
 /// A conclusive result of a probe.
 #[derive(Clone, Copy, Debug)]
+#[must_use]
 pub enum Verdict<'b> {
-    /// The operation was executed. Holds the element that satisfies `probe.match`, if that is set.
+    /// The operation was executed. For a search, this holds the operation's element.
     Executed(Option<&'b RawValue>),
     /// The operation has not been executed so far.
     NotExecuted,
 }
 
-/// The time of an element, compared with that of the attempt.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Age {
-    /// The attempt may have created or changed the element.
-    Recent,
-    /// The attempt cannot have.
-    Old,
-    /// The time is unreadable, in the future, or so shortly before the attempt that clock skew
-    /// could explain it.
-    Unclear,
+/// Why a response proves nothing. The messages quote no data from a request or response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InconclusiveReason {
+    /// The status is in neither `probe.executed` nor `probe.not_executed`.
+    #[error("probe.path: status {} is not in probe.executed", .0.as_u16())]
+    UnlistedStatus(StatusCode),
+    /// A probe by status would say "executed", but it depends on time and its `Date` is unusable.
+    #[error(transparent)]
+    ExecutedWithoutDate(DateError),
+    /// Any other probe depends on time, and its `Date` is unusable.
+    #[error(transparent)]
+    Date(#[from] DateError),
+    /// The body of a search was not read.
+    #[error("the search results exceed max_response_body")]
+    BodyTooLarge,
+    /// A placeholder in `probe.match` has no usable value. The text names the placeholder.
+    #[error("{0}")]
+    UnusablePlaceholder(String),
+    /// The body of a search is not JSON.
+    #[error("the response is not JSON")]
+    NotJson,
+    /// The body should be the only element, but is not an object.
+    #[error("the response is not an object, and probe.results is not set")]
+    NotAnObject,
+    /// The body lacks the array of elements.
+    #[error("the response has no array at probe.results")]
+    NoArray,
+    /// An element matches, but its time does not show whether it is the operation's.
+    #[error("the probe.timestamp of a matching result is neither recent nor old")]
+    UnclearAge,
+    /// Several recent elements match.
+    #[error("{0}")]
+    SeveralMatches(MatchCounts),
+    /// No element matches exactly, but one may still be the operation's.
+    #[error("a result differs from probe.match only in the format of a number or member")]
+    NearMatch,
+    /// No recent element matches, but the other elements do not prove absence.
+    #[error("{0}")]
+    AbsenceUnproven(MatchCounts),
+    /// No recent element matches, and the total shows that this page is not the whole list.
+    #[error("{counts}, but probe.total is {total}")]
+    TotalDiffers {
+        /// The elements on this page.
+        counts: MatchCounts,
+        /// The number of elements on all pages.
+        total: usize,
+    },
+    /// No recent element matches, and the list may have further pages.
+    #[error("{0}, but probe.total is missing or not a number")]
+    TotalUnreadable(MatchCounts),
+}
+
+/// Why the `Date` of a response does not show that the upstream's clock agrees with ours.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum DateError {
+    /// The header is missing or malformed.
+    #[error("the response has no valid Date header")]
+    Missing,
+    /// The clocks differ by this many seconds, which exceeds [`MAX_SKEW`].
+    #[error("the response's Date is {0} s from this host's clock")]
+    Skewed(u64),
+}
+
+/// How many elements a search has returned, and how many of them could be the operation's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
+#[display("{recent_matches} of {elements} results are recent and satisfy probe.match")]
+pub struct MatchCounts {
+    recent_matches: usize,
+    elements: usize,
 }
 
 impl ProbePlan {
@@ -68,130 +125,118 @@ impl ProbePlan {
     /// `started_at`.
     ///
     /// # Errors
-    /// Returns the reason, which quotes no data, if the response proves nothing.
+    /// Fails if the response proves nothing.
     pub fn verdict<'b>(
         &self,
         started_at: WallMillis,
         values: Values<'_>,
         response: &ProbeResponse<'b>,
-    ) -> Result<Verdict<'b>, String> {
-        let (status, is_executed) = (
-            response.status.as_u16(),
-            self.is_executed_status(response.status),
-        );
-        if !is_executed
-            && !self
-                .not_executed
-                .iter()
-                .any(|pattern| pattern.covers(status))
-        {
-            return Err(format!(
-                "probe.path: status {status} is not in probe.executed"
-            ));
+    ) -> Result<Verdict<'b>, InconclusiveReason> {
+        let status = response.status;
+        let is_executed_status = self.is_executed_status(status);
+        if !is_executed_status && !self.is_not_executed_status(status) {
+            return Err(InconclusiveReason::UnlistedStatus(status));
         }
-        let date = if self.depends_on_time() {
-            Some(checked_date(response)?)
-        } else {
-            None
-        };
-        let Some(search) = &self.search else {
-            return Ok(if is_executed {
-                Verdict::Executed(None)
-            } else {
-                Verdict::NotExecuted
-            });
-        };
-        let age = |element: &RawValue| {
-            let (Some(pointer), Some(date)) = (&search.timestamp, date) else {
-                return Age::Recent;
-            };
-            match pointer.scalar(element).as_deref().and_then(parse_time) {
-                Some(time) if (seconds(started_at)..=date + MAX_SKEW).contains(&time) => {
-                    Age::Recent
-                }
-                Some(time) if time < seconds(started_at) - MAX_BACKDATING => Age::Old,
-                Some(_) | None => Age::Unclear,
+
+        let date = self.date_if_needed(response);
+        match &self.search {
+            Some(search) => {
+                let clock = ElementClock {
+                    timestamp: search.timestamp.as_ref(),
+                    attempt: unix_seconds(started_at),
+                    date: date?,
+                };
+                search.verdict(&clock, values, response)
             }
-        };
-        let body = response
-            .body
-            .ok_or("the search results exceed max_response_body")?;
-        let (expected, elements) = (search.expected(values)?, search.elements(body)?);
-        let mut recent_matches = Vec::new();
-        for element in elements
-            .iter()
-            .filter(|element| differences(&expected, element).next().is_none())
-        {
-            match age(element) {
-                Age::Recent => recent_matches.push(*element),
-                Age::Old => {}
-                Age::Unclear => {
-                    return Err(
-                        "the probe.timestamp of a matching result is neither recent nor old".into(),
-                    );
-                }
+            None if is_executed_status => {
+                date.map_err(InconclusiveReason::ExecutedWithoutDate)?;
+                Ok(Verdict::Executed(None))
+            }
+            None => {
+                date?;
+                Ok(Verdict::NotExecuted)
             }
         }
-        let counts = format!(
-            "{} of {} results are recent and satisfy probe.match",
-            recent_matches.len(),
-            elements.len()
-        );
-        let may_match = |element: &&RawValue| {
-            let is_equal = |(at, text): &(&JsonPointer, String)| {
-                at.select(element).is_err()
-                    || at
-                        .scalar(element)
-                        .is_some_and(|found| is_same_number(&found, text))
-            };
-            age(element) != Age::Old && differences(&expected, element).all(is_equal)
-        };
-        let is_absent = match (&recent_matches[..], &search.results, &search.total) {
-            ([element], ..) => return Ok(Verdict::Executed(Some(element))),
-            ([_, _, ..], ..) => false,
-            // Neither verdict is safe for an element that may be the operation's: it has `10.50` in
-            // place of `10.5`, or a member that is repeated or unreadable.
-            ([], ..) if elements.iter().any(may_match) => {
-                return Err(
-                    "a result differs from probe.match only in the format of a number or member"
-                        .to_owned(),
-                );
-            }
-            ([], None, _) => elements.iter().all(|object| age(object) == Age::Old),
-            // Without a total, the array may be one page of a list whose filter the API ignored.
-            ([], Some(_), None) => elements.is_empty(),
-            ([], Some(_), Some(total)) => {
-                let total = total
-                    .extract(&Message {
-                        headers: response.headers,
-                        query: "",
-                        body,
-                    })
-                    .ok()
-                    .flatten();
-                match total.and_then(|total| total.parse::<usize>().ok()) {
-                    Some(total) if total == elements.len() => true,
-                    Some(total) => return Err(format!("{counts}, but probe.total is {total}")),
-                    None => {
-                        return Err(format!(
-                            "{counts}, but probe.total is missing or not a number"
-                        ));
-                    }
-                }
-            }
-        };
-        if is_absent {
-            Ok(Verdict::NotExecuted)
-        } else {
-            Err(counts)
+    }
+
+    /// Returns the response's `Date` in Unix seconds, or `None` if the probe does not depend on
+    /// time.
+    fn date_if_needed(&self, response: &ProbeResponse<'_>) -> Result<Option<i64>, DateError> {
+        if !self.depends_on_time() {
+            return Ok(None);
         }
+
+        let date = parse_date(response.headers).ok_or(DateError::Missing)?;
+        let skew = date.abs_diff(unix_seconds(response.received_at));
+        if skew > MAX_SKEW.unsigned_abs() {
+            return Err(DateError::Skewed(skew));
+        }
+        Ok(Some(date))
     }
 }
 
-/// The members that an element must have, and their values.
-type Expected<'s> = [(&'s JsonPointer, String)];
-
 impl Search {
+    /// Returns what the elements in the body of `response` prove.
+    fn verdict<'b>(
+        &self,
+        clock: &ElementClock<'_>,
+        values: Values<'_>,
+        response: &ProbeResponse<'b>,
+    ) -> Result<Verdict<'b>, InconclusiveReason> {
+        let body = response.body.ok_or(InconclusiveReason::BodyTooLarge)?;
+        let expected = self.expected(values)?;
+        let elements = self.elements(body)?;
+
+        let recent_matches = recent_matches(&elements, &expected, clock)?;
+        let counts = MatchCounts {
+            recent_matches: recent_matches.len(),
+            elements: elements.len(),
+        };
+        match recent_matches[..] {
+            [element] => return Ok(Verdict::Executed(Some(element))),
+            [_, _, ..] => return Err(InconclusiveReason::SeveralMatches(counts)),
+            [] => {}
+        }
+
+        // Neither verdict is safe while an element may still be the operation's.
+        for element in &elements {
+            if clock.age(element) != Age::Old && expected.nearly_matches(element) {
+                return Err(InconclusiveReason::NearMatch);
+            }
+        }
+
+        let message = Message {
+            headers: response.headers,
+            query: "",
+            body,
+        };
+        self.prove_absence(&elements, counts, clock, &message)?;
+        Ok(Verdict::NotExecuted)
+    }
+
+    /// Checks that the operation cannot exist, given that none of `elements` is its own.
+    fn prove_absence(
+        &self,
+        elements: &[&RawValue],
+        counts: MatchCounts,
+        clock: &ElementClock<'_>,
+        response: &Message<'_>,
+    ) -> Result<(), InconclusiveReason> {
+        let is_proven = match (&self.results, &self.total) {
+            // The body is the object that the operation changes, so it must predate the attempt.
+            (None, _) => elements.iter().all(|object| clock.age(object) == Age::Old),
+            // Without a total, the array may be one page of a list whose filter the API ignored.
+            (Some(_), None) => elements.is_empty(),
+            (Some(_), Some(total)) => return check_total(total, response, counts),
+        };
+
+        if is_proven {
+            Ok(())
+        } else {
+            Err(InconclusiveReason::AbsenceUnproven(counts))
+        }
+    }
+
     /// Describes how the element that is closest to satisfying `probe.match` differs from it, and
     /// its time. The lines quote the request and the response, so they must not be logged.
     pub fn describe_closest(&self, body: &[u8], values: Values<'_>) -> Vec<String> {
@@ -200,323 +245,521 @@ impl Search {
         };
         let closest = elements
             .into_iter()
-            .min_by_key(|element| differences(&expected, element).count());
+            .min_by_key(|element| expected.differences(element).count());
         let Some(element) = closest else {
             return Vec::new();
         };
-        let describe = |pointer: &JsonPointer| {
-            let found = pointer
-                .select(element)
-                .ok()
-                .flatten()
-                .map_or("missing", RawValue::get);
-            format!("{} is {found}", pointer.as_str())
-        };
-        let differing = differences(&expected, element)
-            .map(|(at, text)| format!("{}, expected {text:?}", describe(at)));
-        differing
-            .chain(self.timestamp.iter().map(describe))
-            .collect()
+
+        let mut lines = Vec::new();
+        for member in expected.differences(element) {
+            let found = describe_member(member.pointer, element);
+            lines.push(format!("{found}, expected {:?}", member.value));
+        }
+        if let Some(timestamp) = &self.timestamp {
+            lines.push(describe_member(timestamp, element));
+        }
+        lines
     }
 
-    fn expected(&self, values: Values<'_>) -> Result<Vec<(&JsonPointer, String)>, String> {
-        self.conditions
-            .iter()
-            .map(|(pointer, template)| Ok((pointer, template.text(values)?)))
-            .collect()
+    /// Fills in the placeholders of `probe.match`.
+    fn expected(&self, values: Values<'_>) -> Result<Expected<'_>, InconclusiveReason> {
+        let mut members = Vec::new();
+
+        for condition in &self.conditions {
+            let value = condition.value.text(values);
+            members.push(ExpectedMember {
+                pointer: &condition.pointer,
+                value: value.map_err(InconclusiveReason::UnusablePlaceholder)?,
+            });
+        }
+        Ok(Expected { members })
     }
 
     /// Returns the elements of the array at `probe.results`, or else the single object that is the
     /// body.
-    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, &'static str> {
+    fn elements<'b>(&self, body: &'b [u8]) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
         let document: &RawValue =
-            serde_json::from_slice(body).map_err(|_| "the response is not JSON")?;
+            serde_json::from_slice(body).map_err(|_| InconclusiveReason::NotJson)?;
+
         let Some(results) = &self.results else {
-            let is_object = document.get().starts_with('{');
-            return is_object
-                .then(|| vec![document])
-                .ok_or("the response is not an object, and probe.results is not set");
+            if !document.get().starts_with('{') {
+                return Err(InconclusiveReason::NotAnObject);
+            }
+            return Ok(vec![document]);
         };
-        let array = results.select(document).ok().flatten();
-        array
-            .and_then(|array| serde_json::from_str(array.get()).ok())
-            .ok_or("the response has no array at probe.results")
+
+        let Ok(Some(array)) = results.select(document) else {
+            return Err(InconclusiveReason::NoArray);
+        };
+        serde_json::from_str(array.get()).map_err(|_| InconclusiveReason::NoArray)
     }
 }
 
-fn differences<'a, 's>(
-    expected: &'a Expected<'s>,
-    element: &RawValue,
-) -> impl Iterator<Item = &'a (&'s JsonPointer, String)> {
-    expected
-        .iter()
-        .filter(move |(pointer, text)| pointer.scalar(element).as_ref() != Some(text))
+/// Returns the elements that match and are recent.
+///
+/// # Errors
+/// Fails if a matching element is neither recent nor old.
+fn recent_matches<'b>(
+    elements: &[&'b RawValue],
+    expected: &Expected<'_>,
+    clock: &ElementClock<'_>,
+) -> Result<Vec<&'b RawValue>, InconclusiveReason> {
+    let mut recent = Vec::new();
+
+    for &element in elements {
+        if !expected.matches(element) {
+            continue;
+        }
+        match clock.age(element) {
+            Age::Recent => recent.push(element),
+            Age::Old => {}
+            Age::Unclear => return Err(InconclusiveReason::UnclearAge),
+        }
+    }
+    Ok(recent)
+}
+
+/// Checks that `response` has the whole list, according to the total in `field`.
+fn check_total(
+    field: &FieldSource,
+    response: &Message<'_>,
+    counts: MatchCounts,
+) -> Result<(), InconclusiveReason> {
+    let Ok(Some(text)) = field.extract(response) else {
+        return Err(InconclusiveReason::TotalUnreadable(counts));
+    };
+    let Ok(total) = text.parse::<usize>() else {
+        return Err(InconclusiveReason::TotalUnreadable(counts));
+    };
+
+    if total != counts.elements {
+        return Err(InconclusiveReason::TotalDiffers { counts, total });
+    }
+    Ok(())
+}
+
+/// Returns a phrase such as `/amount is 10.50`.
+fn describe_member(pointer: &JsonPointer, element: &RawValue) -> String {
+    let found = match pointer.select(element) {
+        Ok(Some(value)) => value.get(),
+        Ok(None) | Err(_) => "missing",
+    };
+    format!("{} is {found}", pointer.as_str())
+}
+
+/// `probe.match`, with the values of one operation in place of its placeholders.
+struct Expected<'s> {
+    members: Vec<ExpectedMember<'s>>,
+}
+
+/// A member that the operation's element has.
+struct ExpectedMember<'s> {
+    pointer: &'s JsonPointer,
+    value: String,
+}
+
+impl<'s> Expected<'s> {
+    /// Returns whether `element` has every member, written exactly as expected.
+    fn matches(&self, element: &RawValue) -> bool {
+        self.members.iter().all(|member| member.is_in(element))
+    }
+
+    /// Returns whether no member of `element` certainly has another value than expected.
+    fn nearly_matches(&self, element: &RawValue) -> bool {
+        self.differences(element)
+            .all(|member| member.may_be_in(element))
+    }
+
+    /// Returns the members that `element` does not have exactly as expected.
+    fn differences(&self, element: &RawValue) -> impl Iterator<Item = &ExpectedMember<'s>> {
+        self.members.iter().filter(|member| !member.is_in(element))
+    }
+}
+
+impl ExpectedMember<'_> {
+    fn is_in(&self, element: &RawValue) -> bool {
+        self.pointer.scalar(element).as_ref() == Some(&self.value)
+    }
+
+    /// Returns whether the member is repeated or unreadable in `element`, or is the expected number
+    /// in another format, such as `10.50` for `10.5`.
+    fn may_be_in(&self, element: &RawValue) -> bool {
+        if self.pointer.select(element).is_err() {
+            return true;
+        }
+
+        let found = self.pointer.scalar(element);
+        found.is_some_and(|found| is_same_number(&found, &self.value))
+    }
 }
 
 fn is_same_number(one: &str, other: &str) -> bool {
     // Integers are compared exactly, because `f64` rounds large ones.
-    let integers = one.parse::<i128>().ok().zip(other.parse::<i128>().ok());
-    integers.map_or_else(
-        || {
-            one.parse::<f64>()
-                .is_ok_and(|number| other.parse() == Ok(number))
-        },
-        |(a, b)| a == b,
-    )
+    if let (Ok(one), Ok(other)) = (one.parse::<i128>(), other.parse::<i128>()) {
+        return one == other;
+    }
+
+    let (Ok(one), Ok(other)) = (one.parse::<f64>(), other.parse::<f64>()) else {
+        return false;
+    };
+    one == other
 }
 
-/// Returns the response's `Date` (RFC 9110 §6.6.1) in Unix seconds, if it shows that the upstream's
-/// clock is like ours.
-fn checked_date(response: &ProbeResponse<'_>) -> Result<i64, String> {
-    let date = response
-        .headers
-        .get(header::DATE)
-        .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
-    let date =
-        OffsetDateTime::from(date.ok_or("the response has no valid Date header")?).unix_timestamp();
-    match date.abs_diff(seconds(response.received_at)) {
-        skew if skew > MAX_SKEW.unsigned_abs() => Err(format!(
-            "the response's Date is {skew} s from this host's clock"
-        )),
-        _ => Ok(date),
+/// Compares the times of elements with that of the attempt.
+struct ElementClock<'s> {
+    /// `probe.timestamp`: the member with an element's time.
+    timestamp: Option<&'s JsonPointer>,
+    /// When the first attempt arrived, in Unix seconds.
+    attempt: i64,
+    /// The response's `Date` in Unix seconds, if the probe depends on time.
+    date: Option<i64>,
+}
+
+/// The time of an element, compared with that of the attempt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Age {
+    /// The attempt may have created or changed the element.
+    Recent,
+    /// The element was last changed before the attempt.
+    Old,
+    /// The time is unreadable, in the future, or so shortly before the attempt that clock skew
+    /// could explain it.
+    Unclear,
+}
+
+impl ElementClock<'_> {
+    fn age(&self, element: &RawValue) -> Age {
+        // Without `probe.timestamp`, any element can be the operation's.
+        let (Some(timestamp), Some(date)) = (self.timestamp, self.date) else {
+            return Age::Recent;
+        };
+        let text = timestamp.scalar(element);
+        let Some(time) = text.as_deref().and_then(parse_time) else {
+            return Age::Unclear;
+        };
+
+        let recent_times = self.attempt..=date + MAX_SKEW;
+        if recent_times.contains(&time) {
+            Age::Recent
+        } else if time < self.attempt - MAX_BACKDATING {
+            Age::Old
+        } else {
+            Age::Unclear
+        }
     }
 }
 
-fn seconds(time: WallMillis) -> i64 {
-    (time.0 / 1000).cast_signed()
+/// Returns the value of `{since}`: the earliest time that the element of an attempt made at
+/// `started_at` can have.
+pub fn since(started_at: WallMillis) -> WallMillis {
+    let backdating_millis = MAX_BACKDATING.unsigned_abs() * 1000;
+    WallMillis(started_at.0.saturating_sub(backdating_millis))
 }
 
-/// Converts an RFC 3339 time, which has an offset, or Unix seconds with an optional fraction, to
-/// whole Unix seconds.
+/// Converts a time to whole Unix seconds. `text` is either in RFC 3339 format, which has an offset,
+/// or in Unix seconds with an optional fraction.
 pub fn parse_time(text: &str) -> Option<i64> {
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
-    if whole
-        .bytes()
-        .chain(fraction.bytes())
-        .all(|byte| byte.is_ascii_digit())
-    {
+    let mut bytes = whole.bytes().chain(fraction.bytes());
+    let is_number = bytes.all(|byte| byte.is_ascii_digit());
+    if is_number {
         return whole.parse().ok();
     }
-    OffsetDateTime::parse(text, &Rfc3339)
-        .ok()
-        .map(OffsetDateTime::unix_timestamp)
+
+    let time = OffsetDateTime::parse(text, &Rfc3339).ok()?;
+    Some(time.unix_timestamp())
+}
+
+/// Returns the `Date` header (RFC 9110 §6.6.1) in Unix seconds, unless it is missing or malformed.
+fn parse_date(headers: &HeaderMap) -> Option<i64> {
+    let text = headers.get(header::DATE)?.to_str().ok()?;
+    let date = httpdate::parse_http_date(text).ok()?;
+    Some(OffsetDateTime::from(date).unix_timestamp())
+}
+
+fn unix_seconds(time: WallMillis) -> i64 {
+    (time.0 / 1000).cast_signed()
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
+    use self::{
+        Conclusion::{Executed, Inconclusive, NotExecuted},
+        Setting::{Results, Since, Timestamp, Total},
+    };
     use super::*;
     use crate::idempotency::{
-        policy::probe_plan::{ProbePath, Template},
+        policy::probe_plan::{MatchCondition, ProbePath, Template},
         samples,
     };
 
-    /// The attempt arrives at 1000.7 s, and the probe's response at 1100.3 s.
+    /// The attempt arrives at 1000.7 s.
     const ATTEMPT: WallMillis = WallMillis(1_000_700);
-    const NOW: u64 = 1100;
-    const VALUES: Values<'static> = &|_| Some("12345678901234567890123".to_owned());
 
-    /// Returns a plan that matches `/r`, and has each of `results`, `timestamp`, `total` and
-    /// `since` that is named.
-    fn plan(features: &str) -> ProbePlan {
-        let pointer = |name, text| {
-            features
-                .contains(name)
-                .then(|| JsonPointer::parse(text).unwrap())
+    /// The probe's response arrives 0.3 s after this second.
+    const NOW: u64 = 1100;
+
+    /// The stamp is a number that `f64` cannot tell from its successor.
+    const VALUES: Values<'static> = &|_| Some("12345678901234567890123".to_owned());
+    const MATCHING_MEMBER: &str = r#""r":12345678901234567890123"#;
+    const OTHER_MEMBER: &str = r#""r":12345678901234567890124"#;
+
+    /// An optional part of a probe.
+    #[derive(Debug, PartialEq)]
+    enum Setting {
+        /// The body is an array of elements.
+        Results,
+        /// The member `/t` has an element's time.
+        Timestamp,
+        /// The header `Total` has the number of elements.
+        Total,
+        /// The path has `{since}`.
+        Since,
+    }
+
+    /// The result of [`ProbePlan::verdict`], without its details.
+    #[derive(Debug, PartialEq)]
+    enum Conclusion {
+        Executed,
+        NotExecuted,
+        Inconclusive,
+    }
+
+    fn by_status(settings: &[Setting]) -> ProbePlan {
+        let mut plan = samples::probe_plan(None);
+        if settings.contains(&Since) {
+            plan.path = ProbePath::parse("/p/{since}").unwrap();
+        }
+        plan
+    }
+
+    /// Returns a search for an element that has the stamp at `/r`.
+    fn search(settings: &[Setting]) -> ProbePlan {
+        let pointer = |text| JsonPointer::parse(text).unwrap();
+        let has_stamp = MatchCondition {
+            pointer: pointer("/r"),
+            value: Template::parse("{stamp}").unwrap(),
         };
+        let total = "header:total".parse().unwrap();
+
         let search = Search {
-            results: pointer("results", ""),
-            conditions: vec![(
-                JsonPointer::parse("/r").unwrap(),
-                Template::parse("{stamp}").unwrap(),
-            )],
-            timestamp: pointer("timestamp", "/t"),
-            total: features
-                .contains("total")
-                .then(|| "header:total".parse().unwrap()),
+            results: settings.contains(&Results).then(|| pointer("")),
+            conditions: vec![has_stamp],
+            timestamp: settings.contains(&Timestamp).then(|| pointer("/t")),
+            total: settings.contains(&Total).then_some(total),
             fetch: None,
         };
-        let path = ProbePath::parse(if features.contains("since") {
-            "/p/{since}"
-        } else {
-            "/p"
-        })
-        .unwrap();
-        match features.strip_prefix("status") {
-            Some(_) => ProbePlan {
-                path,
-                ..samples::probe_plan(None)
-            },
-            None => ProbePlan {
-                path,
-                search: Some(search.into()),
-                not_executed: vec![],
-                ..samples::probe_plan(None)
-            },
+        ProbePlan {
+            search: Some(search.into()),
+            not_executed: Vec::new(),
+            ..by_status(settings)
         }
     }
 
-    /// In `body`, `M` is a member that matches and `X` one that does not.
-    fn verdict(
-        features: &str,
+    #[derive(Debug)]
+    struct Response<'a> {
         status: u16,
+        /// The `Date` header, in Unix seconds.
         date: Option<u64>,
-        total: &str,
-        body: &str,
-    ) -> &'static str {
-        let mut headers = HeaderMap::new();
-        headers.insert("total", total.parse().unwrap());
-        let date = date.map(|date| httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(date)));
-        headers.extend(date.map(|date| (header::DATE, date.parse().unwrap())));
-        let body = body
-            .replace('M', r#""r":12345678901234567890123"#)
-            .replace('X', r#""r":12345678901234567890124"#);
-        let response = ProbeResponse {
-            status: StatusCode::from_u16(status).unwrap(),
-            headers: &headers,
-            body: Some(body.as_bytes()),
-            received_at: WallMillis(NOW * 1000 + 300),
-        };
-        match plan(features).verdict(ATTEMPT, VALUES, &response) {
-            Ok(Verdict::Executed(_)) => "executed",
-            Ok(Verdict::NotExecuted) => "not executed",
-            Err(_) => "inconclusive",
+        /// The `Total` header.
+        total: &'a str,
+        /// JSON in which `M` stands for [`MATCHING_MEMBER`], and `X` for [`OTHER_MEMBER`].
+        body: &'a str,
+    }
+
+    impl<'a> Response<'a> {
+        /// Returns a 200 with an accurate `Date`.
+        fn ok(total: &'a str, body: &'a str) -> Self {
+            Self {
+                status: 200,
+                date: Some(NOW),
+                total,
+                body,
+            }
         }
+
+        fn verdict(&self, plan: &ProbePlan) -> Result<Conclusion, InconclusiveReason> {
+            let mut headers = HeaderMap::new();
+            headers.insert("total", self.total.parse().unwrap());
+            if let Some(seconds) = self.date {
+                let date = httpdate::fmt_http_date(UNIX_EPOCH + Duration::from_secs(seconds));
+                headers.insert(header::DATE, date.parse().unwrap());
+            }
+
+            let body = self.body.replace('M', MATCHING_MEMBER);
+            let body = body.replace('X', OTHER_MEMBER);
+            let response = ProbeResponse {
+                status: StatusCode::from_u16(self.status).unwrap(),
+                headers: &headers,
+                body: Some(body.as_bytes()),
+                received_at: WallMillis(NOW * 1000 + 300),
+            };
+
+            match plan.verdict(ATTEMPT, VALUES, &response)? {
+                Verdict::Executed(_) => Ok(Executed),
+                Verdict::NotExecuted => Ok(NotExecuted),
+            }
+        }
+    }
+
+    #[track_caller]
+    fn assert_conclusion(plan: &ProbePlan, response: &Response<'_>, expected: Conclusion) {
+        let actual = response.verdict(plan).unwrap_or(Inconclusive);
+        assert_eq!(actual, expected, "{response:?}");
     }
 
     #[test]
     fn verdict_by_body() {
-        for (features, total, body, expected) in [
-            ("results", "", "[{X}, {M}, 1, null]", "executed"),
-            ("results", "", "[{M}, {M}]", "inconclusive"),
-            ("results", "", "[{M, M}]", "inconclusive"),
-            ("results", "1", "[{X}]", "inconclusive"),
-            ("results", "", " [ ] ", "not executed"),
-            ("results", "", "{}", "inconclusive"),
-            ("results", "", "\"[]\"", "inconclusive"),
-            ("results", "", "", "inconclusive"),
-            ("results total", "9", "[{M}]", "executed"),
-            ("results total", "2", "[{X}, {X}]", "not executed"),
-            (
-                "results total",
-                "1",
-                r#"[{"r": "12345678901234567890123.00"}]"#,
-                "inconclusive",
-            ),
-            (
-                "results total",
-                "1",
-                r#"[{"r": 12345678901234567890123e0}]"#,
-                "inconclusive",
-            ),
-            (
-                "results total",
-                "1",
-                r#"[{"r": "012345678901234567890123"}]"#,
-                "inconclusive",
-            ),
-            ("results total", "1", "[{M, M}]", "inconclusive"),
-            (
-                "results total",
-                "1",
-                r#"[{"\ud800": 1, M}]"#,
-                "inconclusive",
-            ),
-            ("results total", "0", "[]", "not executed"),
-            ("results total", "3", "[{X}, {X}]", "inconclusive"),
-            ("results total", "1", "[]", "inconclusive"),
-            ("results total", "", "[]", "inconclusive"),
-            ("results total", "2", "[{M}, {M}]", "inconclusive"),
-            (
-                "results timestamp",
-                "",
-                r#"[{M, "t": 1}, {M, "t": 1000}, {X}]"#,
-                "executed",
-            ),
-            (
-                "results timestamp",
-                "",
-                r#"[{M, "t": 999}, {M, "t": 1000}]"#,
-                "inconclusive",
-            ),
-            ("results timestamp", "", r#"[{M, "t": 1}]"#, "inconclusive"),
-            (
-                "results timestamp total",
-                "2",
-                r#"[{M, "t": 1}, {X, "t": 999}]"#,
-                "not executed",
-            ),
-            ("results timestamp total", "1", "[{M}]", "inconclusive"),
-            ("", "", "{M}", "executed"),
-            ("", "", "{X}", "inconclusive"),
-            ("", "", "[]", "inconclusive"),
-            ("timestamp", "", r#"{X, "t": 1}"#, "not executed"),
-            ("timestamp", "", r#"{X, "t": 1000}"#, "inconclusive"),
-            ("timestamp", "", "{X}", "inconclusive"),
+        let plan = search(&[Results]);
+
+        for (total, body, expected) in [
+            ("", "[{X}, {M}, 1, null]", Executed),
+            ("", "[{M}, {M}]", Inconclusive),
+            ("", "[{M, M}]", Inconclusive),
+            ("1", "[{X}]", Inconclusive),
+            ("", " [ ] ", NotExecuted),
+            ("", "{}", Inconclusive),
+            ("", "\"[]\"", Inconclusive),
+            ("", "", Inconclusive),
         ] {
-            assert_eq!(
-                verdict(features, 200, Some(NOW), total, body),
-                expected,
-                "{features}: {total} {body}"
-            );
+            assert_conclusion(&plan, &Response::ok(total, body), expected);
+        }
+    }
+
+    #[test]
+    fn verdict_by_list_with_a_total() {
+        let plan = search(&[Results, Total]);
+
+        for (total, body, expected) in [
+            ("9", "[{M}]", Executed),
+            ("2", "[{X}, {X}]", NotExecuted),
+            ("1", r#"[{"r": "text"}]"#, NotExecuted),
+            ("1", r#"[{"r": 1.5}]"#, NotExecuted),
+            ("0", "[]", NotExecuted),
+            ("3", "[{X}, {X}]", Inconclusive),
+            ("1", "[]", Inconclusive),
+            ("", "[]", Inconclusive),
+            ("2", "[{M}, {M}]", Inconclusive),
+        ] {
+            assert_conclusion(&plan, &Response::ok(total, body), expected);
+        }
+    }
+
+    #[test]
+    fn element_that_nearly_matches_proves_nothing() {
+        let plan = search(&[Results, Total]);
+
+        for body in [
+            r#"[{"r": "12345678901234567890123.00"}]"#,
+            r#"[{"r": 12345678901234567890123e0}]"#,
+            r#"[{"r": "012345678901234567890123"}]"#,
+            "[{M, M}]",
+            r#"[{"\ud800": 1, M}]"#,
+        ] {
+            let verdict = Response::ok("1", body).verdict(&plan);
+            assert_eq!(verdict, Err(InconclusiveReason::NearMatch), "{body}");
+        }
+    }
+
+    #[test]
+    fn verdict_by_list_with_timestamps() {
+        let without_total = search(&[Results, Timestamp]);
+        for (body, expected) in [
+            (r#"[{M, "t": 1}, {M, "t": 1000}, {X}]"#, Executed),
+            (r#"[{M, "t": 999}, {M, "t": 1000}]"#, Inconclusive),
+            (r#"[{M, "t": 1}]"#, Inconclusive),
+        ] {
+            assert_conclusion(&without_total, &Response::ok("", body), expected);
+        }
+
+        let with_total = search(&[Results, Timestamp, Total]);
+        for (total, body, expected) in [
+            ("2", r#"[{M, "t": 1}, {X, "t": 999}]"#, NotExecuted),
+            ("1", "[{M}]", Inconclusive),
+        ] {
+            assert_conclusion(&with_total, &Response::ok(total, body), expected);
+        }
+    }
+
+    #[test]
+    fn verdict_by_single_object() {
+        for (plan, body, expected) in [
+            (search(&[]), "{M}", Executed),
+            (search(&[]), "{X}", Inconclusive),
+            (search(&[]), "[]", Inconclusive),
+            (search(&[Timestamp]), r#"{X, "t": 1}"#, NotExecuted),
+            (search(&[Timestamp]), r#"{X, "t": 1000}"#, Inconclusive),
+            (search(&[Timestamp]), "{X}", Inconclusive),
+        ] {
+            assert_conclusion(&plan, &Response::ok("", body), expected);
         }
     }
 
     #[test]
     fn verdict_by_time_of_the_element() {
+        let plan = search(&[Timestamp]);
+
         for (time, expected) in [
-            ("994.999", "not executed"),
-            ("995", "inconclusive"),
-            ("999.9", "inconclusive"),
-            ("1000", "executed"),
-            ("\"1102.9\"", "executed"),
-            ("1103", "inconclusive"),
-            ("1000000", "inconclusive"),
-            ("\"1970-01-01T00:16:40Z\"", "executed"),
-            ("\"1970-01-01T02:16:40.123456+02:00\"", "executed"),
-            ("\"1970-01-01T00:16:40+00:01\"", "not executed"),
-            ("\"1970-01-01T00:16:40\"", "inconclusive"),
-            ("\"1970-01-01\"", "inconclusive"),
-            ("\"\"", "inconclusive"),
-            ("1e3", "inconclusive"),
-            ("null", "inconclusive"),
+            ("994.999", NotExecuted),
+            ("995", Inconclusive),
+            ("999.9", Inconclusive),
+            ("1000", Executed),
+            ("\"1102.9\"", Executed),
+            ("1103", Inconclusive),
+            ("1000000", Inconclusive),
+            ("\"1970-01-01T00:16:40Z\"", Executed),
+            ("\"1970-01-01T02:16:40.123456+02:00\"", Executed),
+            ("\"1970-01-01T00:16:40+00:01\"", NotExecuted),
+            ("\"1970-01-01T00:16:40\"", Inconclusive),
+            ("\"1970-01-01\"", Inconclusive),
+            ("\"\"", Inconclusive),
+            ("1e3", Inconclusive),
+            ("null", Inconclusive),
         ] {
-            assert_eq!(
-                verdict(
-                    "timestamp",
-                    200,
-                    Some(NOW),
-                    "",
-                    &format!("{{M, \"t\": {time}}}")
-                ),
-                expected,
-                "{time}"
-            );
+            let body = format!(r#"{{M, "t": {time}}}"#);
+            assert_conclusion(&plan, &Response::ok("", &body), expected);
         }
     }
 
     #[test]
     fn verdict_by_status_and_date() {
-        for (features, status, date, expected) in [
-            ("status", 200, None, "executed"),
-            ("status", 404, None, "not executed"),
-            ("status", 500, None, "inconclusive"),
-            ("status since", 404, None, "inconclusive"),
-            ("results", 404, None, "inconclusive"),
-            ("results since", 200, None, "inconclusive"),
-            ("results timestamp", 200, None, "inconclusive"),
-            ("results since", 200, Some(NOW - 3), "inconclusive"),
-            ("results since", 200, Some(NOW - 2), "not executed"),
-            ("results timestamp", 200, Some(NOW + 2), "not executed"),
-            ("results timestamp", 200, Some(NOW + 3), "inconclusive"),
+        let with_since = || search(&[Results, Since]);
+        let with_timestamp = || search(&[Results, Timestamp]);
+
+        for (plan, status, date, expected) in [
+            (by_status(&[]), 200, None, Executed),
+            (by_status(&[]), 404, None, NotExecuted),
+            (by_status(&[]), 500, None, Inconclusive),
+            (by_status(&[Since]), 404, None, Inconclusive),
+            (search(&[Results]), 404, None, Inconclusive),
+            (with_since(), 200, None, Inconclusive),
+            (with_timestamp(), 200, None, Inconclusive),
+            (with_since(), 200, Some(NOW - 3), Inconclusive),
+            (with_since(), 200, Some(NOW - 2), NotExecuted),
+            (with_timestamp(), 200, Some(NOW + 2), NotExecuted),
+            (with_timestamp(), 200, Some(NOW + 3), Inconclusive),
         ] {
-            assert_eq!(
-                verdict(features, status, date, "", "[]"),
-                expected,
-                "{features}: {status} {date:?}"
-            );
+            let response = Response {
+                status,
+                date,
+                total: "",
+                body: "[]",
+            };
+            assert_conclusion(&plan, &response, expected);
         }
+    }
+
+    #[test]
+    fn reason_counts_the_elements() {
+        let plan = search(&[Results, Total]);
+
+        let reason = Response::ok("3", "[{X}, {X}]").verdict(&plan).unwrap_err();
+        assert_eq!(
+            reason.to_string(),
+            "0 of 2 results are recent and satisfy probe.match, but probe.total is 3"
+        );
     }
 
     #[test]
@@ -526,9 +769,10 @@ mod tests {
 
     #[test]
     fn closest_element_is_described() {
-        let search = plan("results timestamp").search.unwrap();
-        let lines =
-            search.describe_closest(br#"[{"r": "1.0", "t": 5}]"#, &|_| Some("1".to_owned()));
+        let search = search(&[Results, Timestamp]).search.unwrap();
+        let body = br#"[{"r": "1.0", "t": 5}]"#;
+
+        let lines = search.describe_closest(body, &|_| Some("1".to_owned()));
         assert_eq!(lines, [r#"/r is "1.0", expected "1""#, "/t is 5"]);
     }
 }

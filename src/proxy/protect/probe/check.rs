@@ -14,14 +14,13 @@ use oncegate_core::{
             control::Control,
             shape::{self, Difference, Sample},
         },
-        protocol::acquire::ProbeOutcome,
     },
     routes::Route,
 };
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Failure, Probed, Subject, read_subject, run_for_client};
+use super::{Failure, Probed, Proof, Subject, read_subject, run_for_client};
 use crate::{
     proxy::{
         ConfigSnapshot, Proxy, protect::operation::Operation, reply::content_coding,
@@ -238,11 +237,11 @@ impl CheckContext {
         record_control(&self.proxy, &self.config, &self.route, control);
 
         let verdict = match outcome {
-            Ok(ProbeOutcome::Executed(replay)) => {
+            Ok(Proof::Executed(replay)) => {
                 self.compare(replay, real).await;
                 self.record_find()
             }
-            Ok(_) => self.record_miss(),
+            Ok(Proof::NotExecuted) => self.record_miss(),
             Err(failure) => {
                 let verdict = self.record_inconclusive(&failure);
                 if let Failure::UnreadableReplay { replay, .. } = failure {

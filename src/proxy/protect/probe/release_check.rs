@@ -13,14 +13,13 @@ use oncegate_core::{
     idempotency::{
         Claim, State,
         policy::{probe_plan::Placeholder, response_conditions::ReleaseCause},
-        protocol::acquire::ProbeOutcome,
     },
     routes::Route,
 };
 use parking_lot::Mutex;
 
 use super::{
-    Subject,
+    Proof, Subject,
     check::{CheckContext, INTERVAL, has_same_probe},
     read_subject,
 };
@@ -154,7 +153,7 @@ impl ReleaseCheck {
         };
 
         // Absence is the expected result, and refused credentials make the probe inconclusive.
-        let Ok(ProbeOutcome::Executed(_)) = context.probe(subject).await.outcome else {
+        let Ok(Proof::Executed(_)) = context.probe(subject).await.outcome else {
             return;
         };
 

@@ -14,10 +14,12 @@ use crate::idempotency::message::{
     xml::{self, XmlPath},
 };
 
-/// A path repeats the names of its ancestors, so the size of the body does not bound the memory and
-/// time for a listing. These two limits do.
+// A path repeats the names of its ancestors, so the size of the body does not bound the memory and
+// time for a listing. These two limits do.
 const MAX_PATHS: usize = 4096;
 const MAX_PATH_BYTES: usize = 1024;
+
+const UTF_8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The distinct paths in a body. The default stands for a body about which nothing is known.
 #[derive(Debug, Default)]
@@ -36,7 +38,8 @@ impl Paths {
     /// Lists the paths in the body of `message`. A body that is neither JSON nor XML has none.
     pub(super) fn of(message: &Message<'_>) -> Self {
         let mut paths = Self::default();
-        paths.is_complete = paths.add_body(message).is_ok();
+        let result = paths.add_body(message);
+        paths.is_complete = result.is_ok();
         paths
     }
 
@@ -51,8 +54,8 @@ impl Paths {
     }
 
     fn add_body(&mut self, message: &Message<'_>) -> Result<(), Incomplete> {
-        let json = message.body.strip_prefix(b"\xEF\xBB\xBF");
-        let json = json.unwrap_or(message.body);
+        let body = message.body;
+        let json = body.strip_prefix(UTF_8_BYTE_ORDER_MARK).unwrap_or(body);
         if serde_json::from_slice::<IgnoredAny>(json).is_ok() {
             return self.add_json(json);
         }
@@ -60,6 +63,7 @@ impl Paths {
         // The default path selects nothing, but checks the whole document.
         match FieldSource::Xml(XmlPath::default()).extract(message) {
             Ok(_) => {}
+            // The body is not XML either, so it has no paths.
             Err(ExtractError::Malformed | ExtractError::OtherFormat) => return Ok(()),
             Err(_) => return Err(Incomplete),
         }
@@ -68,8 +72,12 @@ impl Paths {
             let document = xml::decode(body)?;
             Ok(Some(self.add_xml(&document)))
         });
-        // An empty body has no listing, and no paths.
-        listing.map_err(|_| Incomplete)?.unwrap_or(Ok(()))
+        match listing {
+            Ok(Some(result)) => result,
+            // The body is empty, so it has no paths.
+            Ok(None) => Ok(()),
+            Err(_) => Err(Incomplete),
+        }
     }
 
     fn add_json(&mut self, json: &[u8]) -> Result<(), Incomplete> {
@@ -83,7 +91,7 @@ impl Paths {
             .map_err(|_| Incomplete)
     }
 
-    /// `document` must be well-formed.
+    /// Adds the path of each element in `document`, which must be well-formed.
     fn add_xml(&mut self, document: &str) -> Result<(), Incomplete> {
         let mut reader = NsReader::from_str(document);
         reader.config_mut().expand_empty_elements = true;
@@ -122,7 +130,7 @@ impl Paths {
 #[derive(Default)]
 struct XmlElement {
     path: String,
-    /// Empty if the element is in no namespace.
+    /// The namespace's URI, or an empty string if the element is in no namespace.
     namespace: String,
 }
 
@@ -143,7 +151,7 @@ impl XmlElement {
     }
 }
 
-/// Adds the paths of all members inside the JSON value at `path`.
+/// A serde visitor that adds the paths of all members inside the JSON value at `path`.
 struct JsonValue<'a> {
     paths: &'a mut Paths,
     path: &'a str,
@@ -166,6 +174,7 @@ impl<'de> Visitor<'de> for JsonValue<'_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         while let Some(name) = members.next_key::<String>()? {
+            // A JSON Pointer escapes these two characters (RFC 6901 §3).
             let segment = name.replace('~', "~0").replace('/', "~1");
             let path = format!("{}/{segment}", self.path);
             self.paths.add(&path).map_err(A::Error::custom)?;
@@ -186,11 +195,14 @@ impl<'de> Visitor<'de> for JsonValue<'_> {
                 paths: self.paths,
                 path: &path,
             };
-            if elements.next_element_seed(element)?.is_none() {
+            let visited = elements.next_element_seed(element)?;
+            if visited.is_none() {
                 return Ok(());
             }
         }
     }
+
+    // The remaining kinds of value have no members.
 
     fn visit_unit<E: Error>(self) -> Result<(), E> {
         Ok(())
@@ -233,6 +245,7 @@ mod tests {
 
     #[test]
     fn members_and_elements_are_listed_once() {
+        // The expected paths are separated by spaces.
         for (body, expected) in [
             ("", ""),
             ("hello", ""),
@@ -284,6 +297,7 @@ mod tests {
     #[test]
     fn only_a_complete_listing_can_lack_a_path() {
         let complete = paths(r#"{"a": 1}"#);
+        // The listing stops at the number that is out of range.
         let incomplete = paths(r#"{"b": 1, "c": 1e999, "a": 1}"#);
 
         assert_eq!(incomplete.missing_from(&complete), ["/b", "/c"]);
