@@ -6,12 +6,15 @@
 //!
 //! `proxy::shadow` observes the requests, and the admin API and `oncegate report` show the totals.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+mod stats;
+mod unmatched_paths;
 
-use http::{HeaderMap, Method, StatusCode};
-use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+use http::{HeaderMap, StatusCode};
 use sha2::{Digest as _, Sha256};
 
+pub use self::{stats::ShadowStats, unmatched_paths::UnmatchedPaths};
 use super::{
     RequestHead,
     identity::{
@@ -24,7 +27,7 @@ use super::{
     protocol::{claim::ClaimRequest, decide::Decision, rejection::Rejection},
     record::{
         RouteName,
-        response::{NotStored, StoredBody, StoredResponse, is_success},
+        response::{NotStored, StoredBody, StoredResponse},
     },
 };
 
@@ -102,107 +105,6 @@ pub const LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::shadow");
 
 /// The label used in place of a decision when a request could not be observed.
 pub const NOT_OBSERVED: &str = "not_observed";
-
-/// Shadow mode counters for one route.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct ShadowStats {
-    /// Requests that would have been executed.
-    pub would_execute: u64,
-    /// Requests that would have received the stored response.
-    pub would_replay: u64,
-    /// Duplicates that arrived while the first request was executing.
-    pub would_block: u64,
-    /// Requests that would have been rejected, by reason.
-    pub would_reject: BTreeMap<String, u64>,
-    /// Requests without a key on a route that does not require one.
-    pub without_key: u64,
-    /// Requests that were skipped because the store was slow or unavailable, or too many were being
-    /// observed.
-    pub not_observed: u64,
-    /// Counts of duplicates that reached the upstream. Each map key is the first request's outcome
-    /// followed by the duplicate's status, such as `201 -> 201`.
-    pub duplicates: BTreeMap<String, u64>,
-    /// Repeated requests that reached the upstream, and that it did not [refuse](is_refused). This
-    /// includes retries with a changed credential. The report shows even one as a problem.
-    #[serde(skip)]
-    pub accepted_duplicates: u64,
-}
-
-/// Bounds the size of `duplicates`, since the upstream chooses the statuses. Further pairs are
-/// counted as `other`.
-const MAX_STATUS_PAIRS: usize = 64;
-
-impl ShadowStats {
-    /// Counts one request. The arguments are the fields of its log line, so that `oncegate report`
-    /// can also count the requests in a log:
-    ///
-    /// - `decision` is a [`ShadowDecision::label`] or [`NOT_OBSERVED`].
-    /// - `reason` is a [`ShadowDecision::reason`].
-    /// - `first_outcome` is a [`ShadowDecision::first_outcome`].
-    /// - `status` is that of the upstream's response, if there was one.
-    ///
-    /// Returns `false` and counts nothing if `decision` is not recognized.
-    pub fn add(
-        &mut self,
-        decision: &str,
-        reason: &str,
-        first_outcome: &str,
-        status: Option<u16>,
-    ) -> bool {
-        match decision {
-            "would_execute" => self.would_execute += 1,
-            "would_replay" => self.would_replay += 1,
-            "would_block" => self.would_block += 1,
-            "would_reject" => *self.would_reject.entry(reason.to_owned()).or_default() += 1,
-            NOT_OBSERVED => self.not_observed += 1,
-            _ => return false,
-        }
-
-        let is_duplicate = !first_outcome.is_empty();
-        if is_duplicate {
-            self.count_duplicate(first_outcome, status);
-        }
-
-        let is_repeated = is_duplicate || reason == Rejection::CallerChanged.label();
-        if is_repeated && !is_refused(first_outcome, status) {
-            self.accepted_duplicates += 1;
-        }
-        true
-    }
-
-    fn count_duplicate(&mut self, first_outcome: &str, status: Option<u16>) {
-        let mut pair = match status {
-            Some(status) => format!("{first_outcome} -> {status}"),
-            None => format!("{first_outcome} -> no response"),
-        };
-
-        let is_full = self.duplicates.len() >= MAX_STATUS_PAIRS;
-        if is_full && !self.duplicates.contains_key(&pair) {
-            pair = "other".to_owned();
-        }
-        *self.duplicates.entry(pair).or_default() += 1;
-    }
-
-    /// Returns the number of requests that were counted as executed, replayed, blocked or rejected.
-    pub fn observed(&self) -> u64 {
-        let would_reject: u64 = self.would_reject.values().sum();
-        self.would_execute + self.would_replay + self.would_block + would_reject
-    }
-
-    /// Returns the number of duplicates that reached the upstream.
-    pub fn total_duplicates(&self) -> u64 {
-        self.duplicates.values().sum()
-    }
-}
-
-/// Returns whether the upstream answered a repeated request with a 4xx, and is not known to have
-/// accepted the first one. A stranger with invented credentials can cause that, so it is not
-/// reported as a problem.
-fn is_refused(first_outcome: &str, status: Option<u16>) -> bool {
-    let first_has_succeeded = first_outcome.parse().is_ok_and(is_success);
-    !first_has_succeeded && matches!(status, Some(400..500))
-}
 
 /// Derives the ID of a shadow record. Its namespace contains a newline, which no configured
 /// namespace can, so enforcing routes never read shadow records.
@@ -282,64 +184,9 @@ pub fn claim_request(
     }
 }
 
-/// The most paths that have a count at one time.
-const MAX_COUNTED: usize = 1000;
-
-/// The number of paths that [`UnmatchedPaths::busiest`] returns.
-const MAX_LISTED: usize = 20;
-
-// The client chooses the method and the path, so longer ones are truncated.
-const MAX_METHOD_CHARACTERS: usize = 20;
-const MAX_PATH_CHARACTERS: usize = 200;
-
-/// Counts the requests that match no route, by method and path, such as `POST /payments`.
-///
-/// The counts are a Misra-Gries summary, which finds frequent items in bounded memory. They are
-/// exact up to 1,000 different paths. Beyond that, a count can be too low by a thousandth of all
-/// requests.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub struct UnmatchedPaths {
-    counts: BTreeMap<String, u64>,
-}
-
-impl UnmatchedPaths {
-    /// Counts a request, unless its method is safe (RFC 9110 §9.2.1) and so needs no route.
-    pub fn add(&mut self, method: &str, path: &str) {
-        let is_safe = method.parse().is_ok_and(|method: Method| method.is_safe());
-        if is_safe {
-            return;
-        }
-
-        let request = format!("{method:.MAX_METHOD_CHARACTERS$} {path:.MAX_PATH_CHARACTERS$}");
-        if self.counts.len() < MAX_COUNTED || self.counts.contains_key(&request) {
-            *self.counts.entry(request).or_default() += 1;
-            return;
-        }
-
-        // The map is full. Dropping this request and one of each counted path evicts the rare
-        // paths.
-        self.counts.retain(|_, count| {
-            *count -= 1;
-            *count > 0
-        });
-    }
-
-    /// Returns the 20 highest counts.
-    pub fn busiest(&self) -> BTreeMap<String, u64> {
-        let mut by_count: Vec<_> = self.counts.iter().collect();
-        by_count.sort_by_key(|(_, count)| Reverse(**count));
-
-        by_count
-            .into_iter()
-            .take(MAX_LISTED)
-            .map(|(request, count)| (request.clone(), *count))
-            .collect()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use http::header;
+    use http::{Method, header};
 
     use super::*;
     use crate::idempotency::{
@@ -395,48 +242,6 @@ mod tests {
             assert_eq!(decision.reason(), "outcome-unknown");
             assert_eq!(decision.first_outcome(), "unknown");
         }
-    }
-
-    #[test]
-    fn stats_count_decisions_and_duplicates() {
-        let mut stats = ShadowStats::default();
-        for (decision, reason, first_outcome, status, is_counted) in [
-            ("would_execute", "", "", Some(201), true),
-            ("would_replay", "", "201", Some(201), true),
-            ("would_replay", "", "201", Some(409), true),
-            ("would_block", "", "running", None, true),
-            ("would_reject", "key-reused", "", Some(201), true),
-            ("something", "", "201", Some(201), false),
-        ] {
-            let result = stats.add(decision, reason, first_outcome, status);
-            assert_eq!(result, is_counted, "{decision}");
-        }
-
-        assert_eq!(stats.observed(), 5);
-        assert_eq!(stats.total_duplicates(), 3);
-        let expected_pairs = BTreeMap::from([
-            ("201 -> 201".to_owned(), 1),
-            ("201 -> 409".to_owned(), 1),
-            ("running -> no response".to_owned(), 1),
-        ]);
-        assert_eq!(stats.duplicates, expected_pairs);
-
-        // The report's JSON has this count only as a problem.
-        stats.accepted_duplicates = 0;
-        let text = serde_json::to_string(&stats).unwrap();
-        assert_eq!(serde_json::from_str::<ShadowStats>(&text).unwrap(), stats);
-    }
-
-    #[test]
-    fn status_pairs_are_bounded() {
-        let mut stats = ShadowStats::default();
-        for status in 100..900 {
-            stats.add("would_replay", "", "201", Some(status));
-        }
-
-        // The additional entry is `other`.
-        assert_eq!(stats.duplicates.len(), MAX_STATUS_PAIRS + 1);
-        assert_eq!(stats.total_duplicates(), 800);
     }
 
     #[test]
@@ -504,53 +309,5 @@ mod tests {
         let shadow_id = record_id("oncegate", &caller, &key);
         let enforced_id = RecordId::derive("oncegate", &caller, &key);
         assert_ne!(shadow_id, enforced_id);
-    }
-
-    #[test]
-    fn busy_path_is_found_among_invented_ones_in_bounded_memory() {
-        let mut paths = UnmatchedPaths::default();
-        let long_segment = "x".repeat(1000);
-
-        for number in 0..10_000 {
-            paths.add("POST", &format!("/{number}/{long_segment}"));
-            // The busy path gets 100 requests, and only after the map has filled up.
-            if number >= 5000 && number % 50 == 0 {
-                paths.add("POST", "/pay");
-            }
-            assert!(paths.counts.len() <= MAX_COUNTED);
-        }
-
-        let busiest = paths.busiest();
-        assert!((90..=100).contains(&busiest["POST /pay"]));
-        assert!(busiest.len() <= MAX_LISTED);
-
-        let max_length = "POST ".len() + 200;
-        assert!(
-            paths
-                .counts
-                .keys()
-                .all(|request| request.len() <= max_length)
-        );
-    }
-
-    #[test]
-    fn duplicate_that_only_ever_got_refusals_is_not_accepted() {
-        for (decision, reason, first, status, expected) in [
-            ("would_execute", "", "", Some(201), 0),
-            ("would_replay", "", "201", Some(201), 1),
-            ("would_replay", "", "201", Some(409), 1),
-            ("would_replay", "", "400", Some(201), 1),
-            ("would_replay", "", "400", Some(400), 0),
-            ("would_block", "", "running", Some(401), 0),
-            ("would_block", "", "running", Some(500), 1),
-            ("would_block", "", "running", None, 1),
-            ("would_reject", "caller-changed", "", Some(201), 1),
-            ("would_reject", "caller-changed", "", Some(403), 0),
-        ] {
-            let mut stats = ShadowStats::default();
-            stats.add(decision, reason, first, status);
-
-            assert_eq!(stats.accepted_duplicates, expected, "{stats:?}");
-        }
     }
 }
