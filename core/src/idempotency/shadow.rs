@@ -100,8 +100,9 @@ impl ShadowDecision {
 /// The [`Rejection::label`] for a retry of an unknown outcome.
 const OUTCOME_UNKNOWN: &str = "outcome-unknown";
 
-/// The log target for shadow decisions, which `oncegate report` filters on.
-pub const LOG_TARGET: &str = concat!(env!("CARGO_CRATE_NAME"), "::shadow");
+/// The log target for shadow decisions, which `oncegate report` filters on. It names the binary
+/// and not this crate, so that log filters and existing logs match it.
+pub const LOG_TARGET: &str = "oncegate::shadow";
 
 /// The label used in place of a decision when a request could not be observed.
 pub const NOT_OBSERVED: &str = "not_observed";
@@ -209,6 +210,11 @@ mod tests {
 
         let decision = on_existing(&policy, retry.caller, retry.fingerprint, &existing);
         ShadowDecision::from_decision(&decision)
+    }
+
+    #[test]
+    fn log_target_belongs_to_the_binary() {
+        assert_eq!(LOG_TARGET, "oncegate::shadow");
     }
 
     #[test]
