@@ -497,10 +497,11 @@ impl Fetched {
             // The status alone decides, so a 404 with an error in its body still shows absence.
             StoredBody::NotLoaded => return Ok(()),
         };
-        policy.rule_out_failure(ResponseFields {
+        let fields = ResponseFields {
             headers: &self.headers,
             content: content.as_deref(),
-        })
+        };
+        policy.rule_out_probe_failure(self.status, fields)
     }
 
     fn response(&self) -> ProbeResponse<'_> {
@@ -621,10 +622,12 @@ impl Lookup<'_> {
         let reason = format!("{setting}: {failure}");
         Err(match failure {
             PossibleFailure::Matches(_) => Failure::Inconclusive(reason),
-            PossibleFailure::Unreadable(_) => Failure::UnreadableReplay {
-                reason,
-                replay: Box::new(self.replay(plan, fetched)),
-            },
+            PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
+                Failure::UnreadableReplay {
+                    reason,
+                    replay: Box::new(self.replay(plan, fetched)),
+                }
+            }
         })
     }
 

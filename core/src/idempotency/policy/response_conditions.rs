@@ -20,6 +20,12 @@ use crate::idempotency::message::{
 static HTML_ROOT: LazyLock<Condition> =
     LazyLock::new(|| "xml:/html".parse().expect("the condition is valid"));
 
+/// The usual starts of an HTML page, which need not be well-formed XML.
+const HTML_OPENINGS: [&[u8]; 2] = [b"<!doctype html", b"<html"];
+
+/// The byte order mark of UTF-8.
+const BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
+
 /// The parts of a response that conditions read.
 #[derive(Clone, Copy)]
 pub struct ResponseFields<'a> {
@@ -71,6 +77,12 @@ pub enum PossibleFailure {
     /// The field of this condition cannot be read.
     #[error("the body cannot be read for `{0}` in outcome.unknown_if or outcome.release_if")]
     Unreadable(Condition),
+    /// The route has conditions on the body, but a 200 has no document to which they apply.
+    #[error(
+        "the body is empty or an HTML page, so outcome.unknown_if and outcome.release_if cannot \
+         rule out a failure"
+    )]
+    NoDocument,
 }
 
 impl Policy {
@@ -126,6 +138,28 @@ impl Policy {
                 Truth::True => return Err(PossibleFailure::Matches(condition.clone())),
                 Truth::Unreadable => return Err(PossibleFailure::Unreadable(condition.clone())),
             }
+        }
+        Ok(())
+    }
+
+    /// Checks that a response to one of a probe's requests can serve as proof.
+    ///
+    /// # Errors
+    /// Fails like [`rule_out_failure`](Self::rule_out_failure). On a route with conditions on the
+    /// body, it also fails for a 200 whose body is empty or an HTML page.
+    pub fn rule_out_probe_failure(
+        &self,
+        status: StatusCode,
+        response: ResponseFields<'_>,
+    ) -> Result<(), PossibleFailure> {
+        self.rule_out_failure(response)?;
+
+        // Conditions on the body show that the API can fail with a 200, so only its document tells
+        // a success from a failure. Any other status, such as 204, is in `probe.executed` because
+        // the operator relies on the status itself.
+        let needs_document = status == StatusCode::OK && self.outcome_reads_body();
+        if needs_document && response.content.is_some_and(is_blank_or_html) {
+            return Err(PossibleFailure::NoDocument);
         }
         Ok(())
     }
@@ -200,6 +234,32 @@ fn is_json_or_xml(message: &Message<'_>) -> bool {
     // The default path selects nothing, but checks the whole document.
     let any_xml = FieldSource::Xml(XmlPath::default());
     any_xml.extract(message).is_ok()
+}
+
+/// Returns whether `content` is empty, is only whitespace, or is an HTML page.
+///
+/// `Content-Type` is ignored, because many applications label every response as HTML.
+fn is_blank_or_html(content: &[u8]) -> bool {
+    let content = content.strip_prefix(BYTE_ORDER_MARK).unwrap_or(content);
+    let content = content.trim_ascii_start();
+    if content.is_empty() {
+        return true;
+    }
+
+    for opening in HTML_OPENINGS {
+        let start = content.get(..opening.len());
+        if start.is_some_and(|start| start.eq_ignore_ascii_case(opening)) {
+            return true;
+        }
+    }
+
+    // An XHTML page can start with an XML declaration or a comment.
+    let message = Message {
+        headers: &HeaderMap::new(),
+        query: "",
+        body: content,
+    };
+    HTML_ROOT.holds(&message) == Ok(true)
 }
 
 #[cfg(test)]
@@ -330,5 +390,51 @@ mod tests {
         ] {
             assert_eq!(on_body.rule_out_failure(response(content)), expected);
         }
+    }
+
+    /// Judges a probe's response on a route that has the one condition `unknown_if`.
+    fn probe(unknown_if: &str, status: u16, content: &str) -> Result<(), PossibleFailure> {
+        let status = StatusCode::from_u16(status).unwrap();
+        policy(&[], &[unknown_if]).rule_out_probe_failure(status, response(Some(content)))
+    }
+
+    #[test]
+    fn probe_needs_a_document_in_a_200() {
+        for (unknown_if, content) in [
+            ("json:/errors", ""),
+            ("json:/errors", "<HTML></HTML>"),
+            ("xml:/r/error", ""),
+            ("xml:/r/error", "<html><p>Sorry</p></html>"),
+            ("xml:/r/error", "<?xml version='1.0'?><html/>"),
+            ("body=fail", "\u{FEFF} \r\n"),
+            ("body=fail", "\n<!DOCTYPE html><p>Sorry<br>"),
+            ("body=fail", "<html lang=en><p>Sorry<br>"),
+        ] {
+            let result = probe(unknown_if, 200, content);
+            let expected = Err(PossibleFailure::NoDocument);
+            assert_eq!(result, expected, "{unknown_if} in {content:?}");
+        }
+    }
+
+    #[test]
+    fn probe_accepts_a_document_that_reports_no_failure() {
+        for (unknown_if, content) in [
+            ("json:/errors", r#"{"note": "<html>"}"#),
+            ("xml:/r/error", "<r><html/></r>"),
+            ("xml:/r/error", "{}"),
+            ("body=fail", "ok"),
+        ] {
+            assert_eq!(probe(unknown_if, 200, content), Ok(()), "{content}");
+        }
+
+        let failure = PossibleFailure::Matches(condition("body=fail"));
+        assert_eq!(probe("body=fail", 200, "fail"), Err(failure));
+    }
+
+    #[test]
+    fn probe_needs_no_document_for_another_status_or_without_conditions_on_the_body() {
+        assert_eq!(probe("json:/errors", 204, ""), Ok(()));
+        assert_eq!(probe("header:busy", 200, ""), Ok(()));
+        assert_eq!(probe("header:busy", 200, "<html/>"), Ok(()));
     }
 }

@@ -101,6 +101,50 @@ fn unreadable_body_is_inconclusive_but_a_404_with_errors_shows_absence() {
 }
 
 #[test]
+fn empty_200_or_html_page_is_not_a_success() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream)
+        .defaults("outcome.unknown_if = ['xml:/Envelope/Body/Fault']")
+        .defaults(BY_STATUS)
+        .start();
+    lose(&upstream, &proxy, lose_request);
+
+    // The condition is false in both bodies, and the control gets 404.
+    for body in ["", "<html><p>Back soon</p></html>"] {
+        upstream.set_script(serve(&[("/payments/k", body.as_bytes())]));
+        expect_held(&proxy);
+    }
+
+    proxy.wait_log_text("probe.path: the body is empty or an HTML page");
+    assert_eq!(upstream.executions("k"), 0);
+}
+
+#[test]
+fn empty_204_shows_an_execution() {
+    let upstream = Upstream::payments();
+    let proxy = builder(&upstream)
+        .defaults(BY_STATUS)
+        .defaults("probe.executed = [204]\nprobe.verify = false")
+        .start();
+    lose(&upstream, &proxy, lose_response);
+
+    upstream.set_script(by_method(pay, |exchange| exchange.respond(204, &[], b"")));
+    proxy.send(&Req::pay("k")).expect(204, "", "replayed");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
+fn empty_200_shows_an_execution_without_conditions_on_the_body() {
+    let upstream = Upstream::payments();
+    let proxy = Proxy::builder(&upstream).defaults(BY_STATUS).start();
+    lose(&upstream, &proxy, lose_response);
+
+    upstream.set_script(serve(&[("/payments/k", b"")]));
+    proxy.send(&Req::pay("k")).expect(200, "", "replayed");
+    assert_eq!(upstream.executions("k"), 1);
+}
+
+#[test]
 fn conditions_on_headers_do_not_apply() {
     let upstream = Upstream::payments();
     let proxy = with_probe(builder(&upstream), "0s").start();
@@ -148,7 +192,7 @@ fn fetch_that_reports_a_failure_is_not_replayed() {
     lose(&upstream, &proxy, lose_response);
     let search = ("/payments/k", &br#"{"rows": [{"key": "k", "id": 7}]}"#[..]);
 
-    for body in [ERRORS, b"{"] {
+    for body in [ERRORS, b"{", b""] {
         upstream.set_script(serve(&[search, ("/rows/7", body)]));
         expect_held(&proxy);
     }
