@@ -3,6 +3,7 @@
 //! - [`idempotency`] identifies an operation, defines its record, and decides what happens to each
 //!   request.
 //! - [`routes`] selects the policy for a request.
+//! - [`data_loss`] decides whether Redis has lost records.
 //!
 //! This crate performs no I/O, and has no access to clocks or randomness. Callers pass in the
 //! current time and random claim tokens, which lets the model checker run the same rules as the
@@ -17,5 +18,6 @@
     reason = "the documentation is built with the private items"
 )]
 
+pub mod data_loss;
 pub mod idempotency;
 pub mod routes;

@@ -16,12 +16,13 @@ const LAYERS: &[(&str, &str)] = &[
     ("tls", ""),
     ("http_client", "tls"),
     ("routes", "idempotency"),
+    ("data_loss", "idempotency"),
     ("report", "idempotency routes"),
     ("telemetry", "idempotency tls http_client"),
     ("jwt", "idempotency tls http_client telemetry"),
     (
         "store",
-        "idempotency runtime failpoint tls routes telemetry",
+        "idempotency runtime failpoint tls routes data_loss telemetry",
     ),
     ("upstream", "idempotency runtime failpoint tls telemetry"),
     (

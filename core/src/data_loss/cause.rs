@@ -1,0 +1,84 @@
+//! The detectable causes of data loss, each with its remedy.
+
+/// How data loss was detected. Its name is the value of a `quarantine` key, and its message
+/// includes the remedy.
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, thiserror::Error,
+)]
+#[strum(serialize_all = "snake_case")]
+pub enum LossCause {
+    /// A partition has no epoch.
+    #[error(
+        "Redis lost oncegate's metadata: it was flushed or restarted empty, a slot was reassigned \
+         without its keys, or an allkeys-* policy evicted the key. Set appendonly yes, use a \
+         dedicated Redis with maxmemory-policy noeviction, and fail over only to replicas that are \
+         in sync"
+    )]
+    EpochMissing,
+    /// A partition has another epoch than this instance last read.
+    #[error(
+        "Redis lost data: its dataset was replaced, or another instance reported a loss. Check the \
+         other instances' logs for the cause"
+    )]
+    EpochReplaced,
+    /// An acknowledged write is missing.
+    #[error(
+        "Redis rolled back acknowledged writes: an old dump was restored, the append-only file was \
+         truncated, or a lagging replica was promoted. Set appendfsync always (or at least \
+         everysec), and fail over only to replicas that are in sync"
+    )]
+    RolledBack,
+    /// Redis evicted keys.
+    #[error(
+        "Redis has evicted keys, possibly including oncegate records: set maxmemory-policy \
+         noeviction and use a dedicated Redis"
+    )]
+    Evicted,
+    /// The Redis clock jumped forward, expiring records early.
+    #[error(
+        "the Redis clock jumped forward by more than a minute, so records expired early: configure \
+         the host to slew its clock instead of stepping it"
+    )]
+    ClockJump,
+    /// A claim disappeared while its request was executing.
+    #[error(
+        "a record was deleted or evicted from Redis before it expired, and others may be missing \
+         too: use a dedicated Redis with maxmemory-policy noeviction"
+    )]
+    RecordMissing,
+}
+
+impl LossCause {
+    /// Returns the cause that a `quarantine` key names. A name that this version does not know
+    /// still means that another instance has reported a loss.
+    pub fn from_stored_name(name: &str) -> Self {
+        name.parse().unwrap_or(Self::EpochReplaced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stored_names_are_stable() {
+        for (cause, name) in [
+            (LossCause::EpochMissing, "epoch_missing"),
+            (LossCause::EpochReplaced, "epoch_replaced"),
+            (LossCause::RolledBack, "rolled_back"),
+            (LossCause::Evicted, "evicted"),
+            (LossCause::ClockJump, "clock_jump"),
+            (LossCause::RecordMissing, "record_missing"),
+        ] {
+            assert_eq!(<&str>::from(cause), name);
+            assert_eq!(LossCause::from_stored_name(name), cause);
+        }
+    }
+
+    #[test]
+    fn unknown_name_is_still_a_loss() {
+        let cause = LossCause::from_stored_name("from_a_later_version");
+
+        assert_eq!(cause, LossCause::EpochReplaced);
+    }
+}

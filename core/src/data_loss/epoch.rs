@@ -1,0 +1,239 @@
+//! Detects that a partition has lost its keys, and tells whether an instance has reported that.
+//!
+//! A partition's `epoch` key holds a random ID that is replaced after each loss, followed by the
+//! seven before it. The key never expires, so if it is missing, the partition has lost its keys.
+//! Only in a new store is it an empty string at first.
+
+use super::{cause::LossCause, quarantine::StoredQuarantine};
+
+/// The most epochs that an `epoch` key lists.
+const MAX_EPOCHS: usize = 8;
+
+/// A random ID for the period between two losses in one partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Epoch(pub [u8; 16]);
+
+/// The value of an `epoch` key: the concatenated epochs, newest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EpochList(pub Vec<u8>);
+
+impl EpochList {
+    /// Returns the newest epoch, if there is one.
+    pub fn current(&self) -> Option<Epoch> {
+        self.0.first_chunk().copied().map(Epoch)
+    }
+
+    /// Returns whether `epoch` is the current epoch or one of those before it.
+    pub fn contains(&self, epoch: Epoch) -> bool {
+        let (epochs, _remainder) = self.0.as_chunks();
+        epochs.contains(&epoch.0)
+    }
+
+    /// Returns the list that replaces this one when the epoch `new` starts. `known` is the epoch
+    /// that this instance read last.
+    #[must_use]
+    pub fn with_new_epoch(&self, new: Epoch, known: Option<Epoch>) -> Self {
+        let mut epochs = new.0.to_vec();
+
+        // Listing the lost epoch tells the other instances that its loss has been reported.
+        if let Some(known) = known
+            && !self.contains(known)
+        {
+            epochs.extend(known.0);
+        }
+
+        epochs.extend(&self.0);
+        epochs.truncate(MAX_EPOCHS * size_of::<Epoch>());
+        Self(epochs)
+    }
+}
+
+/// The reply to a read of an `epoch` key, for a reader that needs only the current epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EpochReply {
+    /// The key starts with this epoch.
+    Current(Epoch),
+    /// The key is too short to hold an epoch, as in a new store.
+    Blank,
+    /// The key does not exist.
+    Missing,
+    /// The node is exporting the partition and does not have the key, so it replied `ASK`.
+    Redirected,
+    /// The reply is another error, or has an unexpected type.
+    Unreadable,
+}
+
+/// What a primary replied when it was asked for the epoch of one of its partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PolledEpoch {
+    /// The number of the partition.
+    pub partition: usize,
+    /// The epoch that this instance read last.
+    pub known: Option<Epoch>,
+    /// The primary's reply.
+    pub reply: EpochReply,
+}
+
+/// Returns the numbers of the partitions that a primary may have lost while it was exporting them.
+///
+/// The epoch of such a partition may be safe on the importing node already, although its other keys
+/// were lost. The only evidence is that the primary has lost the epoch of another partition.
+#[must_use]
+pub fn lost_during_export(polled: &[PolledEpoch]) -> Vec<usize> {
+    let has_lost_an_epoch = polled
+        .iter()
+        .any(|epoch| epoch.known.is_some() && epoch.reply == EpochReply::Missing);
+    if !has_lost_an_epoch {
+        return Vec::new();
+    }
+
+    polled
+        .iter()
+        .filter(|epoch| epoch.reply == EpochReply::Redirected)
+        .map(|epoch| epoch.partition)
+        .collect()
+}
+
+/// The keys in which a partition records its losses, as they were read from Redis.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LossKeys {
+    /// The value of the `epoch` key, or `None` if it is missing.
+    pub epochs: Option<EpochList>,
+    /// The `quarantine` key, or `None` if it is missing or has no TTL.
+    pub quarantine: Option<StoredQuarantine>,
+}
+
+impl LossKeys {
+    /// Returns the loss that the keys reveal, unless an instance has reported it already. `known`
+    /// is the epoch that this instance read last.
+    #[must_use]
+    pub fn unreported_loss(&self, known: Option<Epoch>) -> Option<LossCause> {
+        let Some(epochs) = &self.epochs else {
+            return Some(LossCause::EpochMissing);
+        };
+
+        // An instance that has read no epoch yet has nothing to compare.
+        let known = known?;
+        if epochs.contains(known) {
+            return None;
+        }
+
+        // Many instances reported the same loss, which pushed the known epoch out of the list, or
+        // a new instance reported it.
+        if !epochs.0.is_empty() && self.quarantine.is_some() {
+            return None;
+        }
+
+        // An instance that could not detect the loss has set up the store again.
+        Some(LossCause::EpochReplaced)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const OLD: Epoch = Epoch([1; 16]);
+    const NEW: Epoch = Epoch([2; 16]);
+
+    fn list(epochs: &[Epoch]) -> EpochList {
+        EpochList(epochs.iter().flat_map(|epoch| epoch.0).collect())
+    }
+
+    #[test]
+    fn loss_is_reported_unless_another_instance_has_done_so() {
+        use LossCause::{EpochMissing, EpochReplaced};
+        let running = Some(StoredQuarantine {
+            cause: EpochMissing,
+            remaining: Duration::from_secs(1),
+        });
+
+        for (epochs, known, quarantine, expected) in [
+            (None, None, None, Some(EpochMissing)),
+            (None, Some(OLD), running, Some(EpochMissing)),
+            (Some(list(&[])), None, None, None),
+            (Some(list(&[NEW])), None, None, None),
+            (Some(list(&[])), Some(OLD), None, Some(EpochReplaced)),
+            (Some(list(&[])), Some(OLD), running, Some(EpochReplaced)),
+            (Some(list(&[OLD])), Some(OLD), None, None),
+            (Some(list(&[NEW, OLD])), Some(OLD), None, None),
+            (Some(list(&[NEW])), Some(OLD), None, Some(EpochReplaced)),
+            (Some(list(&[NEW])), Some(OLD), running, None),
+        ] {
+            let keys = LossKeys { epochs, quarantine };
+
+            assert_eq!(keys.unreported_loss(known), expected, "{keys:?}, {known:?}");
+        }
+    }
+
+    #[test]
+    fn current_epoch_is_the_first_whole_one() {
+        assert_eq!(list(&[NEW, OLD]).current(), Some(NEW));
+        assert_eq!(list(&[]).current(), None);
+        assert_eq!(EpochList(vec![1; 15]).current(), None);
+    }
+
+    #[test]
+    fn epoch_is_not_found_across_two_entries() {
+        let straddling = EpochList([&[0; 8][..], &OLD.0, &[0; 8]].concat());
+
+        assert!(!straddling.contains(OLD));
+    }
+
+    #[test]
+    fn new_list_names_the_known_epoch_once() {
+        let other = Epoch([3; 16]);
+
+        for (stored, known, expected) in [
+            (list(&[]), None, list(&[NEW])),
+            (list(&[]), Some(OLD), list(&[NEW, OLD])),
+            (list(&[OLD]), Some(OLD), list(&[NEW, OLD])),
+            (list(&[other]), Some(OLD), list(&[NEW, OLD, other])),
+            (list(&[other, OLD]), Some(OLD), list(&[NEW, other, OLD])),
+        ] {
+            assert_eq!(stored.with_new_epoch(NEW, known), expected, "{stored:?}");
+        }
+    }
+
+    #[test]
+    fn new_list_keeps_the_newest_eight_epochs() {
+        let epochs: Vec<Epoch> = (0..9).map(|byte| Epoch([byte; 16])).collect();
+        let full = list(&epochs[1..]);
+
+        assert_eq!(full.with_new_epoch(epochs[0], None), list(&epochs[..8]));
+    }
+
+    #[test]
+    fn exported_partition_is_lost_only_together_with_a_known_epoch() {
+        let exported = PolledEpoch {
+            partition: 7,
+            known: Some(OLD),
+            reply: EpochReply::Redirected,
+        };
+
+        // The columns describe another partition of the same primary.
+        for (known, reply, expected) in [
+            (Some(OLD), EpochReply::Missing, vec![7]),
+            (None, EpochReply::Missing, vec![]),
+            (Some(OLD), EpochReply::Current(OLD), vec![]),
+            (Some(OLD), EpochReply::Current(NEW), vec![]),
+            (Some(OLD), EpochReply::Blank, vec![]),
+            (Some(OLD), EpochReply::Redirected, vec![]),
+            (Some(OLD), EpochReply::Unreadable, vec![]),
+        ] {
+            let other = PolledEpoch {
+                partition: 8,
+                known,
+                reply,
+            };
+
+            assert_eq!(
+                lost_during_export(&[exported, other]),
+                expected,
+                "{other:?}"
+            );
+        }
+    }
+}

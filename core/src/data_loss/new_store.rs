@@ -1,0 +1,88 @@
+//! Decides how long claims must wait on an empty store, which may be new or may have lost its data.
+//!
+//! Only instances that used the store earlier can detect such a loss, so a new instance gives them
+//! time if there may be any.
+
+use std::time::Duration;
+
+/// Other instances need up to two seconds to reconnect, and one more to poll.
+const EMPTY_STORE_GRACE: Duration = Duration::from_secs(4);
+/// A first contact later than this after startup suggests an outage, in which the store may have
+/// lost data.
+const LATE_CONNECT_THRESHOLD: Duration = Duration::from_secs(1);
+/// An instance opens up to this many connections to a primary, not counting those for workers and
+/// for the discovery of shards.
+const BASE_CONNECTIONS: u64 = 3;
+
+/// The clients of one primary.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Clients {
+    /// The number of connections, or `None` if `INFO` omits it.
+    pub connected: Option<u64>,
+    /// How many connections this instance has for its workers and for the discovery of shards.
+    pub own_extra: u64,
+}
+
+impl Clients {
+    fn suggest_another_instance(&self) -> bool {
+        let own = BASE_CONNECTIONS + self.own_extra;
+        self.connected.is_some_and(|connected| connected > own)
+    }
+}
+
+/// Returns how long claims must wait. `reached_after` is the time from this instance's startup
+/// until it found the store empty.
+#[must_use]
+pub fn grace_period(reached_after: Duration, primaries: &[Clients]) -> Duration {
+    let was_unreachable = reached_after > LATE_CONNECT_THRESHOLD;
+    let is_shared = primaries.iter().any(Clients::suggest_another_instance);
+
+    if was_unreachable || is_shared {
+        EMPTY_STORE_GRACE
+    } else {
+        Duration::ZERO
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn claims_wait_after_a_late_first_contact() {
+        for (reached_after_ms, expected_secs) in [(999, 0), (1000, 0), (1001, 4)] {
+            let wait = grace_period(Duration::from_millis(reached_after_ms), &[]);
+
+            assert_eq!(
+                wait,
+                Duration::from_secs(expected_secs),
+                "{reached_after_ms}"
+            );
+        }
+    }
+
+    #[test]
+    fn claims_wait_if_any_primary_has_other_clients() {
+        let unshared = Clients {
+            connected: Some(2),
+            own_extra: 0,
+        };
+
+        for (connected, own_extra, expected_secs) in [
+            (None, 0, 0),
+            (Some(3), 0, 0),
+            (Some(4), 0, 4),
+            (Some(5), 2, 0),
+            (Some(6), 2, 4),
+        ] {
+            let clients = Clients {
+                connected,
+                own_extra,
+            };
+
+            let wait = grace_period(Duration::ZERO, &[unshared, clients]);
+
+            assert_eq!(wait, Duration::from_secs(expected_secs), "{clients:?}");
+        }
+    }
+}

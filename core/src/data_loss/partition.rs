@@ -1,0 +1,533 @@
+//! What an instance knows about one partition, and the decisions that depend on it.
+//!
+//! A claim is checked twice. [`PartitionState::preconditions`] decides whether it may be written.
+//! It then reads the partition's epoch in the same round trip, and [`Preconditions::check`] decides
+//! whether it may be used.
+//!
+//! A poll skips each partition that [is unchanged](PartitionState::is_unchanged). It reads the keys
+//! of the others, and follows [`PartitionState::next_step`] until it can adopt an epoch.
+
+use std::time::Duration;
+
+use super::{
+    ConnectionId,
+    cause::LossCause,
+    counter::{CounterReading, WrittenCounter},
+    epoch::{Epoch, EpochList, EpochReply, LossKeys},
+    quarantine::{Quarantine, StoredQuarantine},
+};
+
+/// What this instance knows about one partition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PartitionState {
+    /// The epoch that this instance read last.
+    pub epoch: Option<Epoch>,
+    /// The connection on which a poll last completed every check.
+    pub verified_on: Option<ConnectionId>,
+    /// The latest quarantine, which may be over.
+    pub quarantine: Option<Quarantine>,
+    /// A loss that is not yet stored in Redis for other instances.
+    pub unreported_loss: Option<LossCause>,
+    /// This instance's counter, if it has written one in this partition.
+    pub counter: Option<WrittenCounter>,
+    /// Whether the partition's primary has too little free memory for new claims.
+    pub is_full: bool,
+    /// Whether the partition's slot is moving or split.
+    pub is_migrating: bool,
+    /// Whether some of its keys may be on a node that requests do not reach.
+    pub is_split: bool,
+}
+
+/// Why a partition accepts no claim.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The partition is quarantined or split.
+    DataLoss,
+    /// No poll has ruled out a loss yet.
+    Unverified,
+    /// The partition's primary is full.
+    Full,
+}
+
+/// The conditions under which the absence of a record proves that its key is new.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Preconditions {
+    /// The claim must be sent on this connection.
+    pub connection: ConnectionId,
+    /// The claim must read this epoch.
+    pub epoch: Epoch,
+    /// Whether the monitor must check after the claim that the migration was not interrupted.
+    pub is_migrating: bool,
+}
+
+/// Whether a claim that was written may be used.
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClaimVerdict {
+    /// The partition still has the epoch that was verified.
+    Safe,
+    /// The partition has lost data, which may include an earlier record of the same key.
+    Unsafe(LossCause),
+    /// The epoch could not be read.
+    Indeterminate,
+}
+
+/// What a poll does after it has read a partition's keys.
+#[must_use]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NextStep {
+    /// [Adopt](PartitionState::adopt) this epoch, because every loss has been reported.
+    Adopt(Epoch),
+    /// Store a quarantine and then a new epoch, and read the keys again.
+    ReportLoss(LossCause),
+    /// Store the first epoch of a new store, and read the keys again.
+    StartFirstEpoch,
+}
+
+impl Preconditions {
+    /// Judges a claim by the `epoch` that it read after it was written.
+    pub fn check(self, epoch: EpochReply) -> ClaimVerdict {
+        match epoch {
+            EpochReply::Current(current) if current == self.epoch => ClaimVerdict::Safe,
+            EpochReply::Current(_) | EpochReply::Blank => {
+                ClaimVerdict::Unsafe(LossCause::EpochReplaced)
+            }
+            EpochReply::Missing => ClaimVerdict::Unsafe(LossCause::EpochMissing),
+            EpochReply::Redirected | EpochReply::Unreadable => ClaimVerdict::Indeterminate,
+        }
+    }
+}
+
+impl PartitionState {
+    /// Returns the conditions for a claim. Every claim calls this, so it reads the time from `now`
+    /// only if there has been a quarantine.
+    ///
+    /// # Errors
+    /// Returns the most severe reason for which the partition accepts no claim.
+    pub fn preconditions(&self, now: impl FnOnce() -> Duration) -> Result<Preconditions, Refusal> {
+        let is_quarantined = self.quarantine.is_some() && self.active_quarantine(now()).is_some();
+        if is_quarantined || self.is_split {
+            return Err(Refusal::DataLoss);
+        }
+        let (Some(connection), Some(epoch)) = (self.verified_on, self.epoch) else {
+            return Err(Refusal::Unverified);
+        };
+        if self.is_full {
+            return Err(Refusal::Full);
+        }
+
+        Ok(Preconditions {
+            connection,
+            epoch,
+            is_migrating: self.is_migrating,
+        })
+    }
+
+    /// Returns the quarantine, unless it is over.
+    pub fn active_quarantine(&self, now: Duration) -> Option<Quarantine> {
+        self.quarantine.filter(|quarantine| now < quarantine.until)
+    }
+
+    /// Starts a quarantine of the given `length`. The next poll stores it for the other instances.
+    pub fn record_loss(&mut self, cause: LossCause, length: Duration, now: Duration) {
+        self.extend_quarantine(cause, now + length);
+        self.unreported_loss = Some(cause);
+    }
+
+    /// Starts a quarantine of the given `length` after a claim was [unsafe](ClaimVerdict::Unsafe).
+    /// The next poll reads the partition's keys, and reports the loss if no instance has done so.
+    pub fn record_unsafe_claim(&mut self, cause: LossCause, length: Duration, now: Duration) {
+        // A poll may already have found a more specific cause.
+        let cause = match self.active_quarantine(now) {
+            Some(quarantine) => quarantine.cause,
+            None => cause,
+        };
+
+        self.extend_quarantine(cause, now + length);
+        self.verified_on = None;
+    }
+
+    /// Returns whether the whole partition has lost data: it is quarantined, or no longer has the
+    /// known epoch. `stored` is `None` if the read of the epoch failed.
+    #[must_use]
+    pub fn is_lost(&self, stored: Option<EpochReply>, now: Duration) -> bool {
+        if self.active_quarantine(now).is_some() {
+            return true;
+        }
+
+        match (stored, self.epoch) {
+            (Some(stored), Some(known)) => stored != EpochReply::Current(known),
+            (None, _) | (_, None) => false,
+        }
+    }
+
+    /// Returns whether a poll that read the epoch `stored` on `connection` can skip the partition's
+    /// other keys. Every quarantine starts with a new epoch, so the known one rules out a new
+    /// quarantine.
+    #[must_use]
+    pub fn is_unchanged(&self, connection: ConnectionId, stored: EpochReply) -> bool {
+        let Some(known) = self.epoch else {
+            return false;
+        };
+
+        stored == EpochReply::Current(known)
+            && self.verified_on == Some(connection)
+            && self.unreported_loss.is_none()
+    }
+
+    /// Returns the reading of a counter whose `stored` value is the one that this instance wrote in
+    /// the known epoch. Any other value needs a closer look.
+    #[must_use]
+    pub fn unchanged_counter(&self, stored: Option<u64>) -> Option<CounterReading> {
+        let written = self.counter?;
+        if self.epoch != Some(written.epoch) || stored != Some(written.count) {
+            return None;
+        }
+
+        Some(CounterReading {
+            epoch: written.epoch,
+            count: stored,
+        })
+    }
+
+    /// Decides what a poll does after it has read `keys`.
+    pub fn next_step(&self, keys: &LossKeys) -> NextStep {
+        if let Some(cause) = keys.unreported_loss(self.epoch) {
+            return NextStep::ReportLoss(cause);
+        }
+        if let Some(cause) = self.unreported_loss {
+            return NextStep::ReportLoss(cause);
+        }
+
+        match keys.epochs.as_ref().and_then(EpochList::current) {
+            Some(epoch) => NextStep::Adopt(epoch),
+            None => NextStep::StartFirstEpoch,
+        }
+    }
+
+    /// Takes over the stored epoch, and any quarantine that an instance has stored with it.
+    pub fn adopt(&mut self, epoch: Epoch, quarantine: Option<StoredQuarantine>, now: Duration) {
+        if let Some(StoredQuarantine { cause, remaining }) = quarantine {
+            self.extend_quarantine(cause, now + remaining);
+        }
+        self.epoch = Some(epoch);
+    }
+
+    /// Marks `loss` as reported, if the epochs that are `stored` after the report prove that.
+    /// `lost_epoch` is the epoch that this instance knew before the report.
+    pub fn confirm_report(
+        &mut self,
+        loss: LossCause,
+        lost_epoch: Option<Epoch>,
+        stored: &EpochList,
+    ) {
+        // Another instance may have replaced the epoch first. That is as good, unless it knew of no
+        // loss, in which case its list omits the lost epoch.
+        let is_listed = lost_epoch.is_none_or(|epoch| stored.contains(epoch));
+
+        // A loss with another cause was detected in the meantime, and needs its own report.
+        let is_same_loss = self.unreported_loss == Some(loss);
+
+        if is_listed && is_same_loss {
+            self.unreported_loss = None;
+        }
+    }
+
+    /// Starts a quarantine. A running one is never shortened.
+    fn extend_quarantine(&mut self, cause: LossCause, until: Duration) {
+        let until = match self.quarantine {
+            Some(previous) => previous.until.max(until),
+            None => until,
+        };
+        self.quarantine = Some(Quarantine { until, cause });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{
+        LossCause::{EpochMissing, EpochReplaced, Evicted, RolledBack},
+        *,
+    };
+
+    const SECOND: Duration = Duration::from_secs(1);
+    const MINUTE: Duration = Duration::from_secs(60);
+    const NOW: Duration = Duration::from_secs(100);
+    const CONNECTION: ConnectionId = 7;
+    const KNOWN: Epoch = Epoch([1; 16]);
+    const OTHER: Epoch = Epoch([2; 16]);
+    const PRECONDITIONS: Preconditions = Preconditions {
+        connection: CONNECTION,
+        epoch: KNOWN,
+        is_migrating: false,
+    };
+    /// Every reply except the known epoch.
+    const OTHER_REPLIES: [EpochReply; 5] = [
+        EpochReply::Current(OTHER),
+        EpochReply::Blank,
+        EpochReply::Missing,
+        EpochReply::Redirected,
+        EpochReply::Unreadable,
+    ];
+
+    fn verified() -> PartitionState {
+        PartitionState {
+            epoch: Some(KNOWN),
+            verified_on: Some(CONNECTION),
+            ..PartitionState::default()
+        }
+    }
+
+    fn list(epochs: &[Epoch]) -> EpochList {
+        EpochList(epochs.iter().flat_map(|epoch| epoch.0).collect())
+    }
+
+    fn quarantine(cause: LossCause, until: Duration) -> Option<Quarantine> {
+        Some(Quarantine { until, cause })
+    }
+
+    #[test]
+    fn only_a_verified_partition_with_room_and_no_quarantine_admits_claims() {
+        let mut state = PartitionState {
+            epoch: Some(KNOWN),
+            ..PartitionState::default()
+        };
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
+
+        state.verified_on = Some(CONNECTION);
+        state.record_loss(Evicted, Duration::ZERO, NOW);
+        assert_eq!(state.preconditions(|| NOW), Ok(PRECONDITIONS));
+
+        state.is_full = true;
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::Full));
+
+        // The second loss must not shorten the quarantine.
+        for length in [10 * MINUTE, Duration::ZERO] {
+            state.record_loss(Evicted, length, NOW);
+            assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
+        }
+    }
+
+    #[test]
+    fn most_severe_refusal_is_returned() {
+        let mut state = verified();
+        state.is_full = true;
+
+        state.epoch = None;
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::Unverified));
+
+        state.is_split = true;
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
+    }
+
+    #[test]
+    fn migrating_partition_admits_claims_until_it_is_split() {
+        let mut state = verified();
+
+        state.is_migrating = true;
+        assert!(state.preconditions(|| NOW).unwrap().is_migrating);
+
+        state.is_split = true;
+        assert_eq!(state.preconditions(|| NOW), Err(Refusal::DataLoss));
+    }
+
+    #[test]
+    fn clock_is_not_read_without_a_quarantine() {
+        let preconditions = verified().preconditions(|| panic!("the clock was read"));
+
+        assert_eq!(preconditions, Ok(PRECONDITIONS));
+    }
+
+    #[test]
+    fn loss_starts_a_quarantine_and_waits_to_be_reported() {
+        let mut state = verified();
+        let end = NOW + MINUTE;
+
+        state.record_loss(Evicted, MINUTE, NOW);
+
+        assert_eq!(state.unreported_loss, Some(Evicted));
+        assert_eq!(
+            state.active_quarantine(end - SECOND),
+            quarantine(Evicted, end)
+        );
+        assert_eq!(state.active_quarantine(end), None);
+        assert_eq!(state.active_quarantine(end + SECOND), None);
+    }
+
+    #[test]
+    fn claim_is_safe_only_if_it_reads_the_verified_epoch() {
+        for (reply, expected) in [
+            (EpochReply::Current(KNOWN), ClaimVerdict::Safe),
+            (
+                EpochReply::Current(OTHER),
+                ClaimVerdict::Unsafe(EpochReplaced),
+            ),
+            (EpochReply::Blank, ClaimVerdict::Unsafe(EpochReplaced)),
+            (EpochReply::Missing, ClaimVerdict::Unsafe(EpochMissing)),
+            (EpochReply::Redirected, ClaimVerdict::Indeterminate),
+            (EpochReply::Unreadable, ClaimVerdict::Indeterminate),
+        ] {
+            assert_eq!(PRECONDITIONS.check(reply), expected, "{reply:?}");
+        }
+    }
+
+    #[test]
+    fn unsafe_claim_starts_a_quarantine_and_leaves_the_report_to_a_poll() {
+        for (earlier, expected_cause) in [
+            (None, EpochMissing),
+            (quarantine(Evicted, NOW), EpochMissing),
+            (quarantine(Evicted, NOW + SECOND), Evicted),
+        ] {
+            let mut state = verified();
+            state.quarantine = earlier;
+
+            state.record_unsafe_claim(EpochMissing, MINUTE, NOW);
+
+            assert_eq!(state.quarantine, quarantine(expected_cause, NOW + MINUTE));
+            assert_eq!(state.verified_on, None);
+            assert_eq!(state.unreported_loss, None);
+        }
+    }
+
+    #[test]
+    fn partition_is_lost_if_it_has_another_epoch_or_a_quarantine() {
+        let known = Some(EpochReply::Current(KNOWN));
+        let mut state = verified();
+        assert!(!state.is_lost(known, NOW));
+        assert!(!state.is_lost(None, NOW));
+
+        for reply in OTHER_REPLIES {
+            assert!(state.is_lost(Some(reply), NOW), "{reply:?}");
+            assert!(!PartitionState::default().is_lost(Some(reply), NOW));
+        }
+
+        state.record_loss(Evicted, MINUTE, NOW);
+        assert!(state.is_lost(known, NOW));
+        assert!(state.is_lost(None, NOW));
+        assert!(!state.is_lost(known, NOW + MINUTE));
+    }
+
+    #[test]
+    fn poll_skips_only_a_verified_partition_with_the_known_epoch_and_nothing_to_report() {
+        let known = EpochReply::Current(KNOWN);
+        assert!(verified().is_unchanged(CONNECTION, known));
+
+        assert!(!verified().is_unchanged(CONNECTION + 1, known));
+        for reply in OTHER_REPLIES {
+            assert!(!verified().is_unchanged(CONNECTION, reply), "{reply:?}");
+        }
+
+        let mut without_epoch = verified();
+        without_epoch.epoch = None;
+        assert!(!without_epoch.is_unchanged(CONNECTION, known));
+
+        let mut with_loss = verified();
+        with_loss.record_loss(Evicted, MINUTE, NOW);
+        assert!(!with_loss.is_unchanged(CONNECTION, known));
+    }
+
+    #[test]
+    fn counter_is_unchanged_only_with_the_written_value_and_epoch() {
+        assert_eq!(verified().unchanged_counter(None), None);
+        let unchanged = CounterReading {
+            epoch: KNOWN,
+            count: Some(5),
+        };
+
+        for (written_in, stored, expected) in [
+            (KNOWN, Some(5), Some(unchanged)),
+            (KNOWN, Some(4), None),
+            (KNOWN, Some(6), None),
+            (KNOWN, None, None),
+            (OTHER, Some(5), None),
+        ] {
+            let mut state = verified();
+            state.counter = Some(WrittenCounter {
+                epoch: written_in,
+                count: 5,
+                written_at: NOW,
+            });
+
+            assert_eq!(state.unchanged_counter(stored), expected, "{stored:?}");
+        }
+    }
+
+    #[test]
+    fn epoch_is_adopted_only_after_every_loss_has_been_reported() {
+        use NextStep::{Adopt, ReportLoss, StartFirstEpoch};
+
+        for (epoch, unreported_loss, epochs, expected) in [
+            (None, None, Some(list(&[])), StartFirstEpoch),
+            (None, None, Some(list(&[OTHER])), Adopt(OTHER)),
+            (None, None, None, ReportLoss(EpochMissing)),
+            (None, Some(Evicted), Some(list(&[])), ReportLoss(Evicted)),
+            (Some(KNOWN), None, Some(list(&[KNOWN])), Adopt(KNOWN)),
+            (Some(KNOWN), None, Some(list(&[OTHER, KNOWN])), Adopt(OTHER)),
+            (
+                Some(KNOWN),
+                None,
+                Some(list(&[])),
+                ReportLoss(EpochReplaced),
+            ),
+            (
+                Some(KNOWN),
+                Some(Evicted),
+                Some(list(&[KNOWN])),
+                ReportLoss(Evicted),
+            ),
+            (Some(KNOWN), Some(Evicted), None, ReportLoss(EpochMissing)),
+        ] {
+            let state = PartitionState {
+                epoch,
+                unreported_loss,
+                ..PartitionState::default()
+            };
+            let keys = LossKeys {
+                epochs,
+                quarantine: None,
+            };
+
+            assert_eq!(state.next_step(&keys), expected, "{state:?}, {keys:?}");
+        }
+    }
+
+    #[test]
+    fn stored_quarantine_is_adopted_without_another_report() {
+        let mut state = verified();
+        let stored = StoredQuarantine {
+            cause: RolledBack,
+            remaining: MINUTE,
+        };
+
+        state.adopt(OTHER, Some(stored), NOW);
+        assert_eq!(state.epoch, Some(OTHER));
+        assert_eq!(state.quarantine, quarantine(RolledBack, NOW + MINUTE));
+        assert_eq!(state.unreported_loss, None);
+
+        // Deleting the key does not end the quarantine in an instance that has read it.
+        state.adopt(OTHER, None, NOW);
+        assert_eq!(state.quarantine, quarantine(RolledBack, NOW + MINUTE));
+    }
+
+    #[test]
+    fn loss_stays_unreported_until_its_epoch_is_listed() {
+        for (reported, lost_epoch, stored, still_unreported) in [
+            (Evicted, Some(KNOWN), list(&[OTHER, KNOWN]), None),
+            (Evicted, None, list(&[OTHER]), None),
+            (Evicted, Some(KNOWN), list(&[OTHER]), Some(Evicted)),
+            (
+                RolledBack,
+                Some(KNOWN),
+                list(&[OTHER, KNOWN]),
+                Some(Evicted),
+            ),
+        ] {
+            let mut state = verified();
+            state.record_loss(Evicted, MINUTE, NOW);
+
+            state.confirm_report(reported, lost_epoch, &stored);
+
+            assert_eq!(state.unreported_loss, still_unreported, "{stored:?}");
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! The period after a loss in which no key is claimed, and the count of losses.
+//!
+//! A quarantine is stored in its partition's `quarantine` key, so other instances adopt it, and it
+//! follows the partition to another node.
+
+use std::time::Duration;
+
+use super::cause::LossCause;
+
+/// One loss is detected by several checks and instances. Detections this close together are counted
+/// once.
+const SAME_LOSS_WINDOW: Duration = Duration::from_secs(5);
+
+/// A quarantine as this instance knows it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Quarantine {
+    /// The time at which it ends.
+    pub until: Duration,
+    /// The latest loss that started or extended it.
+    pub cause: LossCause,
+}
+
+/// A quarantine as it was read from Redis.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StoredQuarantine {
+    /// The value of the key.
+    pub cause: LossCause,
+    /// The TTL of the key.
+    pub remaining: Duration,
+}
+
+/// Counts data losses by the quarantines that they start or extend.
+#[derive(Debug, Default)]
+pub struct LossCounter {
+    count: u64,
+    /// The end of the quarantine that was counted last.
+    counted_until: Option<Duration>,
+}
+
+impl LossCounter {
+    /// Counts the `latest` quarantine if it ends sufficiently long after the one that was counted
+    /// last. `length` is `store.quarantine`.
+    pub fn observe(&mut self, latest: Quarantine, length: Duration) {
+        let window = length.min(SAME_LOSS_WINDOW);
+        let is_new_loss = match self.counted_until {
+            Some(counted_until) => latest.until >= counted_until + window,
+            None => true,
+        };
+
+        if is_new_loss {
+            self.count += 1;
+            self.counted_until = Some(latest.until);
+        }
+    }
+
+    /// Returns the number of losses so far.
+    pub fn count(&self) -> u64 {
+        self.count
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quarantines_that_end_close_together_are_one_loss() {
+        // The columns are `store.quarantine` and the ends of the quarantines, in seconds.
+        for (length, ends, expected) in [
+            (60, vec![], 0),
+            (60, vec![100], 1),
+            (60, vec![100, 100], 1),
+            (60, vec![100, 104], 1),
+            (60, vec![100, 105], 2),
+            // The window starts at the quarantine that was counted, not at the last one seen.
+            (60, vec![100, 104, 108], 2),
+            (60, vec![100, 105, 109], 2),
+            // A quarantine that is shorter than the window replaces it.
+            (2, vec![100, 101], 1),
+            (2, vec![100, 102], 2),
+        ] {
+            let mut losses = LossCounter::default();
+
+            for end in &ends {
+                let latest = Quarantine {
+                    until: Duration::from_secs(*end),
+                    cause: LossCause::Evicted,
+                };
+                losses.observe(latest, Duration::from_secs(length));
+            }
+
+            assert_eq!(losses.count(), expected, "{length}, {ends:?}");
+        }
+    }
+}
