@@ -4,17 +4,20 @@
 //! one slot, so they move, fail over and disappear together. The names are the same on every
 //! topology.
 //!
-//! | Rest of the name | Holds |
-//! |---|---|
-//! | `ID`, in hex | A record. |
-//! | `ID:tombstone`, `purged` | Evidence that a record was deleted and not lost. See [`record`](super::record). |
-//! | `epoch`, `quarantine`, `counter:INSTANCE` | What reveals a data loss. See [`monitor`](super::monitor). |
-//! | `unresolved`, `reindex` | The [`index`](super::index), and in the first partition the progress of its rebuild. |
-//! | `watermark` | A dummy value that is written before a wait for replicas. |
-//! | `test` | Nothing. Commands are tested on this key. |
+//! The rest of a name is one of these:
+//!
+//! - `ID`, in hex, holds a [`record`](super::record).
+//! - `ID:tombstone` and `purged` show that a record was
+//!   [deleted](oncegate_core::data_loss::deletion), and not lost.
+//! - `epoch`, `quarantine` and `counter:INSTANCE` reveal a [loss](oncegate_core::data_loss).
+//! - `unresolved` holds the [`index`](super::index). In the first partition, `reindex` holds the
+//!   progress of its rebuild.
+//! - `watermark` holds a dummy value that is written before a wait for replicas.
+//! - `test` never exists. Commands are tested on this key.
 
 use oncegate_core::idempotency::RecordId;
 
+/// The number of partitions. Changing it would hide all existing records.
 pub(super) const PARTITIONS: usize = 64;
 
 /// Tag `n` hashes to about the middle of slots `256n..256(n + 1)`, so equal ranges of slots hold
@@ -30,12 +33,13 @@ const TAGS: [&str; PARTITIONS] = [
 /// One range of record IDs.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Partition {
-    /// Below [`PARTITIONS`].
+    /// The position of the range, which is below [`PARTITIONS`].
     pub(super) number: usize,
     /// The start of every key name.
     pub(super) prefix: String,
-    /// Built in advance, like `index_key`, because every claim uses it.
+    /// The name of the `epoch` key. It is built in advance, because every claim uses it.
     pub(super) epoch_key: String,
+    /// The name of the `unresolved` key, which every claim uses too.
     pub(super) index_key: String,
 }
 
@@ -56,13 +60,14 @@ impl Partition {
         usize::from(id.0[0] >> 2)
     }
 
+    /// Returns the full name of the key `name` in this partition.
     pub(super) fn key(&self, name: &str) -> String {
         [&self.prefix, name].concat()
     }
 
     pub(super) fn record_key(&self, id: &RecordId) -> String {
         let mut digits = [0; 64];
-        // Neither can fail: the buffer has the right length, and hex digits are ASCII.
+        // Neither call can fail: the buffer has the right length, and hex digits are ASCII.
         let _ = hex::encode_to_slice(id.0, &mut digits);
         self.key(str::from_utf8(&digits).unwrap_or_default())
     }
@@ -77,10 +82,10 @@ mod tests {
     fn partitions_are_spread_evenly_over_the_slots() {
         for number in 0..PARTITIONS {
             let partition = Partition::new("payments", number);
-            assert!(
-                usize::from(slot(&partition.epoch_key)).abs_diff(number * 256 + 128) < 40,
-                "{partition:?}"
-            );
+
+            let actual_slot = usize::from(slot(&partition.epoch_key));
+            let middle_of_range = number * 256 + 128;
+            assert!(actual_slot.abs_diff(middle_of_range) < 40, "{partition:?}");
         }
     }
 
@@ -89,6 +94,7 @@ mod tests {
         for (byte, tag) in [(0x00, "mm"), (0x03, "mm"), (0x04, "ry"), (0xff, "hm")] {
             let id = RecordId([byte; 32]);
             let partition = Partition::new("oncegate", Partition::number_of(&id));
+
             assert_eq!(
                 partition.record_key(&id),
                 format!("oncegate:{{{tag}}}:{id}")

@@ -34,32 +34,42 @@ pub(super) async fn page(
         Cursor::Scan { next, pending } => (*next, pending.clone()),
         Cursor::After(_) => return Ok(None),
     };
+
     let deadline = Instant::now() + router.settings.timeout / 2;
     for _ in 0..MAX_SCANS_PER_PAGE {
-        let Some(position) = next.filter(|_| ids.len() < limit && Instant::now() < deadline) else {
+        let Some(position) = next else {
             break;
         };
-        let Some((keys, following)) = router
-            .scan(position, limit - ids.len())
-            .await
-            .map_err(explain)?
-        else {
+        if ids.len() >= limit || Instant::now() >= deadline {
+            break;
+        }
+
+        let step = router.scan(position, limit - ids.len()).await;
+        let Some((keys, following)) = step.map_err(explain_missing_permission)? else {
             return Ok(None);
         };
         ids.extend(keys.iter().filter_map(|key| record_id(router, key)));
         next = following;
     }
+
     // `SCAN` can return a key more than once.
     ids.sort_unstable();
     ids.dedup();
+
     // It can also return more keys than it was asked for. The cursor holds the surplus, or as much
     // of it as fits.
     let surplus = ids.len().saturating_sub(limit).min(MAX_PENDING_IDS);
     let pending = ids.split_off(ids.len() - surplus);
-    let next = (next.is_some() || surplus > 0).then_some(Cursor::Scan { next, pending });
+    let next_cursor = if next.is_none() && pending.is_empty() {
+        None
+    } else {
+        Some(Cursor::Scan { next, pending })
+    };
+
+    let records = read_summaries(router, &ids).await?;
     Ok(Some(Page {
-        records: read_summaries(router, &ids).await?,
-        next,
+        records,
+        next: next_cursor,
         is_complete: true,
     }))
 }
@@ -68,10 +78,13 @@ pub(super) async fn page(
 fn record_id(router: &Router, key: &[u8]) -> Option<RecordId> {
     let key = str::from_utf8(key).ok()?;
     let id = key.rsplit(':').next()?.parse().ok()?;
-    (router.partition_of(&id).record_key(&id) == key).then_some(id)
+
+    let is_record_key = router.partition_of(&id).record_key(&id) == key;
+    is_record_key.then_some(id)
 }
 
-fn explain(error: StoreError) -> StoreError {
+/// Replaces a `NOPERM` error with its remedy.
+fn explain_missing_permission(error: StoreError) -> StoreError {
     if matches!(&error, StoreError::Refused(text) if text.starts_with("NOPERM:")) {
         let text =
             "the Redis user in store.url is not allowed to list keys: run ACL SETUSER <user> +scan";
@@ -86,23 +99,24 @@ pub(super) async fn read_summaries(
     ids: &[RecordId],
 ) -> Result<Vec<(RecordId, Row)>, StoreError> {
     let mut records = Vec::with_capacity(ids.len());
-    for ids in ids.chunks(READS_PER_STEP) {
-        let rows = try_join_all(ids.iter().map(|id| async move {
-            let key = RecordKey::new(router, id);
-            key.read(
-                Route {
-                    purpose: Purpose::Listing,
-                    ..key.route()
-                },
-                codec::SUMMARY_LEN,
-            )
-            .await
-        }));
-        records.extend(
-            ids.iter()
-                .zip(rows.await?)
-                .filter_map(|(id, row)| Some((*id, row?))),
-        );
+
+    for step in ids.chunks(READS_PER_STEP) {
+        let rows = try_join_all(step.iter().map(|id| read_summary(router, id))).await?;
+        for (id, row) in step.iter().zip(rows) {
+            if let Some(row) = row {
+                records.push((*id, row));
+            }
+        }
     }
+
     Ok(records)
+}
+
+async fn read_summary(router: &Router, id: &RecordId) -> Result<Option<Row>, StoreError> {
+    let key = RecordKey::new(router, id);
+    let route = Route {
+        purpose: Purpose::Listing,
+        ..key.route()
+    };
+    key.read(route, codec::SUMMARY_LEN).await
 }

@@ -18,6 +18,11 @@ static ALLOW_OOM: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/allow_oom.lua")));
 static SWAP: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/swap.lua")));
 
+/// The number of arguments and the bytes that a call reserves, which suffice for a typical
+/// completed record.
+const RESERVED_ARGUMENTS: usize = 12;
+const RESERVED_BYTES: usize = 1 << 10;
+
 /// A Lua script and its SHA-1 hash.
 pub(super) struct Script {
     text: &'static str,
@@ -39,20 +44,32 @@ impl Script {
         key: &str,
         arguments: &impl ToRedisArgs,
     ) -> Result<Replies, StoreError> {
-        let call = |name: &str, script: &str| {
-            // Large enough for a typical completed record.
-            let (mut command, mut commands) =
-                (Cmd::with_capacity(12, 1 << 10), Pipeline::with_capacity(1));
-            command.arg(name).arg(script).arg(1).arg(key).arg(arguments);
-            commands.add_command(command);
-            commands
-        };
-        match route.send(&call("EVALSHA", &self.hash)).await {
+        match route
+            .send(&call("EVALSHA", &self.hash, key, arguments))
+            .await
+        {
             Err(StoreError::Refused(text)) if errors::is_unknown_script(&text) => {}
             replies => return replies,
         }
-        Box::pin(route.send(&call("EVAL", self.text))).await
+
+        Box::pin(route.send(&call("EVAL", self.text, key, arguments))).await
     }
+}
+
+/// Returns a pipeline with one `EVAL` or `EVALSHA`. `script` is the script's text or hash.
+fn call(name: &str, script: &str, key: &str, arguments: &impl ToRedisArgs) -> Pipeline {
+    let key_count = 1;
+    let mut command = Cmd::with_capacity(RESERVED_ARGUMENTS, RESERVED_BYTES);
+    command
+        .arg(name)
+        .arg(script)
+        .arg(key_count)
+        .arg(key)
+        .arg(arguments);
+
+    let mut commands = Pipeline::with_capacity(1);
+    commands.add_command(command);
+    commands
 }
 
 /// Runs the command `name` on `key`, even if Redis is full.
@@ -62,14 +79,12 @@ pub(super) async fn allow_oom(
     key: &str,
     arguments: impl ToRedisArgs,
 ) -> Result<(), StoreError> {
-    ALLOW_OOM
-        .run(route, key, &(name, arguments))
-        .await
-        .map(drop)
+    ALLOW_OOM.run(route, key, &(name, arguments)).await?;
+    Ok(())
 }
 
-/// Replaces the value of `key` if it is `expected`, even if Redis is full. The reply is the value
-/// afterwards.
+/// Replaces the value of `key` if it is `expected`, even if Redis is full. `None` expects that the
+/// key is missing. The reply is the value afterwards.
 pub(super) async fn swap(
     route: Route<'_>,
     key: &str,
@@ -77,11 +92,12 @@ pub(super) async fn swap(
     new: &[u8],
     ttl: Option<Duration>,
 ) -> Result<Replies, StoreError> {
-    let expected = expected.map_or(("absent", &[][..]), |value| ("equal", value));
-    SWAP.run(
-        route,
-        key,
-        &(expected, new, ttl.map(|ttl| ("PX", codec::millis(ttl)))),
-    )
-    .await
+    let (comparison, expected_value) = match expected {
+        Some(value) => ("equal", value),
+        None => ("absent", &[][..]),
+    };
+    let set_options = ttl.map(|ttl| ("PX", codec::millis(ttl)));
+
+    let arguments = (comparison, expected_value, new, set_options);
+    SWAP.run(route, key, &arguments).await
 }

@@ -1,5 +1,6 @@
 #!lua flags=allow-oom
--- Deletes a value that is not a valid record, provided that it still has the same head. Replies like write.lua.
+-- Deletes a value that is not a valid record, provided that it still has the same head. The reply
+-- is like that of write.lua.
 local key = KEYS[1]
 local expected_head = ARGV[1] -- '' for a value that is not a string
 

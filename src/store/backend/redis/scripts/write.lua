@@ -1,10 +1,13 @@
 #!lua flags=allow-oom
--- Writes or deletes a record if a predicate holds by the Redis clock. See Predicate in protocol/swap.rs.
+-- Writes or deletes a record if a predicate holds by the Redis clock. It must agree with Predicate
+-- in core/src/idempotency/protocol/swap.rs.
 --
--- The record is written last, so an error means that it did not change. The allow-oom flag lets running executions
--- store their outcomes when Redis is full; new claims use a plain SET, which Redis then rejects.
+-- The record is written last, so an error means that it did not change. The allow-oom flag lets
+-- running executions store their outcomes when Redis is full. New claims use a plain SET, which
+-- Redis then rejects.
 --
--- The tombstone is not in KEYS, because Redis refuses a multi-key script while the partition moves to another node.
+-- The tombstone is not in KEYS, because Redis refuses a multi-key script while the partition moves
+-- to another node.
 --
 -- Returns 'created', 'changed', 'absent' or, for a conflict with a record, {head, pttl, length}.
 local key = KEYS[1]
@@ -26,7 +29,8 @@ if pttl == -2 then
   return 'created'
 end
 
--- The header is described in idempotency/codec.rs. An invalid one, or a key without a TTL, has no phase.
+-- core/src/idempotency/record/codec.rs describes the header. A record with an invalid header, or
+-- without a TTL, has no phase.
 local header, phase, unknown_ms = redis.call('GETRANGE', key, 0, 122), nil, 0
 if pttl >= 0 and #header == 123 then
   local version, state, holder, lease_ms, kept_ms, found_prefix = struct.unpack('>Bc1c16I8I8c16', header)
@@ -44,11 +48,13 @@ if pttl >= 0 and #header == 123 then
   end
 end
 if not phase or not string.find(phases, phase, 1, true) or unknown_ms < min_unknown_ms then
-  return {redis.call('GETRANGE', key, 0, 16383), pttl, redis.call('STRLEN', key)} -- HEAD_LEN in backend.rs
+  -- The length of the head is HEAD_LEN in backend.rs.
+  return {redis.call('GETRANGE', key, 0, 16383), pttl, redis.call('STRLEN', key)}
 end
 
 if leaves_tombstone then
-  -- Holds the last 16 tokens. While the partition moves, the read can fail, and the caller writes the tombstone.
+  -- A tombstone holds the last 16 tokens. While the partition moves, the read can fail, and the
+  -- caller then writes the tombstone.
   local earlier = redis.pcall('GET', tombstone_key)
   if type(earlier) ~= 'table' then
     local ttl_ms = math.max(pttl, redis.call('PTTL', tombstone_key), 1)

@@ -1,0 +1,246 @@
+//! Lists the unresolved records from the index.
+//!
+//! A member is *stale* if its record is completed or gone. A listing checks every member against
+//! its record, and removes the stale ones.
+
+use std::{mem, sync::atomic::Ordering::Relaxed};
+
+use futures_util::future::join_all;
+use oncegate_core::idempotency::RecordId;
+use redis::{Cmd, ToRedisArgs, pipe};
+
+use super::{
+    COMPLETE, Index, RawMembers, is_complete_marker, is_completed, member::StoredMember,
+    read_marker, zrange,
+};
+use crate::store::{
+    StoreError,
+    backend::{
+        Row, RowPage,
+        listing::{Cursor, Page},
+        redis::{conn::errors, partition::Partition, scan},
+    },
+};
+
+/// How many partitions a listing reads at once. More would save round trips, but read members that
+/// fit on no page.
+const PARTITIONS_PER_READ: usize = 16;
+
+/// The members that were read from one or more sets.
+struct Found {
+    /// The members in ID order.
+    members: Vec<StoredMember>,
+    /// Whether each of those sets could be read, and was complete.
+    is_complete: bool,
+}
+
+impl Index {
+    /// Returns up to `limit` unresolved records that follow `after`, in ID order. A partition that
+    /// fails only makes the page incomplete, so that the records in the others are still counted.
+    pub(crate) async fn page(&self, after: Option<RecordId>, limit: usize) -> RowPage {
+        let has_missed_write = self.missed_write.load(Relaxed);
+        let found = self.find_members(after, limit).await;
+        let mut is_complete = found.is_complete && !has_missed_write;
+        let mut members = found.members;
+
+        // The page ends at the `limit`th member. A record can have several, so the page may hold
+        // fewer records.
+        let mut next = None;
+        if members.len() > limit {
+            let last_id = members[limit - 1].id;
+            members.retain(|member| member.id <= last_id);
+            next = Some(Cursor::After(last_id));
+        }
+        let is_only_page = after.is_none() && next.is_none();
+        self.is_small.store(is_complete && is_only_page, Relaxed);
+
+        let by_partition = members.chunk_by(|one, other| {
+            Partition::number_of(&one.id) == Partition::number_of(&other.id)
+        });
+        let reads = by_partition.map(|members| self.read_and_prune(members));
+        let mut records = Vec::new();
+        for read in join_all(reads).await {
+            match read {
+                Ok(unresolved) => records.extend(unresolved),
+                Err(_) => is_complete = false,
+            }
+        }
+
+        Page {
+            records,
+            next,
+            is_complete,
+        }
+    }
+
+    /// Returns the members that follow `after`. It finds more than `limit` of them if there are
+    /// more, which shows that there is a next page.
+    async fn find_members(&self, after: Option<RecordId>, limit: usize) -> Found {
+        let may_read_all = after.is_none() && self.is_small.load(Relaxed);
+        if may_read_all && let Some(members) = self.read_all_members().await {
+            return Found {
+                members,
+                is_complete: true,
+            };
+        }
+
+        let mut members = Vec::new();
+        let mut is_complete = true;
+        let first_partition = after.as_ref().map_or(0, Partition::number_of);
+
+        for partitions in self.router.partitions[first_partition..].chunks(PARTITIONS_PER_READ) {
+            let reads = partitions
+                .iter()
+                .map(|partition| self.read_members(partition, after, limit + 1));
+            for read in join_all(reads).await {
+                match read {
+                    Ok(found) => {
+                        members.extend(found.members);
+                        is_complete &= found.is_complete;
+                    }
+                    // `maintain` reads the same keys, and reports the error.
+                    Err(_) => is_complete = false,
+                }
+            }
+
+            if members.len() > limit {
+                break;
+            }
+        }
+
+        Found {
+            members,
+            is_complete,
+        }
+    }
+
+    /// Returns the members of all partitions, or `None` unless [all are
+    /// complete](Self::are_all_complete) and valid.
+    async fn read_all_members(&self) -> Option<Vec<StoredMember>> {
+        if !self.are_all_complete().await {
+            return None;
+        }
+
+        let mut members = self.combine_sets("ZUNION").await?;
+        members.retain(|member| member != COMPLETE.as_bytes());
+        members.sort_unstable();
+
+        // A set may have been deleted in between.
+        if !self.are_all_complete().await {
+            return None;
+        }
+        members
+            .iter()
+            .map(|member| StoredMember::parse(member))
+            .collect()
+    }
+
+    /// Returns up to `limit` of the partition's members that follow the record `after`. It first
+    /// applies the queued removals.
+    async fn read_members(
+        &self,
+        partition: &Partition,
+        after: Option<RecordId>,
+        limit: usize,
+    ) -> Result<Found, StoreError> {
+        let queued = mem::take(&mut *self.removals[partition.number].lock());
+        self.remove(partition, &queued).await;
+
+        // `~` sorts after every hex digit, so this skips all members of `after`.
+        let from = match after {
+            Some(id) => format!("({id}~"),
+            None => "-".to_owned(),
+        };
+        let mut commands = pipe();
+        // The marker is read twice, because the set may be deleted or completed between these
+        // commands.
+        commands.add_command(read_marker(partition));
+        commands.add_command(zrange(partition, "BYLEX", &from, "(~", limit));
+        commands.add_command(read_marker(partition));
+        // `BYLEX` can omit members unless all scores are equal, so these look for a score other
+        // than 0.
+        commands.add_command(zrange(partition, "BYSCORE", "-inf", "(0", 1));
+        commands.add_command(zrange(partition, "BYSCORE", "(0", "+inf", 1));
+
+        let replies: (RawMembers, RawMembers, RawMembers, RawMembers, RawMembers) =
+            self.route(partition).query(&commands).await?;
+        let (marker_before, raw_members, marker_after, below_zero, above_zero) = replies;
+
+        let members: Vec<_> = raw_members
+            .iter()
+            .filter_map(|member| StoredMember::parse(member))
+            .filter(|member| Partition::number_of(&member.id) == partition.number)
+            .collect();
+
+        let has_invalid_member = members.len() != raw_members.len();
+        let has_other_score = !below_zero.is_empty() || !above_zero.is_empty();
+        if has_invalid_member || has_other_score {
+            self.delete_corrupt_set(partition).await?;
+            return Ok(Found {
+                members,
+                is_complete: false,
+            });
+        }
+
+        Ok(Found {
+            members,
+            is_complete: is_complete_marker(&marker_before) && is_complete_marker(&marker_after),
+        })
+    }
+
+    /// Deletes a set, because a rebuild visits only records and would not remove an invalid member.
+    async fn delete_corrupt_set(&self, partition: &Partition) -> Result<(), StoreError> {
+        let delete = Cmd::del(&partition.index_key);
+        self.route(partition).command::<()>(delete).await?;
+
+        tracing::warn!(
+            index = partition.index_key,
+            "the index of unresolved records is corrupt; rebuilding it"
+        );
+        Ok(())
+    }
+
+    /// Returns the records of one partition's `members` that are unresolved or unreadable, and
+    /// removes the other members.
+    async fn read_and_prune(
+        &self,
+        members: &[StoredMember],
+    ) -> Result<Vec<(RecordId, Row)>, StoreError> {
+        let mut ids: Vec<RecordId> = members.iter().map(|member| member.id).collect();
+        ids.dedup();
+
+        let mut records = scan::read_summaries(&self.router, &ids).await?;
+        records.retain(|(id, row)| is_completed(id, row) != Some(true));
+
+        let mut stale = Vec::new();
+        for member in members {
+            let position = records.binary_search_by_key(&member.id, |(id, _)| *id);
+            if position.is_err() {
+                stale.push(member.text.as_str());
+            }
+        }
+        if let Some(id) = ids.first() {
+            self.remove(self.router.partition_of(id), &stale).await;
+        }
+
+        Ok(records)
+    }
+
+    /// Removes `members` if it can. Listing must work while Redis rejects writes.
+    async fn remove(&self, partition: &Partition, members: &[impl ToRedisArgs]) {
+        if members.is_empty() {
+            return;
+        }
+
+        let route = self.route(partition);
+        let removal = Cmd::zrem(&partition.index_key, members);
+        let removed = route.command::<()>(removal).await;
+
+        if let Err(StoreError::Refused(text)) = removed
+            && errors::is_permission_error(&text)
+        {
+            // Without the permission to remove members, the set would grow without limit.
+            let _ = route.command::<()>(Cmd::del(&partition.index_key)).await;
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! The members of an index's sorted set, which name a record and one claim on it.
+
+use oncegate_core::idempotency::{ClaimToken, RecordId};
+use redis::{RedisWrite, ToRedisArgs};
+
+/// The length of a record ID in hex.
+const ID_DIGITS: usize = 64;
+/// A member includes this many bytes from the end of its claim's token.
+const TOKEN_BYTES: usize = 8;
+/// The length of a member in bytes.
+pub(super) const MEMBER_LEN: usize = ID_DIGITS + 2 * TOKEN_BYTES;
+
+/// A member to write: a record ID and the end of a token, in hex.
+#[derive(Debug)]
+pub(crate) struct Member([u8; MEMBER_LEN]);
+
+impl Member {
+    /// Returns the member for one claim attempt.
+    pub(crate) fn new(id: &RecordId, token: ClaimToken) -> Self {
+        let token_end = &token.0[token.0.len() - TOKEN_BYTES..];
+        let mut digits = [0; MEMBER_LEN];
+        let (id_digits, token_digits) = digits.split_at_mut(ID_DIGITS);
+
+        // These calls fail only for a buffer of the wrong length.
+        let _ = hex::encode_to_slice(id.0, id_digits);
+        let _ = hex::encode_to_slice(token_end, token_digits);
+        Self(digits)
+    }
+
+    /// Returns a member that no listing can be about to remove as stale.
+    pub(super) fn random(id: &RecordId) -> Self {
+        let mut token = ClaimToken([0; 16]);
+        // A failure only makes the member predictable.
+        let _ = getrandom::fill(&mut token.0);
+        Self::new(id, token)
+    }
+}
+
+impl ToRedisArgs for Member {
+    fn write_redis_args<W: ?Sized + RedisWrite>(&self, out: &mut W) {
+        out.write_arg(&self.0);
+    }
+}
+
+/// A member that was read from a set.
+#[derive(Debug)]
+pub(super) struct StoredMember {
+    /// The record that it names.
+    pub(super) id: RecordId,
+    /// The whole member, which is needed to remove it.
+    pub(super) text: String,
+}
+
+impl StoredMember {
+    /// Returns `None` unless `member` is text that starts with a record ID.
+    pub(super) fn parse(member: &[u8]) -> Option<Self> {
+        let text = str::from_utf8(member).ok()?;
+        let id = text.get(..ID_DIGITS)?.parse().ok()?;
+        Some(Self {
+            id,
+            text: text.to_owned(),
+        })
+    }
+}

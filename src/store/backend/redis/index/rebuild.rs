@@ -1,0 +1,179 @@
+//! Rebuilds the index. If any set is not complete, one scan of the whole store completes them all.
+//!
+//! The scan's *progress* is stored in Redis and advanced by compare-and-swap. An instance that
+//! loses the swap pauses, and any instance can resume the scan of one that stopped.
+//!
+//! The progress is empty between rebuilds, and otherwise has the form `LAYOUTCURSOR NONCE`:
+//!
+//! - `LAYOUT` is a hash of which server has which partitions. The scan restarts if that changes.
+//! - `CURSOR` is the next page of the scan.
+//! - `NONCE` is a random number, which shows who won the swap.
+
+use std::sync::{LazyLock, atomic::Ordering::Relaxed};
+
+use futures_util::future::{join_all, try_join_all};
+use redis::Cmd;
+
+use super::{
+    BUILDING, COMPLETE, Index, RawMembers, add_member, is_complete_marker, is_completed,
+    read_marker,
+};
+use crate::store::{
+    StoreError,
+    backend::{
+        listing::{Cursor, IndexProgress},
+        redis::{
+            partition::Partition,
+            scan,
+            scripts::{self, Script},
+        },
+    },
+};
+
+static SWAP_MARKER: LazyLock<Script> =
+    LazyLock::new(|| Script::new(include_str!("../scripts/swap_index_marker.lua")));
+
+/// In `swap_index_marker.lua`, this matches any marker, and a set without one.
+const ANY_MARKER: &str = "*";
+/// In `swap_index_marker.lua`, this stands for no marker.
+const NO_MARKER: &str = "";
+
+const RECORDS_PER_STEP: usize = 500;
+
+impl Index {
+    /// Runs one step of a rebuild, or starts one if the index is incomplete.
+    pub(crate) async fn maintain(&self) -> Result<IndexProgress, StoreError> {
+        if self.missed_write.load(Relaxed) {
+            self.invalidate().await?;
+            self.missed_write.store(false, Relaxed);
+            // The pause keeps a failure that persists from causing continuous scanning.
+            return Ok(IndexProgress::Idle);
+        }
+
+        let layout = self.router.layout().await?;
+        let first_partition = &self.router.partitions[0];
+        let key = first_partition.key("reindex");
+        let stored: Option<Vec<u8>> = self.route(first_partition).command(Cmd::get(&key)).await?;
+
+        let next = match parse_progress(stored.as_deref(), &layout) {
+            Some(cursor) => self.index_page(&cursor).await?,
+            None => {
+                let needs_rebuild = self.mark_incomplete_sets().await?;
+                if !needs_rebuild {
+                    return Ok(IndexProgress::Idle);
+                }
+                Some(Cursor::Start)
+            }
+        };
+
+        let progress = format_progress(next.as_ref(), &layout).into_bytes();
+        let route = self.route(first_partition);
+        let mut replies = scripts::swap(route, &key, stored.as_deref(), &progress, None).await?;
+        let stored_afterwards: Option<Vec<u8>> = replies.take_last()?;
+        let has_won_swap = stored_afterwards == Some(progress);
+        if !has_won_swap {
+            return Ok(IndexProgress::Idle);
+        }
+
+        if next.is_none() {
+            // A set that was deleted during the scan has lost its marker, so it waits for the next
+            // rebuild.
+            self.swap_markers(&self.router.partitions, BUILDING, COMPLETE)
+                .await?;
+            tracing::info!("built the index of unresolved records");
+        }
+        Ok(IndexProgress::Rebuilding)
+    }
+
+    /// Removes every marker. The members stay, so their records are still counted during the
+    /// rebuild.
+    pub(crate) async fn invalidate(&self) -> Result<(), StoreError> {
+        self.swap_markers(&self.router.partitions, ANY_MARKER, NO_MARKER)
+            .await
+    }
+
+    /// Marks each set that is not complete as being built, and returns whether there is one.
+    async fn mark_incomplete_sets(&self) -> Result<bool, StoreError> {
+        if self.are_all_complete().await {
+            return Ok(false);
+        }
+
+        let partitions = &self.router.partitions;
+        let reads = partitions.iter().map(|partition| {
+            let route = self.route(partition);
+            route.command::<RawMembers>(read_marker(partition))
+        });
+        let markers = join_all(reads).await;
+
+        let mut incomplete = Vec::new();
+        for (partition, marker) in partitions.iter().zip(markers) {
+            match marker {
+                Ok(marker) if is_complete_marker(&marker) => {}
+                // `Corrupt` means that the key is not a sorted set.
+                Ok(_) | Err(StoreError::Corrupt(_)) => incomplete.push(partition),
+                Err(error) => return Err(error),
+            }
+        }
+        if incomplete.is_empty() {
+            return Ok(false);
+        }
+
+        self.swap_markers(incomplete, ANY_MARKER, BUILDING).await?;
+        Ok(true)
+    }
+
+    /// Adds the unresolved records on one page of a scan, and returns the next page's cursor.
+    async fn index_page(&self, cursor: &Cursor) -> Result<Option<Cursor>, StoreError> {
+        let Some(page) = scan::page(&self.router, cursor, RECORDS_PER_STEP).await? else {
+            // The cursor is not from this store.
+            return Ok(Some(Cursor::Start));
+        };
+
+        let mut additions = Vec::new();
+        for (id, row) in &page.records {
+            if is_completed(id, row) == Some(false) {
+                let partition = self.router.partition_of(id);
+                additions.push(add_member(self.route(partition), partition, id));
+            }
+        }
+        try_join_all(additions).await?;
+
+        Ok(page.next)
+    }
+
+    /// Replaces the marker of each set in which it is `expected`.
+    async fn swap_markers(
+        &self,
+        partitions: impl IntoIterator<Item = &Partition>,
+        expected: &str,
+        new: &str,
+    ) -> Result<(), StoreError> {
+        let arguments = (expected, new);
+        let mut swaps = Vec::new();
+        for partition in partitions {
+            swaps.push(SWAP_MARKER.run(self.route(partition), &partition.index_key, &arguments));
+        }
+
+        for result in join_all(swaps).await {
+            result?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the cursor in the stored `progress`, if a scan of this `layout` is running.
+fn parse_progress(progress: Option<&[u8]>, layout: &str) -> Option<Cursor> {
+    let progress = str::from_utf8(progress?).ok()?;
+    let (cursor, _nonce) = progress.strip_prefix(layout)?.split_once(' ')?;
+    cursor.parse().ok()
+}
+
+/// Returns the progress of a scan that continues at `next`, or that has ended.
+fn format_progress(next: Option<&Cursor>, layout: &str) -> String {
+    let Some(cursor) = next else {
+        return String::new();
+    };
+
+    let nonce = getrandom::u32().unwrap_or_default();
+    format!("{layout}{cursor} {nonce}")
+}
