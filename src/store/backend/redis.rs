@@ -32,8 +32,9 @@ use std::{pin::pin, sync::Arc};
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use oncegate_core::idempotency::{
-    ClaimToken, Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec,
+use oncegate_core::{
+    data_loss::partition::Preconditions,
+    idempotency::{Record, RecordId, State, WriteKind, protocol::swap::Predicate, record::codec},
 };
 use redis::Cmd;
 use tokio::{runtime::Handle, time::Instant};
@@ -42,7 +43,7 @@ pub(in crate::store) use self::inspect::{check_credentials, inspect};
 use self::{
     conn::{errors, with_deadline},
     index::{Index, Member},
-    monitor::{Monitor, Preconditions},
+    monitor::Monitor,
     record::{RecordKey, WrittenOn},
     router::{Purpose, Replies, Route, Router},
 };
@@ -81,6 +82,7 @@ impl RedisBackend {
         let monitor = Monitor::new(Arc::clone(&router), opened_at).map_err(|error| {
             OpenError::Unusable(format!("the OS random number generator failed: {error}"))
         })?;
+
         Ok(Self {
             index: Index::new(Arc::clone(&router)),
             router,
@@ -89,7 +91,7 @@ impl RedisBackend {
     }
 
     /// Writes a claim or a takeover, but only on a connection on which the monitor has ruled out
-    /// data loss.
+    /// data loss. It has the monitor check the connection if necessary.
     async fn start_execution(
         &self,
         key: &RecordKey<'_>,
@@ -98,58 +100,64 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         for _ in 0..MAX_VERIFICATIONS {
-            let attempt = async {
-                let preconditions = self
-                    .monitor
-                    .preconditions(key.partition)
-                    .map_err(StoreError::Suspended)?;
-                let connection = preconditions.map(|preconditions| preconditions.connection);
-                let route = Route {
-                    purpose: Purpose::Claim,
-                    connection,
-                    ..route
-                };
-                let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
-                    return Box::pin(self.update(key, route, when, change)).await;
-                };
-                let written = replicate(
-                    key,
-                    self.claim(key, route, row, preconditions).await?,
-                    change,
-                    route.deadline,
-                )
-                .await?;
-                // Track the claim only after replication. From now on, a primary that lacks it has
-                // lost data.
-                if let Some(connection) =
-                    connection.filter(|_| is_held_by(&key.id, &written, row.record.token))
-                {
-                    self.monitor
-                        .recent_claims()
-                        .add(&key.id, connection, row.record.retention);
+            match self.write_if_verified(key, &route, when, change).await {
+                Ok(written) => {
+                    // The partition may have lost an earlier record of this key while the claim was
+                    // being written.
+                    let has_lost_data =
+                        self.monitor.preconditions(key.partition) == Err(SuspendReason::DataLoss);
+                    if has_lost_data && is_change_stored(&key.id, &written, change) {
+                        return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
+                    }
+                    return Ok(written);
                 }
-                Ok(written)
-            };
-            match attempt.await {
                 Err(StoreError::Suspended(SuspendReason::DataUnverified)) => {
                     Box::pin(self.monitor.verify(key.partition, route.deadline)).await?;
                 }
-                // The partition may have lost an earlier record of this key while the claim was
-                // being written.
-                Ok(written)
-                    if self.monitor.preconditions(key.partition)
-                        == Err(SuspendReason::DataLoss)
-                        && change
-                            .row
-                            .as_ref()
-                            .is_some_and(|row| is_held_by(&key.id, &written, row.record.token)) =>
-                {
-                    return Err(StoreError::UnsafeClaim(SuspendReason::DataLoss));
-                }
-                result => return result,
+                Err(error) => return Err(error),
             }
         }
+
         Err(StoreError::Suspended(SuspendReason::DataUnverified))
+    }
+
+    /// Makes one attempt to write a claim or a takeover.
+    ///
+    /// # Errors
+    /// Returns `Suspended(DataUnverified)`, and writes nothing, unless the monitor has verified the
+    /// partition's current connection.
+    async fn write_if_verified(
+        &self,
+        key: &RecordKey<'_>,
+        route: &Route<'_>,
+        when: &Predicate,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let preconditions = self
+            .monitor
+            .preconditions(key.partition)
+            .map_err(StoreError::Suspended)?;
+        let route = Route {
+            purpose: Purpose::Claim,
+            connection: preconditions.map(|preconditions| preconditions.connection),
+            ..*route
+        };
+
+        let (WriteKind::Claim, Some(row)) = (change.kind, &change.row) else {
+            // A takeover replaces a record, so it needs a script.
+            return Box::pin(self.update(key, route, when, change)).await;
+        };
+        let written_on = self.claim(key, route, row, preconditions).await?;
+        let written = replicate(key, written_on, change, route.deadline).await?;
+
+        // Until it is replicated, a failover may lose the claim without losing an execution.
+        if let Some(connection) = route.connection
+            && is_row_stored(&key.id, &written, row)
+        {
+            self.monitor
+                .track_claim(&key.id, connection, row.record.retention);
+        }
+        Ok(written)
     }
 
     /// Writes the claim if no record exists, and returns the existing record otherwise, in one
@@ -162,46 +170,52 @@ impl RedisBackend {
         row: &NewRow<'_>,
         preconditions: Option<Preconditions>,
     ) -> Result<WrittenOn, StoreError> {
-        let (partition, member) = (key.partition, Member::new(&key.id, row.record.token));
+        let partition = key.partition;
+        let member = Member::new(&key.id, row.record.token);
+        // `oncegate migrate` writes completed records in the same way.
+        let is_indexed = !is_completed(row.record);
+
         let mut commands = key.claim_commands(row);
-        // A migration writes completed records in the same way.
-        let is_indexed = !matches!(row.record.state, State::Completed(_));
         if is_indexed {
             self.index.add_commands(partition, &member, &mut commands);
         }
         if preconditions.is_some() {
             commands.get(&partition.epoch_key);
         }
+
         let Replies {
             mut values, conns, ..
         } = match route.send(&commands).await {
+            Ok(replies) => replies,
             Err(StoreError::Refused(text)) if errors::is_out_of_memory(&text) => {
-                return Err(self.monitor.report_full(partition));
+                self.monitor.report_full(partition);
+                return Err(StoreError::Suspended(SuspendReason::Full));
             }
-            replies => replies?,
+            Err(error) => return Err(error),
         };
-        let [set, head, ttl, rest @ ..] = &mut values[..] else {
+        let [set, head, pttl, index_and_epoch @ ..] = &mut values[..] else {
             return Err(errors::unexpected_reply());
         };
-        let written = key.claim_result([set, head, ttl]).await?;
-        // A conflict with our own token means that an earlier attempt succeeded and its reply was
-        // lost.
-        if is_held_by(&key.id, &written, row.record.token) {
-            if let Some(indexed) = rest.first().filter(|_| is_indexed) {
-                self.index.confirm_addition(key, indexed).await;
-            }
-            preconditions.map_or(Ok(()), |preconditions| {
-                self.monitor
-                    .confirm_claim(partition, preconditions, rest.last())
-            })?;
-            if preconditions.is_some_and(|preconditions| preconditions.is_migrating) {
-                Box::pin(self.monitor.check_migrations()).await;
-            }
-        } else {
+
+        let written = key.claim_result(set, head, pttl).await?;
+        if !is_row_stored(&key.id, &written, row) {
             // The pipeline indexed this attempt although it lost to an existing record.
             self.index.queue_removal(partition, member);
+            return Ok(WrittenOn { written, conns });
         }
-        Ok((written, conns))
+
+        if is_indexed && let Some(addition) = index_and_epoch.first() {
+            self.index.confirm_addition(key, addition).await;
+        }
+        if let Some(preconditions) = preconditions {
+            let epoch = index_and_epoch.last();
+            self.monitor
+                .confirm_claim(partition, preconditions, epoch)?;
+            if preconditions.is_migrating {
+                Box::pin(self.monitor.check_migrations()).await;
+            }
+        }
+        Ok(WrittenOn { written, conns })
     }
 
     /// Makes any write except a new claim, and keeps the monitor and the index up to date.
@@ -213,50 +227,67 @@ impl RedisBackend {
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
         let record = change.row.as_ref().map(|row| row.record);
-        let completed = record.filter(|record| matches!(record.state, State::Completed(_)));
-        // Tell the monitors first, or they could take this write for data loss: it may be applied
-        // without a reply.
-        if let Some(record) = completed {
-            self.monitor
-                .recent_claims()
-                .complete(&key.id, record.retention);
-        } else if record.is_none() {
-            self.monitor.recent_claims().release(&key.id);
+        let is_resolved = record.is_none_or(is_completed);
+        let is_purge = change.kind == WriteKind::Purge;
+
+        // The write may be applied without a reply. Monitors must know of it beforehand, or they
+        // could take it for data loss.
+        match record {
+            None => self.monitor.expect_deletion(&key.id),
+            Some(record) if is_completed(record) => {
+                self.monitor.expect_completion(&key.id, record.retention);
+            }
+            Some(_) => {}
         }
-        if change.kind == WriteKind::Purge {
+        if is_purge {
             Box::pin(key.mark_purge()).await?;
         }
-        let (written, conns) = key.write(route, when, change).await?;
-        let is_resolved = record.is_none() || completed.is_some();
-        match (&written, record, when.token) {
-            (Written::Changed, _, Some(token))
-                if is_resolved && change.kind != WriteKind::Purge =>
-            {
-                self.index
-                    .queue_removal(key.partition, Member::new(&key.id, token));
+
+        let written_on = key.write(route, when, change).await?;
+
+        match written_on.written {
+            Written::Changed => {
+                // A purged record was completed, so it has left the index already.
+                if is_resolved
+                    && !is_purge
+                    && let Some(token) = when.token
+                {
+                    let member = Member::new(&key.id, token);
+                    self.index.queue_removal(key.partition, member);
+                }
             }
-            (Written::Created, Some(record), _) => {
-                Box::pin(self.check_recreated(key, record)).await;
+            Written::Created => {
+                if let Some(record) = record {
+                    Box::pin(self.check_recreated(key, record)).await;
+                }
                 // The index entry may have been pruned while the record was missing.
                 if !is_resolved {
                     Box::pin(self.index.add(key)).await;
                 }
             }
-            (Written::Created | Written::Changed | Written::Conflict(_), ..) => {}
+            Written::Conflict(_) => {}
         }
-        replicate(key, (written, conns), change, route.deadline).await
+
+        replicate(key, written_on, change, route.deadline).await
     }
 
     /// Reports data loss after a holder found its record missing, unless that was deleted
     /// deliberately or has expired.
     async fn check_recreated(&self, key: &RecordKey<'_>, record: &Record) {
-        if self.monitor.recent_claims().may_have_expired(&key.id) {
+        if self.monitor.may_have_expired(&key.id) {
             return;
         }
+
+        // A failed read yields no evidence of a deletion.
         let deletion = key.read_deletion(key.route()).await.unwrap_or_default();
-        // This may repeat a completion that was applied and then purged.
-        let is_completion = matches!(record.state, State::Completed(_));
-        if !deletion.explains(is_completion.then(|| timestamp::now().since(record.started_at))) {
+
+        // This write may repeat a completion that was applied and then purged.
+        let completed_for = if is_completed(record) {
+            Some(timestamp::now().since(record.started_at))
+        } else {
+            None
+        };
+        if !deletion.explains(completed_for) {
             self.monitor.report_missing_record(key.partition).await;
         }
     }
@@ -265,37 +296,51 @@ impl RedisBackend {
 /// Waits for the replicas of the node that made a write, if the caller is about to rely on it.
 async fn replicate(
     key: &RecordKey<'_>,
-    (written, conns): WrittenOn,
+    WrittenOn { written, conns }: WrittenOn,
     change: &Change<'_>,
     deadline: Instant,
 ) -> Result<Written, StoreError> {
-    if conns.waits_for_replicas()
+    let must_wait = conns.waits_for_replicas()
         && change.kind.needs_replication()
-        && change
-            .row
-            .as_ref()
-            .is_some_and(|row| is_held_by(&key.id, &written, row.record.token))
-    {
-        let waited =
-            Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await })
-                .await;
+        && is_change_stored(&key.id, &written, change);
+    if !must_wait {
+        return Ok(written);
+    }
+
+    let wait = Box::pin(async { with_deadline(deadline, pin!(conns.wait_for_replicas())).await });
+    match wait.await {
+        Some(Ok(())) => Ok(written),
         // The write is on the primary but could be lost in a failover, so a refused wait is
         // indeterminate.
-        waited
-            .ok_or_else(errors::timed_out)?
-            .map_err(StoreError::for_existing_record)?;
+        Some(Err(error)) => Err(error.for_existing_record()),
+        None => Err(errors::timed_out()),
     }
-    Ok(written)
 }
 
-/// Returns whether a write with `token` was applied, or found a record that has this token.
-fn is_held_by(id: &RecordId, written: &Written, token: ClaimToken) -> bool {
-    let Written::Conflict(current) = written else {
-        return true;
-    };
-    current.as_ref().is_some_and(|row| {
-        codec::decode_header(id, &row.bytes).is_ok_and(|header| header.token == token)
-    })
+/// Returns whether `change` has a row, and that row [is stored](is_row_stored).
+fn is_change_stored(id: &RecordId, written: &Written, change: &Change<'_>) -> bool {
+    let row = change.row.as_ref();
+    row.is_some_and(|row| is_row_stored(id, written, row))
+}
+
+/// Returns whether the write of `row` was applied, or found a record with the same token. The
+/// latter means that an earlier attempt succeeded, and that its reply was lost.
+fn is_row_stored(id: &RecordId, written: &Written, row: &NewRow<'_>) -> bool {
+    match written {
+        Written::Created | Written::Changed => true,
+        Written::Conflict(Some(current)) => {
+            let header = codec::decode_header(id, &current.bytes);
+            header.is_ok_and(|header| header.token == row.record.token)
+        }
+        Written::Conflict(None) => false,
+    }
+}
+
+fn is_completed(record: &Record) -> bool {
+    match record.state {
+        State::Completed(_) => true,
+        State::Claimed | State::Unknown { .. } => false,
+    }
 }
 
 #[async_trait]
@@ -330,11 +375,15 @@ impl Backend for RedisBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        // `in_id_order` yields the ID to continue after, if any. It is `None` for a `SCAN` cursor.
-        match (which, from.in_id_order()) {
-            (Selection::All, _) => scan::page(&self.router, from, limit).await,
-            (Selection::Unresolved, Some(after)) => Ok(Some(self.index.page(after, limit).await)),
-            (Selection::Unresolved, None) => Ok(None),
+        match which {
+            Selection::All => scan::page(&self.router, from, limit).await,
+            Selection::Unresolved => {
+                // A `SCAN` cursor is no position in the index.
+                let Some(after) = from.in_id_order() else {
+                    return Ok(None);
+                };
+                Ok(Some(self.index.page(after, limit).await))
+            }
         }
     }
 
@@ -345,12 +394,15 @@ impl Backend for RedisBackend {
     ) -> Result<Option<Bytes>, StoreError> {
         // This key is in no partition.
         let key = format!("{}:settings", self.router.settings.namespace);
+        let route = self.router.route(&key);
+
         let stored: Option<Vec<u8>> = match new {
-            // Without a script, so that it also works while Redis refuses writes.
-            None => self.router.route(&key).command(Cmd::get(&key)).await?,
-            Some(new) => scripts::swap(self.router.route(&key), &key, expected, new, None)
-                .await?
-                .take_last()?,
+            // A read uses no script, so that it also works while Redis refuses writes.
+            None => route.command(Cmd::get(&key)).await?,
+            Some(new) => {
+                let mut replies = scripts::swap(route, &key, expected, new, None).await?;
+                replies.take_last()?
+            }
         };
         Ok(stored.map(Bytes::from))
     }
@@ -361,15 +413,18 @@ impl Backend for RedisBackend {
 
     async fn ping(&self) -> Result<(), StoreError> {
         self.router.ping().await?;
+
         let most_severe_first = [
             SuspendReason::DataLoss,
             SuspendReason::DataUnverified,
             SuspendReason::Full,
         ];
-        let reason = most_severe_first
-            .into_iter()
-            .find(|reason| self.is_suspended_for(*reason));
-        reason.map_or(Ok(()), |reason| Err(StoreError::Suspended(reason)))
+        for reason in most_severe_first {
+            if self.is_suspended_for(reason) {
+                return Err(StoreError::Suspended(reason));
+            }
+        }
+        Ok(())
     }
 
     fn is_suspended_for(&self, reason: SuspendReason) -> bool {
@@ -381,12 +436,10 @@ impl Backend for RedisBackend {
 
     async fn rebuild_index(&self, restart: bool) -> Result<IndexProgress, StoreError> {
         if restart {
-            self.index
-                .invalidate()
-                .await
-                .map(|()| IndexProgress::Rebuilding)
-        } else {
-            self.index.maintain().await
+            self.index.invalidate().await?;
+            return Ok(IndexProgress::Rebuilding);
         }
+
+        self.index.maintain().await
     }
 }

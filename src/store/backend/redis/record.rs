@@ -1,33 +1,28 @@
 //! The commands that read, write and delete one record. Every write except a new claim runs a Lua
 //! script.
 //!
-//! Two kinds of key tell the data loss monitor that a record was deleted and not lost.
-//!
-//! A *tombstone* lists the tokens of a record's claims that were ended by someone other than their
-//! holder. It lasts as long as the record would have, which is longer than any instance expects to
-//! find that record.
-//!
-//! A tombstone for each purged record would use much of the memory that the purge frees. Instead,
-//! each deletion rewrites the partition's *purge marker*, whose TTL shows when that happened. Redis
-//! loses writes from the newest to the oldest, so a marker that is newer than a missing record
-//! shows that no rollback removed the record.
+//! A deliberate deletion leaves a *tombstone* or rewrites the partition's *purge marker*, so that
+//! it is not taken for data loss. [`oncegate_core::data_loss::deletion`] explains both.
 
 use std::{
     sync::{Arc, LazyLock},
     time::Duration,
 };
 
-use oncegate_core::idempotency::{
-    RecordId, RecordPhase,
-    protocol::swap::Predicate,
-    record::codec::{self, DecodeError},
+use oncegate_core::{
+    data_loss::deletion::{Deletion, PURGE_MARKER_TTL},
+    idempotency::{
+        ClaimToken, RecordId, RecordPhase,
+        protocol::swap::Predicate,
+        record::codec::{self, DecodeError},
+    },
 };
-use redis::{Cmd, Pipeline, Value, pipe};
+use redis::{Cmd, Pipeline, ToRedisArgs, Value, pipe};
 
 use super::{
     conn::{NodeConnections, Size, errors},
     partition::Partition,
-    router::{Replies, Route, Router},
+    router::{Route, Router},
     scripts::{self, Script},
 };
 use crate::store::{
@@ -36,13 +31,14 @@ use crate::store::{
 };
 
 /// The `PTTL` of a key that does not exist.
-pub(super) const MISSING: i64 = -2;
+pub(super) const PTTL_MISSING: i64 = -2;
 /// Bytes per read of a large record. On a 1 MB/s link, all concurrent readers receive a chunk
 /// within about 250 ms.
 const CHUNK_SIZE: isize = 64 << 10;
-/// The TTL of a purge marker, and therefore the longest time for which an instance may track a
-/// claim.
-pub(super) const PURGE_MARKER_TTL: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The most commands in a claim's pipeline, including those for the index and the epoch.
+const MAX_CLAIM_COMMANDS: usize = 6;
+/// The length of a record's state and token, which follow the version byte of its header.
+const STATE_AND_TOKEN_LEN: usize = 1 + size_of::<ClaimToken>();
 
 static WRITE: LazyLock<Script> = LazyLock::new(|| Script::new(include_str!("scripts/write.lua")));
 static REPLACE_CLAIM: LazyLock<Script> =
@@ -50,8 +46,12 @@ static REPLACE_CLAIM: LazyLock<Script> =
 static DELETE_UNREADABLE: LazyLock<Script> =
     LazyLock::new(|| Script::new(include_str!("scripts/delete_unreadable.lua")));
 
-/// The result of a write, and the connections to the node that made it.
-pub(super) type WrittenOn = (Written, Arc<NodeConnections>);
+/// The result of a write, and the node that made it.
+pub(super) struct WrittenOn {
+    pub(super) written: Written,
+    /// The connections to that node, whose replicas may have to acknowledge the write.
+    pub(super) conns: Arc<NodeConnections>,
+}
 
 /// The Redis key of one record.
 pub(super) struct RecordKey<'a> {
@@ -92,10 +92,11 @@ impl<'a> RecordKey<'a> {
             .getrange(&self.name, 0, length.cast_signed() - 1)
             .pttl(&self.name)
             .strlen(&self.name);
+
         match route.query::<(Vec<u8>, i64, usize)>(&commands).await {
             // An empty head means that the key was missing at that moment, unless it holds an empty
             // string.
-            Ok((head, pttl, length)) if head.is_empty() && (pttl == MISSING || length > 0) => {
+            Ok((head, pttl, length)) if head.is_empty() && (pttl == PTTL_MISSING || length > 0) => {
                 Ok(None)
             }
             Ok((head, pttl, length)) => Ok(Some(to_row(&self.id, head, pttl, length))),
@@ -120,20 +121,28 @@ impl<'a> RecordKey<'a> {
         let start = &head.bytes[..head.bytes.len().min(codec::SUMMARY_LEN)];
         let mut bytes = Vec::with_capacity(head.length);
         bytes.extend_from_slice(&head.bytes);
+
         while bytes.len() < head.length {
-            let (mut commands, offset) = (pipe(), bytes.len().cast_signed());
-            commands.getrange(&self.name, offset, offset + CHUNK_SIZE - 1);
+            let offset = bytes.len().cast_signed();
+            let mut commands = pipe();
             commands
+                .getrange(&self.name, offset, offset + CHUNK_SIZE - 1)
                 .getrange(&self.name, 0, start.len().cast_signed() - 1)
                 .strlen(&self.name);
-            let (chunk, new_start, length): (Vec<u8>, Vec<u8>, usize) = Route {
+
+            let route = Route {
                 size: Size::Large,
                 ..self.route()
+            };
+            let (chunk, new_start, length): (Vec<u8>, Vec<u8>, usize) =
+                route.query(&commands).await?;
+
+            let has_changed = new_start != start || length != head.length || chunk.is_empty();
+            if has_changed && new_start.is_empty() {
+                return Ok(None);
             }
-            .query(&commands)
-            .await?;
-            if new_start != start || length != head.length || chunk.is_empty() {
-                return Ok((!new_start.is_empty()).then(|| Row {
+            if has_changed {
+                return Ok(Some(Row {
                     bytes: new_start.into(),
                     length,
                     idle: head.idle,
@@ -141,6 +150,7 @@ impl<'a> RecordKey<'a> {
             }
             bytes.extend_from_slice(&chunk);
         }
+
         Ok(Some(Row {
             bytes: bytes.into(),
             length: head.length,
@@ -151,118 +161,137 @@ impl<'a> RecordKey<'a> {
     /// Returns a pipeline that writes the claim if no record exists, and reads the head and TTL of
     /// whichever record then exists.
     pub(super) fn claim_commands(&self, NewRow { record, bytes }: &NewRow<'_>) -> Pipeline {
-        // Sized for `SET`'s six arguments, so that building a command does not reallocate.
-        let command = |name: &str, value_len| {
-            let mut command = Cmd::with_capacity(6, self.name.len() + value_len + 32);
-            command.arg(name).arg(&self.name);
-            command
-        };
-        let (mut set, mut get_head) = (command("SET", bytes.len()), command("GETRANGE", 0));
+        let mut set = self.command("SET", bytes.len());
         set.arg(&bytes[..])
             .arg("NX")
             .arg("PX")
             .arg(codec::millis(record.retention));
+
+        let mut get_head = self.command("GETRANGE", 0);
         get_head.arg(0).arg(HEAD_LEN - 1);
-        let mut commands = Pipeline::with_capacity(6);
+
+        let mut commands = Pipeline::with_capacity(MAX_CLAIM_COMMANDS);
         commands
             .add_command(set)
             .add_command(get_head)
-            .add_command(command("PTTL", 0));
+            .add_command(self.command("PTTL", 0));
         commands
     }
 
-    /// Interprets the replies to [`claim_commands`](Self::claim_commands).
+    /// Starts a command on this key, with room for a value of `value_len` bytes and for the options
+    /// of a claim's `SET`, so that building it does not reallocate.
+    fn command(&self, name: &str, value_len: usize) -> Cmd {
+        const MAX_ARGUMENTS: usize = 6;
+        const MAX_NAME_AND_OPTIONS_LEN: usize = 32;
+
+        let max_len = self.name.len() + value_len + MAX_NAME_AND_OPTIONS_LEN;
+        let mut command = Cmd::with_capacity(MAX_ARGUMENTS, max_len);
+        command.arg(name).arg(&self.name);
+        command
+    }
+
+    /// Interprets the replies to [`claim_commands`](Self::claim_commands). It may take the bytes
+    /// out of `head`.
     pub(super) async fn claim_result(
         &self,
-        replies: [&mut Value; 3],
+        set: &Value,
+        head: &mut Value,
+        pttl: &Value,
     ) -> Result<Written, StoreError> {
-        let existing = match replies {
-            [Value::Okay, ..] => return Ok(Written::Created),
-            [Value::Nil, Value::BulkString(head), Value::Int(pttl)] if !head.is_empty() => {
+        let existing = match (set, head, pttl) {
+            (Value::Okay, ..) => return Ok(Written::Created),
+            (Value::Nil, Value::BulkString(head), Value::Int(pttl)) if !head.is_empty() => {
                 // If `GETRANGE` returned as much as was asked for, the record may be longer.
                 let length = match head.len() {
                     HEAD_LEN => Box::pin(self.route().command(Cmd::strlen(&self.name))).await,
                     whole => Ok(whole),
                 };
-                length.map(|length| Some(to_row(&self.id, std::mem::take(head), *pttl, length)))
+                let head = std::mem::take(head);
+                length.map(|length| Some(to_row(&self.id, head, *pttl, length)))
             }
             // The key was deleted after the `SET`, or its value is empty or could not be read.
-            [Value::Nil, ..] => Box::pin(self.read(self.route(), HEAD_LEN)).await,
+            (Value::Nil, ..) => Box::pin(self.read(self.route(), HEAD_LEN)).await,
             _ => Err(errors::unexpected_reply()),
         };
+
         existing
             .map(Written::Conflict)
             .map_err(StoreError::for_existing_record)
     }
 
-    /// Applies `change` if `when` holds. `write.lua` documents the arguments.
+    /// Applies `change` if `when` holds.
     pub(super) async fn write(
         &self,
         route: Route<'_>,
         when: &Predicate,
         change: &Change<'_>,
     ) -> Result<WrittenOn, StoreError> {
-        let (row, retention_ms) = change.row.as_ref().map_or((&[][..], 0), |row| {
-            (&row.bytes, codec::millis(row.record.retention))
-        });
-        let route = Route {
-            size: if row.len() > HEAD_LEN {
-                Size::Large
-            } else {
-                Size::Small
-            },
-            ..route
+        // For the scripts, an empty row is a deletion.
+        let (row, retention_ms) = match &change.row {
+            Some(row) => (&row.bytes[..], codec::millis(row.record.retention)),
+            None => (&[][..], 0),
         };
-        let leaves_tombstone = change.kind.leaves_tombstone();
-        // Most writes replace the writer's own claim. Try the cheaper script for that case first.
-        if let (Some(_), Some(token)) = (&change.row, when.token)
-            && [RecordPhase::Running, RecordPhase::LeaseExpired]
-                .iter()
-                .all(|phase| when.phases.contains(phase))
-            && when.min_unknown_for.is_zero()
-            && !leaves_tombstone
-        {
-            // Bytes 1..18 of the claim's header, which the script compares. It returns 1 if it
-            // replaced the claim.
-            let mut state_and_token = [codec::STATE_CLAIMED; 17];
+        let size = if row.len() > HEAD_LEN {
+            Size::Large
+        } else {
+            Size::Small
+        };
+        let route = Route { size, ..route };
+
+        // Most writes replace the writer's own claim, so the cheaper script for that goes first.
+        if let Some(token) = replaceable_claim(when, change) {
+            let mut state_and_token = [codec::STATE_CLAIMED; STATE_AND_TOKEN_LEN];
             state_and_token[1..].copy_from_slice(&token.0);
-            let replies = REPLACE_CLAIM
-                .run(
-                    route,
-                    &self.name,
-                    &(&state_and_token[..], row, retention_ms),
-                )
-                .await?;
-            if replies.values == [Value::Int(1)] {
-                return Ok((Written::Changed, replies.conns));
+            let arguments = (&state_and_token[..], row, retention_ms);
+
+            let replies = REPLACE_CLAIM.run(route, &self.name, &arguments).await?;
+            let is_replaced = replies.values == [Value::Int(1)];
+            if is_replaced {
+                return Ok(WrittenOn {
+                    written: Written::Changed,
+                    conns: replies.conns,
+                });
             }
         }
-        let phases = when
-            .phases
-            .iter()
-            .map(<&str>::from)
-            .collect::<Vec<_>>()
-            .join(",");
-        let token = when.token.as_ref().map_or(&[][..], |token| &token.0);
+
+        // The general script is rarely needed, so it is boxed to keep this future small.
+        let leaves_tombstone = change.kind.leaves_tombstone();
+        let arguments = (
+            self.predicate_arguments(when),
+            row,
+            retention_ms,
+            self.tombstone_key(),
+            leaves_tombstone,
+        );
+        let mut replies = Box::pin(WRITE.run(route, &self.name, &arguments)).await?;
+        let written = parse_written(&self.id, replies.take_last()?)?;
+
+        if leaves_tombstone && written == Written::Changed {
+            Box::pin(self.ensure_tombstone(token_bytes(when))).await;
+        }
+        Ok(WrittenOn {
+            written,
+            conns: replies.conns,
+        })
+    }
+
+    /// Returns the first four arguments of `write.lua`, which documents them.
+    fn predicate_arguments(&self, when: &Predicate) -> impl ToRedisArgs {
+        let phase_names: Vec<&str> = when.phases.iter().map(<&str>::from).collect();
+
+        // `millis` never returns zero.
         let min_unknown_ms = if when.min_unknown_for.is_zero() {
             0
         } else {
             codec::millis(when.min_unknown_for)
         };
-        let condition = (phases, token, codec::id_prefix(&self.id), min_unknown_ms);
-        let arguments = (
-            condition,
-            row,
-            retention_ms,
-            self.tombstone(),
-            leaves_tombstone,
-        );
-        // Boxed because they are rare.
-        let written = self.parse(Box::pin(WRITE.run(route, &self.name, &arguments)).await?)?;
-        if leaves_tombstone && written.0 == Written::Changed {
-            Box::pin(self.ensure_tombstone(token)).await;
-        }
-        Ok(written)
+
+        (
+            phase_names.join(","),
+            token_bytes(when),
+            codec::id_prefix(&self.id),
+            min_unknown_ms,
+        )
     }
 
     /// Deletes the value if it still has `expected_head`.
@@ -272,101 +301,84 @@ impl<'a> RecordKey<'a> {
     ) -> Result<Written, StoreError> {
         // The token is unknown, so this only shows that the deletion was deliberate.
         self.ensure_tombstone(&[]).await;
-        Ok(self
-            .parse(
-                DELETE_UNREADABLE
-                    .run(self.route(), &self.name, &expected_head)
-                    .await?,
-            )?
-            .0)
+
+        let mut replies = DELETE_UNREADABLE
+            .run(self.route(), &self.name, &expected_head)
+            .await?;
+        parse_written(&self.id, replies.take_last()?)
     }
 
-    fn parse(&self, mut replies: Replies) -> Result<WrittenOn, StoreError> {
-        Ok((parse(&self.id, replies.take_last()?)?, replies.conns))
-    }
-
-    fn tombstone(&self) -> String {
-        format!("{}:tombstone", self.name)
-    }
-
-    /// Creates a tombstone unless there is one. A script cannot create it while the partition moves
-    /// to another node.
+    /// Creates a tombstone unless there is one. `write.lua` cannot create it while the partition
+    /// moves to another node.
     async fn ensure_tombstone(&self, token: &[u8]) {
         let arguments = (token, "NX", "PX", codec::millis(PURGE_MARKER_TTL));
         // At worst, a failure makes the deletion look like data loss.
-        let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone(), arguments).await;
+        let _ = scripts::allow_oom(self.route(), "SET", &self.tombstone_key(), arguments).await;
     }
 
     /// Rewrites the purge marker. Call this before the deletion.
     pub(super) async fn mark_purge(&self) -> Result<(), StoreError> {
         let arguments = ("", "PX", codec::millis(PURGE_MARKER_TTL));
-        scripts::allow_oom(
-            self.route(),
-            "SET",
-            &self.partition.key("purged"),
-            arguments,
-        )
-        .await
+        scripts::allow_oom(self.route(), "SET", &self.purge_marker_key(), arguments).await
     }
 
     /// Reads the evidence that the record was deleted deliberately.
     pub(super) async fn read_deletion(&self, route: Route<'_>) -> Result<Deletion, StoreError> {
         let mut commands = pipe();
         commands
-            .pttl(self.tombstone())
-            .pttl(self.partition.key("purged"));
-        let (tombstone_ms, marker_ms): (i64, i64) = route.query(&commands).await?;
-        // Redis rounds to milliseconds.
-        let marker_age =
-            |left_ms: u64| PURGE_MARKER_TTL.saturating_sub(Duration::from_millis(left_ms + 1));
-        Ok(Deletion {
-            has_tombstone: tombstone_ms != MISSING,
-            since_purge: marker_ms.try_into().ok().map(marker_age),
-        })
+            .pttl(self.tombstone_key())
+            .pttl(self.purge_marker_key());
+
+        let (tombstone_pttl, marker_pttl) = route.query(&commands).await?;
+        Ok(parse_deletion(tombstone_pttl, marker_pttl))
+    }
+
+    fn tombstone_key(&self) -> String {
+        format!("{}:tombstone", self.name)
+    }
+
+    fn purge_marker_key(&self) -> String {
+        self.partition.key("purged")
     }
 }
 
-/// The result of [`RecordKey::read_deletion`]. The default is no evidence.
-#[derive(Default)]
-pub(super) struct Deletion {
-    has_tombstone: bool,
-    since_purge: Option<Duration>,
+/// Returns the token of the claim that `replace_claim.lua` may replace, if it can make the write.
+/// That script checks neither the lease nor an age, and it cannot delete or leave a tombstone.
+fn replaceable_claim(when: &Predicate, change: &Change<'_>) -> Option<ClaimToken> {
+    let matches_at_any_age = when.phases.contains(&RecordPhase::Running)
+        && when.phases.contains(&RecordPhase::LeaseExpired)
+        && when.min_unknown_for.is_zero();
+    let only_replaces = change.row.is_some() && !change.kind.leaves_tombstone();
+
+    if matches_at_any_age && only_replaces {
+        when.token
+    } else {
+        None
+    }
 }
 
-impl Deletion {
-    /// Returns whether a deletion explains a missing record. `purgeable_for` is how long the record
-    /// may have been completed, because only then can it be purged.
-    pub(super) fn explains(&self, purgeable_for: Option<Duration>) -> bool {
-        self.has_tombstone
-            || self
-                .since_purge
-                .zip(purgeable_for)
-                .is_some_and(|(since, period)| since <= period)
+/// Returns the token that a record must have, or an empty string for any.
+fn token_bytes(when: &Predicate) -> &[u8] {
+    match &when.token {
+        Some(token) => &token.0,
+        None => &[],
     }
 }
 
 /// Builds a row from its *head* (the first `HEAD_LEN` bytes, or all if fewer) and the replies to
 /// `PTTL` and `STRLEN`.
-///
-/// oncegate always sets a TTL, so a value without one is unreadable and its request is never
-/// executed.
-fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, length: usize) -> Row {
-    let idle = codec::decode_header(id, &head).and_then(|header| match u64::try_from(pttl) {
-        Ok(ttl_ms) => Ok(header
-            .retention
-            .saturating_sub(Duration::from_millis(ttl_ms))),
-        // Deleted just after its head was read.
-        Err(_) if pttl == MISSING => Ok(Duration::ZERO),
-        Err(_) => Err(DecodeError::Corrupt("the Redis key has no expiry")),
-    });
-    // A short head is the whole record. If a full head is longer than `length`, the record was
-    // replaced in between. Report that there is more to read, because reading the rest detects the
-    // change.
+fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, strlen: usize) -> Row {
+    let idle = idle_time(id, &head, pttl);
+
     let length = match head.len() {
-        HEAD_LEN if length < HEAD_LEN => HEAD_LEN + 1,
-        HEAD_LEN => length,
+        // The record was replaced between the two reads. Reading the rest detects that, so the row
+        // says that there is more to read.
+        HEAD_LEN if strlen < HEAD_LEN => HEAD_LEN + 1,
+        HEAD_LEN => strlen,
+        // A short head is the whole record.
         whole => whole,
     };
+
     Row {
         bytes: head.into(),
         length,
@@ -374,8 +386,24 @@ fn to_row(id: &RecordId, head: Vec<u8>, pttl: i64, length: usize) -> Row {
     }
 }
 
-/// Parses the reply of `write.lua`.
-fn parse(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
+/// Returns the time since the last write of a record, given its head and the reply to `PTTL`.
+///
+/// # Errors
+/// Fails if the header is invalid or the key has no TTL. oncegate always sets one, so such a value
+/// is unreadable, and its request is never executed.
+fn idle_time(id: &RecordId, head: &[u8], pttl: i64) -> Result<Duration, DecodeError> {
+    let retention = codec::decode_header(id, head)?.retention;
+
+    match u64::try_from(pttl) {
+        Ok(remaining_ms) => Ok(retention.saturating_sub(Duration::from_millis(remaining_ms))),
+        // The record was deleted just after its head was read.
+        Err(_) if pttl == PTTL_MISSING => Ok(Duration::ZERO),
+        Err(_) => Err(DecodeError::Corrupt("the Redis key has no expiry")),
+    }
+}
+
+/// Parses the reply of `write.lua` or `delete_unreadable.lua`.
+fn parse_written(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
     if let Value::BulkString(status) = &reply {
         return match status.as_slice() {
             b"changed" => Ok(Written::Changed),
@@ -384,8 +412,24 @@ fn parse(id: &RecordId, reply: Value) -> Result<Written, StoreError> {
             _ => Err(errors::unexpected_reply()),
         };
     }
-    let (head, pttl, length) = errors::convert(reply)?;
-    Ok(Written::Conflict(Some(to_row(id, head, pttl, length))))
+
+    let (head, pttl, strlen) = errors::convert(reply)?;
+    let current = to_row(id, head, pttl, strlen);
+    Ok(Written::Conflict(Some(current)))
+}
+
+/// Parses the `PTTL` of a record's tombstone and of its partition's purge marker.
+fn parse_deletion(tombstone_pttl: i64, marker_pttl: i64) -> Deletion {
+    let since_purge = u64::try_from(marker_pttl).ok().map(|remaining_ms| {
+        // Redis rounds to milliseconds, so the marker may be up to one newer than it seems.
+        let remaining = Duration::from_millis(remaining_ms + 1);
+        PURGE_MARKER_TTL.saturating_sub(remaining)
+    });
+
+    Deletion {
+        has_tombstone: tombstone_pttl != PTTL_MISSING,
+        since_purge,
+    }
 }
 
 #[cfg(test)]
@@ -395,6 +439,7 @@ mod tests {
     #[test]
     fn unexpected_replies_are_indeterminate() {
         let text = |text: &str| Value::BulkString(text.into());
+
         for reply in [
             Value::Okay,
             Value::Nil,
@@ -404,10 +449,41 @@ mod tests {
             Value::Array(vec![text("changed")]),
             Value::Array(vec![text("head"), text("pttl"), Value::Int(4)]),
         ] {
-            let parsed = parse(&RecordId([1; 32]), reply.clone());
+            let parsed = parse_written(&RecordId([1; 32]), reply.clone());
+
             assert!(
                 matches!(parsed, Err(StoreError::Indeterminate(_))),
                 "{reply:?}: {parsed:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn tombstone_counts_with_or_without_a_ttl() {
+        for (pttl, expected) in [(PTTL_MISSING, false), (-1, true), (0, true), (1, true)] {
+            let deletion = parse_deletion(pttl, PTTL_MISSING);
+
+            assert_eq!(deletion.has_tombstone, expected, "{pttl}");
+        }
+    }
+
+    #[test]
+    fn ttl_of_the_purge_marker_gives_its_age() {
+        let full_ttl = i64::try_from(PURGE_MARKER_TTL.as_millis()).unwrap();
+
+        for (pttl, age_ms) in [
+            (PTTL_MISSING, None),
+            (-1, None),
+            (full_ttl - 1000, Some(999)),
+            (full_ttl, Some(0)),
+            (i64::MAX, Some(0)),
+        ] {
+            let deletion = parse_deletion(PTTL_MISSING, pttl);
+
+            assert_eq!(
+                deletion.since_purge,
+                age_ms.map(Duration::from_millis),
+                "{pttl}"
             );
         }
     }

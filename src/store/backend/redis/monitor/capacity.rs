@@ -39,28 +39,40 @@ pub(super) async fn check(
     previous: &Capacity,
 ) -> Result<Capacity, StoreError> {
     let space = measure(info, router.settings.allow_eviction);
-    if space.is_some() || info_number(info, "maxmemory") == Some(0) {
-        return Ok(Capacity {
-            space,
-            low: check_space(space, previous.low.is_some()),
-        });
-    }
-    // The limit may be hidden, or the node may have nothing left to evict. `SET XX` on a key that
-    // never exists writes nothing, but Redis checks its memory first.
-    let (key, mut write) = (partition.key("test"), cmd("SET"));
-    write.arg(&key).arg("").arg("XX");
-    let is_full = match router.route(&key).command(write).await {
-        Err(StoreError::Refused(text)) => errors::is_out_of_memory(&text),
-        reply => reply.map(|()| false)?,
+    let is_unlimited = info_number(info, "maxmemory") == Some(0);
+
+    let low = if space.is_some() || is_unlimited {
+        let was_full = previous.low.is_some();
+        check_space(space, was_full)
+    } else {
+        // The limit may be hidden, or the node may have nothing left to evict.
+        test_write(router, partition).await?
     };
-    let message = "Redis rejected a write because it is out of memory: raise maxmemory".to_owned();
-    Ok(Capacity {
-        space,
-        low: is_full.then_some(LowCapacity {
-            reason: SuspendReason::Full,
-            message,
-        }),
-    })
+    Ok(Capacity { space, low })
+}
+
+/// Returns a report if Redis rejects a write because it is out of memory.
+async fn test_write(
+    router: &Router,
+    partition: &Partition,
+) -> Result<Option<LowCapacity>, StoreError> {
+    // `SET XX` on a key that never exists writes nothing, but Redis checks its memory first.
+    let key = partition.key("test");
+    let mut write = cmd("SET");
+    write.arg(&key).arg("").arg("XX");
+
+    match router.route(&key).command(write).await {
+        Err(StoreError::Refused(text)) if errors::is_out_of_memory(&text) => {
+            let message = "Redis rejected a write because it is out of memory: raise maxmemory";
+            Ok(Some(LowCapacity {
+                reason: SuspendReason::Full,
+                message: message.to_owned(),
+            }))
+        }
+        // Any other rejection says nothing about the memory.
+        Ok(()) | Err(StoreError::Refused(_)) => Ok(None),
+        Err(error) => Err(error),
+    }
 }
 
 /// Returns whether the node makes room for new records by eviction, so that it is normal for it to
@@ -72,26 +84,34 @@ pub(crate) fn makes_room(info: &str, allow_eviction: bool) -> bool {
 /// Returns the usage in the `INFO` output, or `None` if the node has no known limit or makes room
 /// by eviction.
 pub(crate) fn measure(info: &str, allow_eviction: bool) -> Option<Space> {
-    memory_usage(info).filter(|space| space.limit > 0 && !makes_room(info, allow_eviction))
+    let space = memory_usage(info)?;
+    if space.limit == 0 || makes_room(info, allow_eviction) {
+        return None;
+    }
+    Some(space)
 }
 
 /// Returns a report if there is too little free memory. `was_full` selects the lower threshold.
 pub(crate) fn check_space(space: Option<Space>, was_full: bool) -> Option<LowCapacity> {
-    let Space { used, limit: max } = space?;
+    let Space { used, limit } = space?;
     let max_percent = if was_full {
         RESUME_PERCENT
     } else {
         SUSPEND_PERCENT
     };
-    (used.saturating_mul(100) > max.saturating_mul(max_percent)).then(|| LowCapacity {
+    if used.saturating_mul(100) <= limit.saturating_mul(max_percent) {
+        return None;
+    }
+
+    let message = format!(
+        "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: \
+         raise maxmemory, shorten retention, run `oncegate keys purge`, or use a dedicated Redis",
+        format_mib(used),
+        format_mib(limit)
+    );
+    Some(LowCapacity {
         reason: SuspendReason::Full,
-        message: format!(
-            "Redis is using {} of {} (maxmemory), and the rest is reserved for running executions: \
-             raise maxmemory, shorten retention, run `oncegate keys purge`, or use a dedicated \
-             Redis",
-            format_mib(used),
-            format_mib(max)
-        ),
+        message,
     })
 }
 
@@ -100,10 +120,8 @@ pub(crate) fn memory_usage(info: &str) -> Option<Space> {
     // Replication and AOF buffers do not count towards `maxmemory`.
     let uncounted = info_number(info, "mem_not_counted_for_evict").unwrap_or_default();
     let used = info_number(info, "used_memory")?.saturating_sub(uncounted);
-    Some(Space {
-        used,
-        limit: info_number(info, "maxmemory")?,
-    })
+    let limit = info_number(info, "maxmemory")?;
+    Some(Space { used, limit })
 }
 
 #[cfg(test)]
@@ -118,40 +136,31 @@ mod tests {
             (81, true, true),
             (80, true, false),
         ] {
-            assert_eq!(
-                check_space(
-                    measure(&format!("used_memory:{used}\nmaxmemory:100"), false),
-                    was_full
-                )
-                .is_some(),
-                is_full,
-                "{used}"
-            );
+            let space = measure(&format!("used_memory:{used}\nmaxmemory:100"), false);
+
+            assert_eq!(check_space(space, was_full).is_some(), is_full, "{used}");
         }
     }
 
     #[test]
     fn node_without_a_known_limit_does_not_stay_full() {
-        assert_eq!(
-            check_space(measure("used_memory:99\nmaxmemory:0", false), true),
-            None
-        );
-        assert_eq!(
-            check_space(measure("redis_version:7.0.0", false), true),
-            None
-        );
+        let was_full = true;
+
+        for info in ["used_memory:99\nmaxmemory:0", "redis_version:7.0.0"] {
+            assert_eq!(check_space(measure(info, false), was_full), None, "{info}");
+        }
     }
 
     #[test]
     fn allow_eviction_lifts_the_limit_only_if_redis_evicts() {
         let info = |policy| format!("used_memory:99\nmaxmemory:100\nmaxmemory_policy:{policy}");
-        assert_eq!(measure(&info("allkeys-lru"), true), None);
-        assert_eq!(
-            measure(&info("noeviction"), true),
-            Some(Space {
-                used: 99,
-                limit: 100
-            })
-        );
+        let allow_eviction = true;
+        let space = Space {
+            used: 99,
+            limit: 100,
+        };
+
+        assert_eq!(measure(&info("allkeys-lru"), allow_eviction), None);
+        assert_eq!(measure(&info("noeviction"), allow_eviction), Some(space));
     }
 }

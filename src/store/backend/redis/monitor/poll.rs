@@ -4,14 +4,22 @@
 //! then stays unverified. No detected loss is discarded, because each is recorded before the next
 //! round trip.
 
-use futures_util::future::join_all;
-use redis::{Cmd, Value, cmd, pipe};
+use std::iter;
+
+use oncegate_core::data_loss::{
+    ConnectionId,
+    cause::LossCause,
+    counter::CounterReading,
+    epoch::{self, EpochReply, PolledEpoch},
+    server::ServerHistory,
+};
+use redis::{Pipeline, cmd, pipe};
 
 use super::{
     Monitor,
     capacity::{self, Capacity},
-    epoch::{self, Reading},
-    loss::{InfoHistory, LossCause},
+    epoch::PartitionReading,
+    replies::{self, PollReply},
 };
 use crate::{
     runtime::boot_time::since_boot,
@@ -20,34 +28,30 @@ use crate::{
         backend::redis::{
             conn::errors,
             partition::{PARTITIONS, Partition},
-            record::{MISSING, RecordKey},
             router::{Primary, Replies},
         },
         checks::suspension::{SuspendReason, Suspensions},
     },
 };
 
-/// How many deliberately deleted claims a poll skips to find one that must exist.
-const MAX_CLAIMS_PER_POLL: usize = 24;
-
 /// The monitor's state for one primary.
 #[derive(Debug, Default)]
 pub(super) struct Server {
-    /// Locked for the whole of a poll, so that waiting claims share one.
-    pub(super) history: tokio::sync::Mutex<History>,
+    /// It is locked for the whole of a poll, so that waiting claims share one.
+    history: tokio::sync::Mutex<History>,
     /// Logs the suspensions of its partitions. Claims do not read it.
     log: Suspensions,
 }
 
 /// What a poll needs to know from the previous one.
 #[derive(Debug, Default)]
-pub(super) struct History {
-    info: InfoHistory,
+struct History {
+    server: ServerHistory,
     capacity: Capacity,
 }
 
 impl Monitor {
-    /// Runs the periodic poll, which also raises the counter and logs suspensions.
+    /// Runs the periodic poll, which also logs suspensions and raises the counter.
     pub(super) async fn check_primary(
         &self,
         primary: &Primary<'_>,
@@ -57,188 +61,222 @@ impl Monitor {
         let polled = self.poll(primary, &mut history).await;
         let capacity = history.capacity.clone();
         drop(history);
-        self.log_suspensions(primary, &server.log, &capacity);
-        let (partition, reading) = polled?;
-        self.raise_counter(partition, reading)
-            .await
-            .map(|()| capacity)
+
+        // A poll that failed may still have found a loss.
+        self.log_quarantines(primary, &server.log);
+        log_capacity(primary, &capacity, &server.log);
+
+        let counter = polled?;
+        self.raise_counter(counter_partition(primary)?, counter)
+            .await?;
+        Ok(capacity)
     }
 
-    /// Runs every check once. Returns the reading of the partition that holds the primary's
-    /// counter. One counter is enough, because a server rolls back as a whole.
-    pub(super) async fn poll<'a>(
+    /// Runs a poll for a claim in `partition`, unless another poll has verified the primary's
+    /// current connection.
+    pub(super) async fn poll_unless_verified(
         &self,
-        Primary { node, partitions }: &Primary<'a>,
-        history: &mut History,
-    ) -> Result<(&'a Partition, Reading), StoreError> {
-        let (first, settings) = (
-            *partitions.first().ok_or_else(errors::unexpected_reply)?,
-            &self.router.settings,
-        );
-        let (mut commands, sent_at) = (pipe(), since_boot());
-        commands.add_command(cmd("INFO"));
-        let counter_key = self.counter_key(first);
-        let keys = [&counter_key]
-            .into_iter()
-            .chain(partitions.iter().map(|partition| &partition.epoch_key));
-        // Some providers charge for each command, but a cluster allows only one slot in each.
-        if self.router.is_sharded() {
-            keys.for_each(|key| _ = commands.get(key));
-        } else {
-            commands.cmd("MGET").arg(Vec::from_iter(keys));
-        }
-        let Replies {
-            mut values, conns, ..
-        } = self.router.server(node).send(&commands).await?;
-        let (info, connection): (String, _) = (errors::convert(values.remove(0))?, conns.id);
-        if let Some(cause) = history
-            .info
-            .detect_loss(&info, sent_at, settings.allow_eviction)
+        primary: &Primary<'_>,
+        partition: &Partition,
+    ) -> Result<(), StoreError> {
+        let server = self.server(primary);
+        let mut history = server.history.lock().await;
+        if let Some(conns) = primary.node.try_get()
+            && self.is_verified_on(partition, conns.id)
         {
-            self.report_loss(partitions, cause);
+            return Ok(());
         }
-        if let [Value::Array(each)] = &mut values[..] {
-            values = std::mem::take(each);
-        }
-        // After a failed `MGET`, each partition counts as changed, and reading it again reports the
-        // error.
-        values.resize(1 + partitions.len(), Value::Nil);
-        let count = errors::convert::<u64>(values.remove(0)).ok();
-        // A migrating partition may have its epoch on the importing node already, and records that
-        // were lost here.
-        let stored = || partitions.iter().zip(&values);
-        if stored()
-            .any(|(partition, epoch)| *epoch == Value::Nil && self.state(partition).epoch.is_some())
-        {
-            stored()
-                .filter(|(_, epoch)| matches!(epoch, Value::ServerError(error) if error.code() == "ASK"))
-                .for_each(|(partition, _)| self.report_loss(&[partition], LossCause::EpochMissing));
-        }
-        history.capacity = capacity::check(&self.router, first, &info, &history.capacity).await?;
 
-        // Every quarantine starts with a new epoch, so an unchanged one needs no further reads.
-        let (mut changed, mut unchanged) = (Vec::new(), None);
-        for (partition, stored) in stored() {
-            let mut state = self.state(partition);
-            state.is_full = history.capacity.low.is_some();
-            let is_unchanged = state.verified_on == Some(connection)
-                && state.unreported_loss.is_none()
-                && state
-                    .epoch
-                    .is_some_and(|known| epoch::is_current(stored, known));
-            if is_unchanged && *partition == first {
-                unchanged = state.unchanged_reading(count);
-            }
-            changed.extend(
-                (!is_unchanged || (*partition == first && unchanged.is_none()))
-                    .then_some(*partition),
-            );
+        match self.poll(primary, &mut history).await {
+            Ok(_) => Ok(()),
+            // A partition moved during the poll, or a key of the monitor holds the wrong type. The
+            // partition stays unverified.
+            Err(StoreError::Suspended(_) | StoreError::Corrupt(_)) => Ok(()),
+            Err(error) => Err(error),
         }
-        let mut readings = Vec::from_iter(unchanged);
-        readings.extend(self.check_epochs(&changed, connection).await?);
-        // This follows the epochs, which explain a claim that was lost with only its own partition.
-        if readings.iter().any(|reading| reading.is_rolled_back)
-            || self.has_lost_claim(partitions, connection).await?
-        {
-            self.report_loss(partitions, LossCause::RolledBack);
-            readings = self.check_epochs(partitions, connection).await?;
+    }
+
+    /// Runs every check once, and returns the reading of the primary's counter.
+    ///
+    /// 1. Read `INFO`, the counter and all epochs. On an idle primary, this is normally the only
+    ///    round trip.
+    /// 2. Look for an eviction or a clock jump, and for partitions that were lost in an export.
+    /// 3. Check the free memory.
+    /// 4. Check the keys of each partition that has changed, which reports or adopts its loss.
+    /// 5. Look for a rollback, and report it in all partitions.
+    /// 6. On a new connection, look for an interrupted migration.
+    /// 7. Mark the connection as verified, which admits claims on it.
+    async fn poll(
+        &self,
+        primary: &Primary<'_>,
+        history: &mut History,
+    ) -> Result<CounterReading, StoreError> {
+        let partitions = &primary.partitions[..];
+        let counter_partition = counter_partition(primary)?;
+
+        // Step 1.
+        let sent_at = since_boot();
+        let commands = self.poll_commands(counter_partition, partitions);
+        let Replies { values, conns, .. } =
+            self.router.server(&primary.node).send(&commands).await?;
+        let connection = conns.id;
+        let reply = PollReply::parse(values, partitions.len())?;
+
+        // Step 2.
+        let info = replies::parse_server_info(&reply.info);
+        let loss = history.server.observe(info, sent_at, self.eviction());
+        if let Some(cause) = loss {
+            self.record_loss(partitions, cause);
         }
-        // A promoted replica may not know that its primary was exporting a slot.
-        if partitions
+        self.record_losses_during_export(partitions, &reply.epochs);
+
+        // Step 3.
+        history.capacity = capacity::check(
+            &self.router,
+            counter_partition,
+            &reply.info,
+            &history.capacity,
+        )
+        .await?;
+        for partition in partitions {
+            self.state(partition).is_full = history.capacity.low.is_some();
+        }
+
+        // Step 4.
+        let mut readings = self
+            .check_changed_partitions(partitions, &reply, connection)
+            .await?;
+
+        // Step 5. It follows step 4, which explains a claim that was lost with only its partition.
+        let is_counter_lower = readings.iter().any(|reading| reading.is_rolled_back);
+        if is_counter_lower || self.has_lost_claim(partitions, connection).await? {
+            self.record_loss(partitions, LossCause::RolledBack);
+            readings = self.check_partitions(partitions, connection).await?;
+        }
+
+        // Step 6. A promoted replica may not know that its primary was exporting a slot.
+        let is_new_connection = partitions
             .iter()
-            .any(|partition| self.state(partition).verified_on != Some(connection))
-        {
+            .any(|partition| !self.is_verified_on(partition, connection));
+        if is_new_connection {
             self.check_migrations().await;
         }
+
+        // Step 7.
         for partition in partitions {
             self.state(partition).verified_on = Some(connection);
         }
-        Ok((first, readings[0]))
+
+        let counter_reading = readings.first().ok_or_else(errors::unexpected_reply)?;
+        Ok(counter_reading.counter)
     }
 
-    async fn check_epochs(
-        &self,
-        partitions: &[&Partition],
-        connection: u64,
-    ) -> Result<Vec<Reading>, StoreError> {
-        // One partition that fails must not keep the loss of another from being reported.
-        let checks = join_all(
-            partitions
-                .iter()
-                .map(|partition| self.check_epoch(partition, connection)),
-        );
-        checks.await.into_iter().collect()
-    }
+    /// Returns the commands whose replies are a [`PollReply`].
+    fn poll_commands(&self, counter_partition: &Partition, partitions: &[&Partition]) -> Pipeline {
+        let counter_key = self.counter_key(counter_partition);
+        let mut keys = vec![&counter_key];
+        keys.extend(partitions.iter().map(|partition| &partition.epoch_key));
 
-    /// Checks the latest claim that was written to `partitions` through an earlier connection. This
-    /// detects a rollback that lost only writes made since the last poll.
-    async fn has_lost_claim(
-        &self,
-        partitions: &[&Partition],
-        connection: u64,
-    ) -> Result<bool, StoreError> {
-        if self.router.settings.allow_eviction {
-            return Ok(false);
-        }
-        let mut candidates = self.recent_claims().unverified(connection);
-        candidates.retain(|id| {
-            partitions
-                .iter()
-                .any(|partition| partition.number == Partition::number_of(id))
-        });
-        for (index, id) in candidates.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
-            let key = RecordKey::new(&self.router, id);
-            if self
-                .route(key.partition, connection)
-                .command::<i64>(Cmd::pttl(&key.name))
-                .await?
-                != MISSING
-            {
-                // Redis loses the newest writes first, so the older claims exist too.
-                self.recent_claims()
-                    .set_verified(&candidates[index..], connection);
-                break;
+        let mut commands = pipe();
+        commands.add_command(cmd("INFO"));
+
+        // Some providers charge for each command, but a cluster allows only one slot in each.
+        if self.router.is_sharded() {
+            for key in keys {
+                commands.get(key);
             }
-            let deletion = key
-                .read_deletion(self.route(key.partition, connection))
-                .await?;
-            let mut claims = self.recent_claims();
-            // The claim has no age if this instance has released it during the reads.
-            if claims
-                .age(id, connection)
-                .is_some_and(|age| !deletion.explains(Some(age)))
-            {
-                return Ok(true);
-            }
-            claims.release(id);
+        } else {
+            commands.cmd("MGET").arg(keys);
         }
-        Ok(false)
+        commands
     }
 
-    fn log_suspensions(
-        &self,
-        Primary { node, partitions }: &Primary<'_>,
-        log: &Suspensions,
-        capacity: &Capacity,
-    ) {
-        let node = &node.description;
-        let lost: Vec<_> = partitions
-            .iter()
-            .filter_map(|partition| self.state(partition).active_quarantine())
+    fn record_losses_during_export(&self, partitions: &[&Partition], epochs: &[EpochReply]) {
+        let polled: Vec<_> = iter::zip(partitions, epochs)
+            .map(|(partition, reply)| PolledEpoch {
+                partition: partition.number,
+                known: self.state(partition).epoch,
+                reply: *reply,
+            })
             .collect();
-        match lost.first().map(|quarantine| quarantine.cause) {
-            Some(cause) => {
-                let message = format!(
-                    "{node} has {} of {PARTITIONS} partitions that lost data: {cause}",
-                    lost.len()
-                );
-                log.suspend(SuspendReason::DataLoss, &message);
+
+        for number in epoch::lost_during_export(&polled) {
+            let partition = &self.router.partitions[number];
+            self.record_loss(&[partition], LossCause::EpochMissing);
+        }
+    }
+
+    /// Checks the keys of each partition for which `reply` shows a change, and returns their
+    /// readings. The first reading is always that of the [`counter_partition`].
+    async fn check_changed_partitions(
+        &self,
+        partitions: &[&Partition],
+        reply: &PollReply,
+        connection: ConnectionId,
+    ) -> Result<Vec<PartitionReading>, StoreError> {
+        let mut readings = Vec::new();
+        let mut changed = Vec::new();
+
+        for (&partition, &stored_epoch) in iter::zip(partitions, &reply.epochs) {
+            let state = self.state(partition);
+            let holds_counter = partitions.first() == Some(&partition);
+
+            if !state.is_unchanged(connection, stored_epoch) {
+                changed.push(partition);
+            } else if holds_counter {
+                match state.unchanged_counter(reply.count) {
+                    Some(counter) => readings.push(PartitionReading {
+                        counter,
+                        is_rolled_back: false,
+                    }),
+                    None => changed.push(partition),
+                }
             }
-            None => log.resume(SuspendReason::DataLoss),
         }
-        match &capacity.low {
-            Some(low) => log.suspend(SuspendReason::Full, &format!("{node}: {}", low.message)),
-            None => log.resume(SuspendReason::Full),
+
+        let changed_readings = self.check_partitions(&changed, connection).await?;
+        readings.extend(changed_readings);
+        Ok(readings)
+    }
+
+    fn is_verified_on(&self, partition: &Partition, connection: ConnectionId) -> bool {
+        self.state(partition).verified_on == Some(connection)
+    }
+
+    fn log_quarantines(&self, primary: &Primary<'_>, log: &Suspensions) {
+        let quarantines: Vec<_> = primary
+            .partitions
+            .iter()
+            .filter_map(|partition| self.state(partition).active_quarantine(self.now()))
+            .collect();
+        let Some(first) = quarantines.first() else {
+            log.resume(SuspendReason::DataLoss);
+            return;
+        };
+
+        let message = format!(
+            "{} has {} of {PARTITIONS} partitions that lost data: {}",
+            primary.node.description,
+            quarantines.len(),
+            first.cause
+        );
+        log.suspend(SuspendReason::DataLoss, &message);
+    }
+}
+
+/// Returns the partition that holds the primary's counter, which is its first. One counter is
+/// enough, because a server rolls back as a whole.
+fn counter_partition<'a>(primary: &Primary<'a>) -> Result<&'a Partition, StoreError> {
+    let first = primary.partitions.first().copied();
+    first.ok_or_else(errors::unexpected_reply)
+}
+
+fn log_capacity(primary: &Primary<'_>, capacity: &Capacity, log: &Suspensions) {
+    match &capacity.low {
+        Some(low) => {
+            let message = format!("{}: {}", primary.node.description, low.message);
+            log.suspend(SuspendReason::Full, &message);
         }
+        None => log.resume(SuspendReason::Full),
     }
 }

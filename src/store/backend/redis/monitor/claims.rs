@@ -1,0 +1,161 @@
+//! Checks the claims that this instance writes, and looks for those that Redis has lost.
+//!
+//! [`oncegate_core::data_loss::recent_claims`] explains how claims are tracked.
+
+use std::time::Duration;
+
+use oncegate_core::{
+    data_loss::{
+        ConnectionId, Eviction,
+        cause::LossCause,
+        epoch::EpochReply,
+        partition::{ClaimVerdict, Preconditions},
+    },
+    idempotency::RecordId,
+};
+use redis::{Cmd, Value};
+
+use super::{Monitor, replies::parse_epoch};
+use crate::store::{
+    StoreError,
+    backend::redis::{
+        partition::Partition,
+        record::{PTTL_MISSING, RecordKey},
+    },
+    checks::suspension::SuspendReason,
+};
+
+/// How many deliberately deleted claims a poll skips to find one that must exist.
+const MAX_CLAIMS_PER_POLL: usize = 24;
+
+impl Monitor {
+    /// Checks the `epoch` that a claim read after it was written.
+    ///
+    /// # Errors
+    /// Returns `UnsafeClaim` if the partition has lost data, or `Indeterminate` if the epoch could
+    /// not be read.
+    pub(crate) fn confirm_claim(
+        &self,
+        partition: &Partition,
+        preconditions: Preconditions,
+        epoch: Option<&Value>,
+    ) -> Result<(), StoreError> {
+        let epoch = epoch.map_or(EpochReply::Unreadable, parse_epoch);
+
+        match preconditions.check(epoch) {
+            ClaimVerdict::Safe => Ok(()),
+            ClaimVerdict::Unsafe(cause) => {
+                let length = self.router.settings.quarantine;
+                self.state(partition)
+                    .record_unsafe_claim(cause, length, self.now());
+                Err(StoreError::UnsafeClaim(SuspendReason::DataLoss))
+            }
+            ClaimVerdict::Indeterminate => Err(StoreError::Indeterminate(
+                "failed to read the epoch after the claim".into(),
+            )),
+        }
+    }
+
+    /// Tracks a claim that `connection` and the required replicas have acknowledged. From now on, a
+    /// primary that lacks it has lost data.
+    pub(crate) fn track_claim(&self, id: &RecordId, connection: ConnectionId, retention: Duration) {
+        self.recent_claims
+            .lock()
+            .add(id, connection, retention, self.now());
+    }
+
+    /// Notes that this instance is about to complete a record, which may shorten its retention.
+    pub(crate) fn expect_completion(&self, id: &RecordId, retention: Duration) {
+        self.recent_claims
+            .lock()
+            .complete(id, retention, self.now());
+    }
+
+    /// Notes that this instance is about to delete a record.
+    pub(crate) fn expect_deletion(&self, id: &RecordId) {
+        self.recent_claims.lock().forget(id);
+    }
+
+    /// Returns whether an earlier attempt to complete the record may have been applied and have
+    /// expired since.
+    pub(crate) fn may_have_expired(&self, id: &RecordId) -> bool {
+        self.recent_claims.lock().may_have_expired(id, self.now())
+    }
+
+    /// Starts a quarantine after a claim was lost during its execution.
+    pub(crate) async fn report_missing_record(&self, partition: &Partition) {
+        // The claim may have been evicted. The epoch still reveals a flush.
+        if self.eviction() == Eviction::Allowed {
+            return;
+        }
+
+        // If the whole partition was lost, the record says nothing about the rest of its server.
+        let is_partition_lost = self.is_partition_lost(partition).await;
+        let suspects = match self.router.primary_of(partition) {
+            Some(primary) if !is_partition_lost => primary.partitions,
+            Some(_) | None => vec![partition],
+        };
+        self.record_loss(&suspects, LossCause::RecordMissing);
+    }
+
+    async fn is_partition_lost(&self, partition: &Partition) -> bool {
+        let route = self.router.route(&partition.prefix);
+        let reply = route.command::<Value>(Cmd::get(&partition.epoch_key)).await;
+
+        let stored = reply.as_ref().ok().map(parse_epoch);
+        self.state(partition).is_lost(stored, self.now())
+    }
+
+    /// Returns whether Redis has lost the latest claim that was written to `partitions` through an
+    /// earlier connection. Claims that were deleted deliberately are skipped.
+    pub(super) async fn has_lost_claim(
+        &self,
+        partitions: &[&Partition],
+        connection: ConnectionId,
+    ) -> Result<bool, StoreError> {
+        if self.eviction() == Eviction::Allowed {
+            return Ok(false);
+        }
+
+        let newest_first = self.unverified_claims(partitions, connection);
+        for (index, id) in newest_first.iter().enumerate().take(MAX_CLAIMS_PER_POLL) {
+            let key = RecordKey::new(&self.router, id);
+            let route = || self.route_on(key.partition, connection);
+
+            let pttl: i64 = route().command(Cmd::pttl(&key.name)).await?;
+            if pttl != PTTL_MISSING {
+                // Redis loses the newest writes first, so the older claims exist too.
+                let this_and_older = &newest_first[index..];
+                self.recent_claims
+                    .lock()
+                    .set_verified(this_and_older, connection);
+                return Ok(false);
+            }
+
+            let deletion = key.read_deletion(route()).await?;
+            let mut claims = self.recent_claims.lock();
+            if claims.is_lost(id, connection, deletion, self.now()) {
+                return Ok(true);
+            }
+            claims.forget(id);
+        }
+
+        Ok(false)
+    }
+
+    /// Returns the claims in `partitions` that are not verified on `connection`, newest first.
+    fn unverified_claims(
+        &self,
+        partitions: &[&Partition],
+        connection: ConnectionId,
+    ) -> Vec<RecordId> {
+        let mut ids = self.recent_claims.lock().unverified(connection, self.now());
+        ids.retain(|id| {
+            let number = Partition::number_of(id);
+            partitions
+                .iter()
+                .any(|partition| partition.number == number)
+        });
+        ids
+    }
+}

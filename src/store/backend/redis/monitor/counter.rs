@@ -1,0 +1,72 @@
+//! Raises this instance's [counter](oncegate_core::data_loss::counter), which reveals a rollback.
+
+use oncegate_core::data_loss::counter::{COUNTER_TTL, CounterReading, WrittenCounter};
+use tokio::time::{Instant, timeout_at};
+
+use super::Monitor;
+use crate::{
+    runtime::boot_time::since_boot,
+    store::{
+        StoreError,
+        backend::redis::{conn::NodeConnections, partition::Partition, scripts},
+    },
+};
+
+impl Monitor {
+    /// Raises the counter in `partition`, unless it has changed since the `reading`. That condition
+    /// keeps a delayed write from lowering it.
+    pub(super) async fn raise_counter(
+        &self,
+        partition: &Partition,
+        reading: CounterReading,
+    ) -> Result<(), StoreError> {
+        let count = reading.next_count();
+        let old_text = reading.count.map(|old| old.to_string());
+        let new_text = count.to_string();
+
+        let key = self.counter_key(partition);
+        let route = self.router.route(&key);
+        let expected = old_text.as_deref().map(str::as_bytes);
+        let mut replies = scripts::swap(
+            route,
+            &key,
+            expected,
+            new_text.as_bytes(),
+            Some(COUNTER_TTL),
+        )
+        .await?;
+
+        let stored: Option<u64> = replies.take_last()?;
+        if stored != Some(count) {
+            return Ok(());
+        }
+
+        // A failover can lose an unreplicated value without losing any claims, so only a replicated
+        // value can prove a rollback.
+        let is_replicated = self.try_wait_for_replicas(&replies.conns).await;
+        if is_replicated {
+            self.state(partition).counter = Some(WrittenCounter {
+                epoch: reading.epoch,
+                count,
+                written_at: since_boot(),
+            });
+        }
+        Ok(())
+    }
+
+    pub(super) fn counter_key(&self, partition: &Partition) -> String {
+        partition.key(&format!("counter:{:016x}", self.instance_id))
+    }
+
+    /// Returns whether the required replicas have acknowledged all writes so far. It does not wait
+    /// for replicas that are known to be missing.
+    async fn try_wait_for_replicas(&self, conns: &NodeConnections) -> bool {
+        if conns.replica_error().is_some() {
+            return false;
+        }
+
+        let deadline = Instant::now() + self.router.settings.timeout * 3 / 4;
+        let waited = timeout_at(deadline, conns.wait_for_replicas()).await;
+        matches!(waited, Ok(Ok(())))
+    }
+}

@@ -1,0 +1,85 @@
+//! Sets up a store that has no epochs yet. [`oncegate_core::data_loss::new_store`] decides how long
+//! claims must then wait.
+
+use std::time::Duration;
+
+use futures_util::future::{join_all, try_join_all};
+use oncegate_core::data_loss::new_store::{self, Clients};
+use redis::{Cmd, cmd, pipe};
+
+use super::Monitor;
+use crate::store::{
+    StoreError,
+    backend::redis::{info::info_number, router::Primary, scripts},
+};
+
+impl Monitor {
+    /// Creates the `epoch` keys if the store is new, and returns how long claims must wait.
+    pub(super) async fn set_up_if_new(&self) -> Result<Duration, StoreError> {
+        if self.has_any_epoch().await? {
+            return Ok(Duration::ZERO);
+        }
+
+        let reached_after = self.opened_at.elapsed();
+        let mut clients = Vec::new();
+        for primary in self.router.primaries() {
+            let primary_clients = self.read_clients(&primary).await?;
+            clients.push(primary_clients);
+        }
+
+        self.create_empty_epoch_keys().await?;
+        Ok(new_store::grace_period(reached_after, &clients))
+    }
+
+    /// Returns whether any partition has an epoch.
+    ///
+    /// # Errors
+    /// Fails if none was found and a read failed, because that partition may have one.
+    async fn has_any_epoch(&self) -> Result<bool, StoreError> {
+        let reads = self.router.partitions.iter().map(|partition| {
+            let key = &partition.epoch_key;
+            let route = self.router.route(key);
+            route.command::<Option<Vec<u8>>>(Cmd::get(key))
+        });
+
+        let mut first_error = None;
+        for reply in join_all(reads).await {
+            match reply {
+                Ok(Some(epochs)) if !epochs.is_empty() => return Ok(true),
+                Ok(Some(_) | None) => {}
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                }
+            }
+        }
+
+        match first_error {
+            Some(error) => Err(error),
+            None => Ok(false),
+        }
+    }
+
+    async fn read_clients(&self, primary: &Primary<'_>) -> Result<Clients, StoreError> {
+        let route = self.router.server(&primary.node);
+        let mut replies = route.send(pipe().add_command(cmd("INFO"))).await?;
+        let info: String = replies.take_last()?;
+
+        let discovery_connections = u64::from(self.router.is_sharded());
+        Ok(Clients {
+            connected: info_number(&info, "connected_clients"),
+            own_extra: discovery_connections + replies.conns.worker_connections(),
+        })
+    }
+
+    /// Creates all keys before a poll gives any of them an epoch. Another instance therefore cannot
+    /// mistake a key that is not created yet for a loss.
+    async fn create_empty_epoch_keys(&self) -> Result<(), StoreError> {
+        let creations = self.router.partitions.iter().map(|partition| {
+            let key = &partition.epoch_key;
+            scripts::allow_oom(self.router.route(key), "SET", key, ("", "NX"))
+        });
+
+        try_join_all(creations).await?;
+        Ok(())
+    }
+}
