@@ -1,12 +1,19 @@
 //! The connections to one Redis node. The submodules open them, batch writes, classify errors and
 //! wait for replicas.
 //!
-//! There is a shared connection for small commands, one more per worker thread, one for large
-//! records, and one for `WAIT` if `store.wait_replicas` is set.
+//! | Connection | Carries |
+//! |---|---|
+//! | Small | Most commands, unless the current thread has a connection of its own. |
+//! | One per worker thread | That worker's small commands, to avoid waking another thread. |
+//! | Large | Large records, which would delay small commands. |
+//! | Replica wait | `WAIT`, which blocks its connection. Only with `store.wait_replicas`. |
 //!
-//! All must report the same `run_id`, which identifies the server process. An address can switch to
-//! another server at any time, and a replica acknowledgement from that server would not cover
-//! earlier writes.
+//! All connections must report the same `run_id`, which identifies the server process. An address
+//! can switch to another server at any time, and a replica acknowledgement from that server would
+//! not cover earlier writes.
+//!
+//! Each connection has a *driver*, the task that performs its I/O. A *heartbeat* is a periodic
+//! `PING` that detects a connection that is open but no longer gets replies.
 
 mod batching;
 pub(super) mod connect;
@@ -47,12 +54,15 @@ use crate::{
 };
 
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A node's connections are replaced after this many consecutive timeouts on one of them.
 pub(super) const MAX_MISSED_HEARTBEATS: u32 = 3;
+
 /// An unused worker connection is pinged only this often, because some providers charge for each
 /// command.
 const IDLE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The next [`NodeConnections::id`].
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
 
 /// Selects the connection for a command.
@@ -63,8 +73,9 @@ pub(super) enum Size {
     Large,
 }
 
-/// The connections stay open until their I/O tasks ([`Drivers`]) are dropped, regardless of this
-/// handle.
+/// All connections to one node.
+///
+/// They close when their [`Drivers`] are dropped, even if this handle still exists.
 #[derive(Debug)]
 pub(super) struct NodeConnections {
     /// Unique within this process, so it changes on every reconnect.
@@ -74,77 +85,17 @@ pub(super) struct NodeConnections {
     pub(super) run_id: String,
     small: SharedConnection,
     large: SharedConnection,
-    /// Per-worker replacements for `small`, indexed by worker number minus one. `None` if
-    /// connecting failed.
+    /// Each worker's replacement for `small`, or `None` if it could not connect.
     per_worker: Vec<Option<SharedConnection>>,
+    /// `None` unless `store.wait_replicas` is set.
     replicas: Option<ReplicaWaitQueue>,
+    /// See [`write_error`](Self::write_error).
     write_error: Mutex<Option<String>>,
 }
 
-/// A multiplexed connection and its write batcher.
-#[derive(Clone, Debug)]
-struct SharedConnection {
-    connection: MultiplexedConnection,
-    batcher: WriteBatcher,
-    /// Whether a command was sent since the last heartbeat.
-    is_used: Arc<AtomicBool>,
-}
-
-impl SharedConnection {
-    async fn open(
-        endpoint: &RedisEndpoint,
-        options: &ConnectOptions,
-        drivers: &mut Drivers,
-    ) -> Result<Self, RedisError> {
-        let batcher = WriteBatcher::default();
-        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
-        Ok(Self {
-            connection,
-            batcher,
-            is_used: Arc::default(),
-        })
-    }
-
-    /// Opens a connection on `worker`'s runtime, which avoids cross-thread wake-ups.
-    ///
-    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs.
-    /// The worker then uses the shared connection.
-    async fn open_on(
-        worker: &Handle,
-        endpoint: &RedisEndpoint,
-        options: &ConnectOptions,
-        run_id: &str,
-    ) -> Option<(Self, Drivers)> {
-        // An empty task shows whether the worker is responsive.
-        timeout(options.timeout / 2, worker.spawn(async {}))
-            .await
-            .ok()?
-            .ok()?;
-        // Each step of connecting has its own timeout, so allow for all of them.
-        let limit = options.timeout * 8;
-        let (endpoint, options, run_id) = (endpoint.clone(), options.clone(), run_id.to_owned());
-        // The `JoinSet` aborts the task if this future is dropped.
-        let mut opening = JoinSet::new();
-        opening.spawn_on(
-            async move {
-                let mut drivers = Drivers::new();
-                let shared = Self::open(&endpoint, &options, &mut drivers).await?;
-                check_run_id(&shared.connection, &run_id, &options).await?;
-                drivers.spawn(wait_until_unresponsive(shared.clone(), options.timeout));
-                Ok::<_, RedisError>((shared, drivers))
-            },
-            worker,
-        );
-        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
-            return None;
-        };
-        opened.ok()
-    }
-}
-
 impl NodeConnections {
-    /// Opens all connections. The whole set must be discarded when any of the returned I/O tasks
-    /// exits.
+    /// Opens all connections. The caller must discard the whole set when any of the returned
+    /// drivers exits.
     pub(crate) async fn connect(
         endpoint: &RedisEndpoint,
         options: &ConnectOptions,
@@ -152,41 +103,29 @@ impl NodeConnections {
         let mut drivers = Drivers::new();
         let small = SharedConnection::open(endpoint, options, &mut drivers).await?;
         let large = SharedConnection::open(endpoint, options, &mut drivers).await?;
+
         let info: String = query(&small.connection, &cmd("INFO"), options).await?;
-        let field = |name| info_field(&info, name).unwrap_or_default().to_owned();
-        let run_id = field("run_id");
-        check_run_id(&large.connection, &run_id, options).await?;
-        let workers = options.workers.iter();
-        let opening =
-            workers.map(|worker| SharedConnection::open_on(worker, endpoint, options, &run_id));
-        let mut per_worker = Vec::new();
-        for opened in join_all(opening).await {
-            per_worker.push(opened.map(|(shared, mut worker_drivers)| {
-                // Tie the worker's I/O tasks to the node's, so that all connections close together.
-                drivers.spawn(async move { drop(worker_drivers.join_next().await) });
-                shared
-            }));
+        let run_id = info_field(&info, "run_id").unwrap_or_default();
+        check_run_id(&large.connection, run_id, options).await?;
+
+        let per_worker = connect_workers(endpoint, options, run_id, &mut drivers).await;
+
+        let mut replicas = None;
+        if options.wait_replicas > 0 {
+            let connection = open(endpoint, options, &mut drivers).await?;
+            check_run_id(&connection, run_id, options).await?;
+
+            let replication_id = info_field(&info, "master_replid").unwrap_or_default();
+            let (queue, task) =
+                replica_wait::waiter(connection, options, replication_id.to_owned());
+            drivers.spawn(task);
+            replicas = Some(queue);
         }
-        if per_worker.iter().any(Option::is_none) {
-            tracing::info!(
-                "a worker thread has no dedicated Redis connection and is using the shared one"
-            );
-        }
-        let replicas = match options.wait_replicas {
-            0 => None,
-            1.. => {
-                let wait_connection = open(endpoint, options, &mut drivers).await?;
-                check_run_id(&wait_connection, &run_id, options).await?;
-                let (replicas, waiter) =
-                    replica_wait::waiter(wait_connection, options, field("master_replid"));
-                drivers.spawn(waiter);
-                Some(replicas)
-            }
-        };
+
         let connections = Self {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             endpoint: endpoint.clone(),
-            run_id,
+            run_id: run_id.to_owned(),
             small,
             large,
             per_worker,
@@ -196,10 +135,6 @@ impl NodeConnections {
         Ok((connections, drivers))
     }
 
-    pub(super) fn worker_connections(&self) -> u64 {
-        self.per_worker.iter().flatten().count() as u64
-    }
-
     /// Sends `commands` and returns their replies, which may be errors. Small commands use the
     /// current worker's connection, if it has one.
     pub(super) async fn send(
@@ -207,23 +142,29 @@ impl NodeConnections {
         size: Size,
         commands: &Pipeline,
     ) -> Result<Vec<Value>, RedisError> {
-        let own = || {
-            self.per_worker
-                .get(workers::current_index().checked_sub(1)?)?
-                .as_ref()
-        };
-        let shared = if size == Size::Large {
-            &self.large
-        } else {
-            own().unwrap_or(&self.small)
+        let shared = match size {
+            Size::Small => self.current_worker_connection().unwrap_or(&self.small),
+            Size::Large => &self.large,
         };
         shared.is_used.store(true, Ordering::Relaxed);
         let _in_flight = shared.batcher.enter();
-        shared
-            .connection
-            .clone()
+
+        let mut connection = shared.connection.clone();
+        connection
             .send_packed_commands(commands, 0, commands.len())
             .await
+    }
+
+    /// Returns the connection of the current thread, if it is a worker that has one.
+    fn current_worker_connection(&self) -> Option<&SharedConnection> {
+        // Workers are numbered from 1, and all other threads have the number 0.
+        let index = workers::current_index().checked_sub(1)?;
+        self.per_worker.get(index)?.as_ref()
+    }
+
+    /// Returns how many workers have a connection of their own.
+    pub(super) fn worker_connections(&self) -> u64 {
+        self.per_worker.iter().flatten().count() as u64
     }
 
     /// Returns the shared connection for small commands.
@@ -231,14 +172,11 @@ impl NodeConnections {
         self.small.connection.clone()
     }
 
-    /// Pings the two shared connections. Workers ping their own, so that a busy worker is not
-    /// mistaken for an outage.
+    /// Pings the small and the large connection. Workers ping their own, so that a busy worker is
+    /// not mistaken for an outage.
     pub(crate) async fn ping(&self) -> Result<(), StoreError> {
         for shared in [&self.small, &self.large] {
-            cmd("PING")
-                .query_async::<()>(&mut shared.connection.clone())
-                .await
-                .map_err(to_store_error)?;
+            shared.ping().await.map_err(to_store_error)?;
         }
         Ok(())
     }
@@ -276,35 +214,148 @@ impl NodeConnections {
     }
 }
 
-/// Returns after several consecutive pings time out. A reply that arrived in time is not a timeout,
-/// even if a busy thread reads it late.
-async fn wait_until_unresponsive(shared: SharedConnection, store_timeout: Duration) {
-    let (
-        SharedConnection {
-            mut connection,
-            is_used,
-            ..
-        },
-        mut missed,
-        mut pinged_at,
-    ) = (shared, 0, Instant::now());
-    while missed < MAX_MISSED_HEARTBEATS {
-        sleep(HEARTBEAT_INTERVAL).await;
-        if !is_used.swap(false, Ordering::Relaxed)
-            && missed == 0
-            && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL
-        {
-            continue;
-        }
-        pinged_at = Instant::now();
-        let ping = cmd("PING");
-        let reply = with_deadline(
-            Instant::now() + store_timeout,
-            pin!(ping.query_async::<()>(&mut connection)),
-        )
-        .await;
-        missed = if reply.is_some() { 0 } else { missed + 1 };
+/// A connection that concurrent operations share, and its write batcher.
+#[derive(Clone, Debug)]
+struct SharedConnection {
+    connection: MultiplexedConnection,
+    batcher: WriteBatcher,
+    /// Whether a command was sent since the last heartbeat.
+    is_used: Arc<AtomicBool>,
+}
+
+impl SharedConnection {
+    async fn open(
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        drivers: &mut Drivers,
+    ) -> Result<Self, RedisError> {
+        let batcher = WriteBatcher::default();
+        let connection = open_batched(&batcher, endpoint, options, drivers).await?;
+        Ok(Self {
+            connection,
+            batcher,
+            is_used: Arc::default(),
+        })
     }
+
+    async fn ping(&self) -> Result<(), RedisError> {
+        let mut connection = self.connection.clone();
+        cmd("PING").query_async(&mut connection).await
+    }
+
+    /// Sends heartbeats, and returns after [`MAX_MISSED_HEARTBEATS`] of them have timed out in a
+    /// row.
+    async fn wait_until_unresponsive(self, store_timeout: Duration) {
+        let mut missed = 0;
+        let mut pinged_at = Instant::now();
+
+        while missed < MAX_MISSED_HEARTBEATS {
+            sleep(HEARTBEAT_INTERVAL).await;
+
+            let was_used = self.is_used.swap(false, Ordering::Relaxed);
+            let is_idle = !was_used && missed == 0;
+            if is_idle && pinged_at.elapsed() < IDLE_HEARTBEAT_INTERVAL {
+                continue;
+            }
+
+            pinged_at = Instant::now();
+            let deadline = pinged_at + store_timeout;
+            match with_deadline(deadline, pin!(self.ping())).await {
+                // Even an error shows that the connection does not hang.
+                Some(_) => missed = 0,
+                None => missed += 1,
+            }
+        }
+    }
+}
+
+/// A connection whose drivers run on a worker thread.
+struct WorkerConnection {
+    shared: SharedConnection,
+    drivers: Drivers,
+}
+
+impl WorkerConnection {
+    /// Opens a connection on `worker`'s runtime.
+    ///
+    /// Returns `None` if the worker is busy, connecting fails, or the server's `run_id` differs.
+    async fn open_on(
+        worker: &Handle,
+        endpoint: &RedisEndpoint,
+        options: &ConnectOptions,
+        run_id: &str,
+    ) -> Option<Self> {
+        // An empty task shows whether the worker is responsive.
+        let empty_task = worker.spawn(async {});
+        let Ok(Ok(())) = timeout(options.timeout / 2, empty_task).await else {
+            return None;
+        };
+
+        // The `JoinSet` aborts the task if this future is dropped.
+        let mut opening = JoinSet::new();
+        let task = Self::open(endpoint.clone(), options.clone(), run_id.to_owned());
+        opening.spawn_on(task, worker);
+
+        // Each step of connecting has its own timeout, so the limit allows for all of them.
+        let limit = options.timeout * 8;
+        let Ok(Some(Ok(opened))) = timeout(limit, opening.join_next()).await else {
+            return None;
+        };
+        opened.ok()
+    }
+
+    /// Opens a connection on the current runtime, and starts its heartbeats.
+    async fn open(
+        endpoint: RedisEndpoint,
+        options: ConnectOptions,
+        run_id: String,
+    ) -> Result<Self, RedisError> {
+        let mut drivers = Drivers::new();
+        let shared = SharedConnection::open(&endpoint, &options, &mut drivers).await?;
+        check_run_id(&shared.connection, &run_id, &options).await?;
+
+        drivers.spawn(shared.clone().wait_until_unresponsive(options.timeout));
+        Ok(Self { shared, drivers })
+    }
+}
+
+/// Opens a connection on each worker's runtime. The entry of a worker that fails is `None`.
+async fn connect_workers(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    run_id: &str,
+    node_drivers: &mut Drivers,
+) -> Vec<Option<SharedConnection>> {
+    let attempts = options
+        .workers
+        .iter()
+        .map(|worker| WorkerConnection::open_on(worker, endpoint, options, run_id));
+
+    let mut per_worker = Vec::new();
+    for opened in join_all(attempts).await {
+        let Some(WorkerConnection {
+            shared,
+            mut drivers,
+        }) = opened
+        else {
+            per_worker.push(None);
+            continue;
+        };
+
+        // This task owns the worker's drivers and exits when one of them does, so all of the
+        // node's connections close together.
+        node_drivers.spawn(async move {
+            drivers.join_next().await;
+        });
+        per_worker.push(Some(shared));
+    }
+
+    if per_worker.iter().any(Option::is_none) {
+        tracing::info!(
+            "a worker thread has no dedicated Redis connection and is using the shared one"
+        );
+    }
+    per_worker
 }
 
 /// Fails unless `connection` leads to the server process `run_id`.
@@ -314,17 +365,20 @@ async fn check_run_id(
     options: &ConnectOptions,
 ) -> Result<(), RedisError> {
     let info: String = query(connection, &cmd("INFO"), options).await?;
-    let text = "connections to this address reached different Redis processes; a failover may be \
-         in progress";
-    if info_field(&info, "run_id").unwrap_or_default() == run_id {
-        Ok(())
-    } else {
-        Err(io::Error::other(text).into())
+    let reported = info_field(&info, "run_id").unwrap_or_default();
+    if reported == run_id {
+        return Ok(());
     }
+
+    let text = "connections to this address reached different Redis processes; \
+                a failover may be in progress";
+    Err(io::Error::other(text).into())
 }
 
-/// Runs `operation` until `deadline`, then yields and polls it once more. On a stalled thread, the
-/// timer can fire before a reply that arrived in time has been read.
+/// Runs `operation` until `deadline`, and returns `None` if it has not finished by then.
+///
+/// On a stalled thread, the timer can fire before a reply that arrived in time has been read. This
+/// function therefore lets the other tasks run after the deadline, and polls `operation` once more.
 pub(super) async fn with_deadline<T>(
     deadline: Instant,
     mut operation: Pin<&mut impl Future<Output = T>>,
@@ -332,6 +386,7 @@ pub(super) async fn with_deadline<T>(
     if let Ok(result) = timeout_at(deadline, operation.as_mut()).await {
         return Some(result);
     }
+
     yield_now().await;
     poll_fn(|cx| match operation.as_mut().poll(cx) {
         Poll::Ready(result) => Poll::Ready(Some(result)),
@@ -351,15 +406,18 @@ mod tests {
         let (sender, receiver) = oneshot::channel();
         // This task is runnable but has not been polled when the deadline passes.
         tokio::spawn(async move { sender.send("done") });
-        assert_eq!(
-            with_deadline(Instant::now(), pin!(receiver)).await,
-            Some(Ok("done"))
-        );
+
+        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
+
+        assert_eq!(reply, Some(Ok("done")));
     }
 
     #[tokio::test]
     async fn pending_operation_times_out() {
         let (_sender, receiver) = oneshot::channel::<()>();
-        assert_eq!(with_deadline(Instant::now(), pin!(receiver)).await, None);
+
+        let reply = with_deadline(Instant::now(), pin!(receiver)).await;
+
+        assert_eq!(reply, None);
     }
 }

@@ -15,30 +15,32 @@ use std::{
     task::Poll,
 };
 
-/// Counts the operations in flight on one connection.
+/// Counts the operations in flight on one connection, and delays its driver if there are several.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WriteBatcher(Arc<AtomicUsize>);
-
-/// Counts as one in-flight operation until dropped.
-#[derive(Debug)]
-pub(crate) struct OperationGuard<'a>(&'a WriteBatcher);
+pub(crate) struct WriteBatcher {
+    in_flight: Arc<AtomicUsize>,
+}
 
 impl WriteBatcher {
+    /// Counts an operation as in flight until the guard is dropped.
     pub(crate) fn enter(&self) -> OperationGuard<'_> {
-        self.0.fetch_add(1, Relaxed);
-        OperationGuard(self)
+        self.in_flight.fetch_add(1, Relaxed);
+        OperationGuard { batcher: self }
     }
 
     /// Runs `driver`, yielding once per wake-up while more than one operation is in flight.
     pub(crate) async fn run(self, driver: impl Future<Output = ()>) {
-        let (mut driver, mut has_yielded) = (pin!(driver), false);
+        let mut driver = pin!(driver);
+        let mut has_yielded = false;
+
         poll_fn(|cx| {
-            if !has_yielded && self.0.load(Relaxed) > 1 {
+            if !has_yielded && self.in_flight.load(Relaxed) > 1 {
                 has_yielded = true;
-                // Reschedule this task at the back of the run queue.
+                // A task that wakes itself goes to the back of the run queue.
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
+
             has_yielded = false;
             driver.as_mut().poll(cx)
         })
@@ -46,9 +48,16 @@ impl WriteBatcher {
     }
 }
 
+/// Counts as one in-flight operation until dropped.
+#[derive(Debug)]
+#[must_use]
+pub(crate) struct OperationGuard<'a> {
+    batcher: &'a WriteBatcher,
+}
+
 impl Drop for OperationGuard<'_> {
     fn drop(&mut self) {
-        self.0.0.fetch_sub(1, Relaxed);
+        self.batcher.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -60,22 +69,24 @@ mod tests {
 
     type Events = Arc<Mutex<Vec<&'static str>>>;
 
-    fn driver(events: &Events) -> impl Future<Output = ()> + use<> {
-        let events = Arc::clone(events);
-        async move { events.lock().push("written") }
+    async fn record(events: Events, event: &'static str) {
+        events.lock().push(event);
     }
 
+    /// Spawns a driver and then a task that queues a command, and returns the order in which they
+    /// ran.
     async fn order(in_flight: usize) -> Vec<&'static str> {
-        let (batcher, events) = (WriteBatcher::default(), Events::default());
+        let batcher = WriteBatcher::default();
         let _guards: Vec<_> = (0..in_flight).map(|_| batcher.enter()).collect();
-        let driver_task = tokio::spawn(batcher.clone().run(driver(&events)));
-        let task_events = Arc::clone(&events);
-        tokio::spawn(async move { task_events.lock().push("queued") })
-            .await
-            .unwrap();
+        let events = Events::default();
+
+        let driver = record(Arc::clone(&events), "written");
+        let driver_task = tokio::spawn(batcher.clone().run(driver));
+        let other_task = tokio::spawn(record(Arc::clone(&events), "queued"));
+        other_task.await.unwrap();
         driver_task.await.unwrap();
-        let events = events.lock();
-        events.clone()
+
+        events.lock().clone()
     }
 
     #[tokio::test]
@@ -91,7 +102,10 @@ mod tests {
     #[tokio::test]
     async fn dropped_guards_are_not_counted() {
         let batcher = WriteBatcher::default();
-        drop((batcher.enter(), batcher.enter()));
-        assert_eq!(batcher.0.load(Relaxed), 0);
+        let guards = [batcher.enter(), batcher.enter()];
+
+        drop(guards);
+
+        assert_eq!(batcher.in_flight.load(Relaxed), 0);
     }
 }

@@ -34,11 +34,15 @@ const PIPELINE_BUFFER_SIZE: usize = 1024;
 /// not delivered when a network partition heals.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The most bytes to read of a one-line reply that is read without the `redis` crate.
+const MAX_LINE_LEN: u64 = 512;
+
 /// How to connect to any node, and what to require of it.
 #[derive(Clone)]
 pub(crate) struct ConnectOptions {
     /// The credentials at startup.
     pub(crate) credentials: Credentials,
+    /// Supplies the credentials that have replaced them since.
     pub(crate) credential_source: CredentialSource,
     pub(crate) database: u32,
     /// Ignored for Unix sockets.
@@ -68,6 +72,7 @@ impl ConnectOptions {
                 (TopologyKind::Standalone, 0)
             }
         };
+
         Self {
             credentials: settings.location.credentials(),
             credential_source: settings.rotation.url.clone(),
@@ -83,6 +88,7 @@ impl ConnectOptions {
         }
     }
 
+    /// Returns the options for the Sentinels, which have their own credentials.
     pub(crate) fn for_sentinels(settings: &Settings) -> Self {
         Self {
             credentials: settings.sentinel_auth.clone().unwrap_or_default(),
@@ -112,34 +118,52 @@ pub(super) async fn open_batched(
     options: &ConnectOptions,
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
-    // During a password rotation, the server may accept only the old or only the new credentials.
-    // Try each in turn.
-    let candidates = options
-        .credential_source
-        .candidates(&options.credentials, options.timeout)
-        .await;
-    let mut candidates = candidates.iter();
-    let preferred = candidates.next().unwrap_or(&options.credentials);
-    let mut credentials = preferred;
-    let connection = loop {
-        // Boxed, because the TLS handshake would make the future of every caller large.
-        match Box::pin(open_as(credentials, batcher, endpoint, options, drivers)).await {
-            Err(error) if is_misconfiguration(&error) => {
-                credentials = candidates.next().ok_or(error)?
-            }
-            result => break result?,
-        }
-    };
-    // Remember what worked for later connections. This logs a warning if the server rejected
-    // `preferred`.
-    options
-        .credential_source
-        .record_accepted(credentials, preferred);
+    let connection = log_in(batcher, endpoint, options, drivers).await?;
+
     if options.database != 0 {
         // The library's own `SELECT` does not distinguish a missing permission from a missing
         // database.
-        query::<()>(&connection, cmd("SELECT").arg(options.database), options).await?;
+        let mut select = cmd("SELECT");
+        select.arg(options.database);
+        query::<()>(&connection, &select, options).await?;
     }
+    Ok(connection)
+}
+
+/// Connects with the first credentials that the server accepts. During a password rotation, it may
+/// accept only the old or only the new ones.
+async fn log_in(
+    batcher: &WriteBatcher,
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+    drivers: &mut Drivers,
+) -> Result<MultiplexedConnection, RedisError> {
+    let source = &options.credential_source;
+    let candidates = source
+        .candidates(&options.credentials, options.timeout)
+        .await;
+    let mut untried = candidates.iter();
+    let preferred = untried.next().unwrap_or(&options.credentials);
+
+    let mut credentials = preferred;
+    let connection = loop {
+        // The future is boxed, because the TLS handshake would make that of every caller large.
+        let attempt = Box::pin(open_as(credentials, batcher, endpoint, options, drivers));
+        let rejection = match attempt.await {
+            Ok(connection) => break connection,
+            Err(error) if is_misconfiguration(&error) => error,
+            Err(error) => return Err(error),
+        };
+
+        let Some(next) = untried.next() else {
+            return Err(rejection);
+        };
+        credentials = next;
+    };
+
+    // Later connections can fall back on these credentials. This also logs a warning if the server
+    // rejected `preferred`.
+    source.record_accepted(credentials, preferred);
     Ok(connection)
 }
 
@@ -152,6 +176,7 @@ async fn open_as(
     drivers: &mut Drivers,
 ) -> Result<MultiplexedConnection, RedisError> {
     let stream = dial(endpoint, options).await?;
+
     let mut info = RedisConnectionInfo::default().set_skip_set_lib_name();
     if let Some(username) = &credentials.username {
         info = info.set_username(username);
@@ -159,11 +184,13 @@ async fn open_as(
     if let Some(password) = &credentials.password {
         info = info.set_password(password);
     }
+
     // Callers apply their own deadlines, so the library's timers would be redundant.
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
         .set_response_timeout(None)
         .set_pipeline_buffer_size(PIPELINE_BUFFER_SIZE);
+
     let setup = MultiplexedConnection::new_with_config(&info, stream, config);
     let (connection, driver) = with_timeout(options.timeout, setup).await?;
     drivers.spawn(batcher.clone().run(Box::pin(driver)));
@@ -183,48 +210,33 @@ async fn dial(
     let (host, port) = match endpoint {
         RedisEndpoint::Tcp(host, port) | RedisEndpoint::Tls(host, port) => (host.as_str(), *port),
         RedisEndpoint::Unix(path) => {
-            return Ok(Box::new(
-                with_timeout(options.timeout, UnixStream::connect(path)).await?,
-            ));
+            let stream = with_timeout(options.timeout, UnixStream::connect(path)).await?;
+            return Ok(Box::new(stream));
         }
     };
+
     let stream = with_timeout(options.timeout, TcpStream::connect((host, port))).await?;
-    stream.set_nodelay(true)?;
-    // Reset on close, so that buffered commands are discarded instead of arriving late.
-    stream.set_zero_linger()?;
-    set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT.as_millis() as u32).map_err(io::Error::from)?;
+    set_socket_options(&stream)?;
     let Some(tls) = &options.tls else {
         return Ok(Box::new(stream));
     };
-    // Allow extra time for the handshake's round trips and cryptography.
-    let handshake = with_timeout(options.timeout * 4, async {
-        let mut stream = tls.connect(host, stream, &[]).await?;
-        confirm_tls_accepted(&mut stream).await.map(|()| stream)
-    });
-    Ok(Box::new(handshake.await?))
+
+    let handshake = async {
+        let mut encrypted = tls.connect(host, stream, &[]).await?;
+        confirm_tls_accepted(&mut encrypted).await?;
+        io::Result::Ok(encrypted)
+    };
+    // The handshake needs extra time for its round trips and cryptography.
+    let encrypted = with_timeout(options.timeout * 4, handshake).await?;
+    Ok(Box::new(encrypted))
 }
 
-/// Reads the error that Redis sends before closing a rejected connection (`maxclients`, protected
-/// mode).
-///
-/// Connects without sending anything, because unread data would cause a reset that can discard the
-/// error.
-pub(crate) async fn read_rejection(
-    endpoint: &RedisEndpoint,
-    options: &ConnectOptions,
-) -> Option<RedisError> {
-    if options.tls.is_some() {
-        return None;
-    }
-    let mut line = Vec::new();
-    let read = async {
-        BufReader::new(dial(endpoint, options).await.ok()?.take(512))
-            .read_until(b'\n', &mut line)
-            .await
-            .ok()
-    };
-    timeout(options.timeout, read).await.ok()??;
-    redis::parse_redis_value(&line).ok()?.extract_error().err()
+fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    // Closing then resets the connection, so buffered commands cannot arrive late.
+    stream.set_zero_linger()?;
+    set_tcp_user_timeout(stream, TCP_USER_TIMEOUT.as_millis() as u32)?;
+    Ok(())
 }
 
 /// Exchanges a `PING` to surface TLS errors. A TLS 1.3 server rejects a client certificate only
@@ -232,25 +244,56 @@ pub(crate) async fn read_rejection(
 async fn confirm_tls_accepted(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    // Read even if the write fails, because the TLS alert has the real cause.
-    let sent = async {
+    let send_ping = async {
         stream.write_all(b"PING\r\n").await?;
         stream.flush().await
     };
-    let sent: io::Result<()> = sent.await;
-    let mut line = Vec::new();
-    let mut byte = [0];
-    // Both `PONG` and `NOAUTH` show that the TLS session works.
-    while line.len() < 512 && byte != *b"\n" {
-        if stream.read(&mut byte).await? == 0 {
+    // A failed write is reported only after the read, because a TLS alert has the real cause.
+    let sent: io::Result<()> = send_ping.await;
+
+    // The reply is discarded, because both `PONG` and `NOAUTH` show that the TLS session works.
+    for _ in 0..MAX_LINE_LEN {
+        let mut byte = [0];
+        let read_len = stream.read(&mut byte).await?;
+        if read_len == 0 {
             sent?;
-            let text = "the server closed the connection after the TLS handshake; it may require a \
-                 client certificate (store.tls.cert and store.tls.key)";
+            let text = "the server closed the connection after the TLS handshake; it may require \
+                        a client certificate (store.tls.cert and store.tls.key)";
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
         }
-        line.extend(byte);
+        if byte == *b"\n" {
+            break;
+        }
     }
     Ok(())
+}
+
+/// Reads the error that Redis sends before it closes a rejected connection, for example because of
+/// `maxclients` or protected mode. Returns `None` if there is no such error, or with TLS.
+///
+/// This function connects without sending anything, because unread data would cause a reset that
+/// can discard the error.
+pub(crate) async fn read_rejection(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Option<RedisError> {
+    if options.tls.is_some() {
+        return None;
+    }
+
+    let read_line = async {
+        let socket = dial(endpoint, options).await?;
+        let mut reader = BufReader::new(socket.take(MAX_LINE_LEN));
+        let mut line = Vec::new();
+        reader.read_until(b'\n', &mut line).await?;
+        Ok::<_, RedisError>(line)
+    };
+    let Ok(Ok(line)) = timeout(options.timeout, read_line).await else {
+        return None;
+    };
+
+    let reply = redis::parse_redis_value(&line).ok()?;
+    reply.extract_error().err()
 }
 
 /// Runs one command within `store.timeout`.
@@ -259,11 +302,8 @@ pub(crate) async fn query<T: FromRedisValue>(
     command: &Cmd,
     options: &ConnectOptions,
 ) -> Result<T, RedisError> {
-    with_timeout(
-        options.timeout,
-        command.query_async(&mut connection.clone()),
-    )
-    .await
+    let mut connection = connection.clone();
+    with_timeout(options.timeout, command.query_async(&mut connection)).await
 }
 
 /// Runs `step`, converting a timeout into a Redis I/O error.
@@ -273,10 +313,9 @@ pub(crate) async fn with_timeout<T, E: Into<RedisError>>(
 ) -> Result<T, RedisError> {
     match timeout(limit, step).await {
         Ok(result) => result.map_err(Into::into),
-        Err(_) => Err(io::Error::new(
-            io::ErrorKind::TimedOut,
-            format!("no reply within {limit:?}"),
-        )
-        .into()),
+        Err(_) => {
+            let text = format!("no reply within {limit:?}");
+            Err(io::Error::new(io::ErrorKind::TimedOut, text).into())
+        }
     }
 }

@@ -4,6 +4,9 @@
 //! Redis validates a command before running it, and the write script changes the record last, so a
 //! known error code proves that nothing was written. Timeouts and unrecognized errors are
 //! indeterminate.
+//!
+//! An error that proves this is a *rejection*. It becomes a [`StoreError::Refused`], whose message
+//! starts with the Redis error code.
 
 use oncegate_core::idempotency::record::codec::DecodeError;
 use redis::{ErrorKind, FromRedisValue, RedisError, Value};
@@ -21,7 +24,7 @@ pub(crate) enum TopologyKind {
     Cluster,
 }
 
-/// Error codes that prove a command was not applied, each with its remedy.
+/// The error codes that prove that a command was not applied, as `(code, remedy)`.
 const REJECTION_CODES: [(&str, &str); 21] = [
     (
         "OOM",
@@ -95,21 +98,25 @@ const REJECTION_CODES: [(&str, &str); 21] = [
     ("NOTBUSY", "Redis has no running script to stop"),
 ];
 
+/// The remedy for reaching a cluster node through a URL for a single primary.
 pub(crate) const UNEXPECTED_CLUSTER_NODE: &str = "this Redis is a cluster node: use \
      redis+cluster:// in store.url, or rediss+cluster:// with TLS";
 
-/// Prefixes of `ERR` replies that prove a command was not applied. Any other `ERR` may come from a
-/// proxy in front of Redis.
+/// The start of the `ERR` reply of a server that has reached `maxclients`.
+const TOO_MANY_CLIENTS: &str = "max number of clients";
+
+/// The `ERR` replies that prove that a command was not applied, as `(start of the text, remedy)`.
+/// Any other `ERR` may come from a proxy in front of Redis.
 const REJECTION_PREFIXES: [(&str, &str); 9] = [
     (
-        "max number of clients",
+        TOO_MANY_CLIENTS,
         "raise maxclients in Redis, or close unused client connections",
     ),
     (
         "The user executing the script can't",
         "the Redis user in store.url lacks a permission",
     ),
-    // The same error in newer versions of Redis, and in Valkey.
+    // Valkey and newer versions of Redis use this text for the previous error.
     (
         "ACL failure in script",
         "the Redis user in store.url lacks a permission",
@@ -140,10 +147,10 @@ const REJECTION_PREFIXES: [(&str, &str); 9] = [
 /// Classifies a failed command as corrupt, refused or indeterminate.
 pub(crate) fn to_store_error(error: RedisError) -> StoreError {
     if error.code() == Some("WRONGTYPE") {
-        return StoreError::Corrupt(DecodeError::Corrupt(
-            "the Redis key holds a non-string value",
-        ));
+        let cause = DecodeError::Corrupt("the Redis key holds a non-string value");
+        return StoreError::Corrupt(cause);
     }
+
     match rejection_message(&error) {
         Some(text) => StoreError::Refused(text),
         None => StoreError::Indeterminate(error.into()),
@@ -159,20 +166,32 @@ pub(crate) fn rejection_message(error: &RedisError) -> Option<String> {
         error.code()?
     };
     let detail = error.detail().unwrap_or_default();
-    let remedy = match code {
-        "ERR" => {
-            REJECTION_PREFIXES
-                .iter()
-                .find(|(prefix, _)| detail.starts_with(prefix))?
-                .1
-        }
-        _ => REJECTION_CODES.iter().find(|(known, _)| *known == code)?.1,
-    };
-    Some(if detail.is_empty() {
-        format!("{code}: {remedy}")
+
+    let remedy = if code == "ERR" {
+        remedy_for_detail(detail)?
     } else {
-        format!("{code}: {remedy} ({detail})")
-    })
+        remedy_for_code(code)?
+    };
+
+    if detail.is_empty() {
+        Some(format!("{code}: {remedy}"))
+    } else {
+        Some(format!("{code}: {remedy} ({detail})"))
+    }
+}
+
+/// Looks up an error code in [`REJECTION_CODES`].
+fn remedy_for_code(code: &str) -> Option<&'static str> {
+    let (_, remedy) = REJECTION_CODES.iter().find(|(known, _)| *known == code)?;
+    Some(remedy)
+}
+
+/// Looks up the text of an `ERR` reply in [`REJECTION_PREFIXES`].
+fn remedy_for_detail(detail: &str) -> Option<&'static str> {
+    let (_, remedy) = REJECTION_PREFIXES
+        .iter()
+        .find(|(prefix, _)| detail.starts_with(prefix))?;
+    Some(remedy)
 }
 
 /// Converts a reply that is not an error.
@@ -180,11 +199,13 @@ pub(crate) fn convert<T: FromRedisValue>(reply: Value) -> Result<T, StoreError> 
     redis::from_redis_value(reply).map_err(|_| unexpected_reply())
 }
 
-/// An unexpected reply is indeterminate, because it may come from a proxy in front of Redis.
+/// Returns the error for a reply of the wrong shape. It is indeterminate, because the reply may
+/// come from a proxy in front of Redis.
 pub(crate) fn unexpected_reply() -> StoreError {
     StoreError::Indeterminate("unexpected Redis reply".into())
 }
 
+/// Returns the error for a command that was sent but got no reply in time.
 pub(crate) fn timed_out() -> StoreError {
     StoreError::Indeterminate("no reply within store.timeout".into())
 }
@@ -195,12 +216,12 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
         Some("NOAUTH" | "WRONGPASS" | "NOPERM" | "DENIED" | "NOPROTO" | "READONLY" | "MOVED") => {
             true
         }
-        // The first prefix, for too many clients, is the only transient one.
-        Some("ERR") => error.detail().is_some_and(|detail| {
-            REJECTION_PREFIXES[1..]
-                .iter()
-                .any(|(prefix, _)| detail.starts_with(prefix))
-        }),
+        Some("ERR") => {
+            let detail = error.detail().unwrap_or_default();
+            let is_rejection = remedy_for_detail(detail).is_some();
+            let is_transient = detail.starts_with(TOO_MANY_CLIENTS);
+            is_rejection && !is_transient
+        }
         Some(_) | None => error.kind() == ErrorKind::AuthenticationFailed,
     }
 }
@@ -208,37 +229,37 @@ pub(crate) fn is_misconfiguration(error: &RedisError) -> bool {
 /// Returns whether a [`rejection_message`] reports a forbidden or unsupported command, which
 /// affects all records.
 pub(crate) fn is_permission_error(message: &str) -> bool {
-    ["NOPERM:", "NOAUTH:", "ERR:"]
-        .iter()
-        .any(|code| message.starts_with(code))
+    matches!(code_of(message), Some("NOPERM" | "NOAUTH" | "ERR"))
 }
 
 /// Returns whether a [`rejection_message`] reports that `maxmemory` is reached.
 pub(crate) fn is_out_of_memory(message: &str) -> bool {
-    message.starts_with("OOM:")
+    code_of(message) == Some("OOM")
 }
 
 /// Returns whether a [`rejection_message`] reports that Redis temporarily accepts only reads.
 pub(crate) fn is_write_blocked(message: &str) -> bool {
-    ["NOREPLICAS:", "MISCONF:"]
-        .iter()
-        .any(|code| message.starts_with(code))
+    matches!(code_of(message), Some("NOREPLICAS" | "MISCONF"))
 }
 
 /// Returns whether a [`rejection_message`] reports a lost permission or a demotion to replica. Both
 /// require a new preflight check, which verifies the node's role and permissions, before the next
 /// claim.
 pub(crate) fn needs_immediate_recheck(message: &str) -> bool {
-    is_permission_error(message)
-        || ["READONLY:", "MASTERDOWN:"]
-            .iter()
-            .any(|code| message.starts_with(code))
+    let is_demoted = matches!(code_of(message), Some("READONLY" | "MASTERDOWN"));
+    is_demoted || is_permission_error(message)
 }
 
 /// Returns whether a [`rejection_message`] reports that `EVALSHA` failed because the script is not
 /// cached.
 pub(crate) fn is_unknown_script(message: &str) -> bool {
-    message.starts_with("NOSCRIPT:")
+    code_of(message) == Some("NOSCRIPT")
+}
+
+/// Returns the error code at the start of a [`rejection_message`].
+fn code_of(message: &str) -> Option<&str> {
+    let (code, _) = message.split_once(':')?;
+    Some(code)
 }
 
 #[cfg(test)]
@@ -253,22 +274,24 @@ mod tests {
         }
     }
 
+    /// Returns the message for a RESP error line, which must be classified as refused.
+    #[track_caller]
+    fn refusal(line: &str) -> String {
+        let StoreError::Refused(text) = to_store_error(error(line)) else {
+            panic!("{line} was not classified as refused")
+        };
+        text
+    }
+
     #[test]
     fn known_codes_are_rejections_with_remedy() {
-        for (class, remedy) in REJECTION_CODES {
-            let StoreError::Refused(text) =
-                to_store_error(error(&format!("-{class} server detail")))
-            else {
-                panic!("{class} was not classified as refused")
-            };
-            assert_eq!(text, format!("{class}: {remedy} (server detail)"));
+        for (code, remedy) in REJECTION_CODES {
+            let text = refusal(&format!("-{code} server detail"));
+            assert_eq!(text, format!("{code}: {remedy} (server detail)"));
         }
+
         for (prefix, remedy) in REJECTION_PREFIXES {
-            let StoreError::Refused(text) =
-                to_store_error(error(&format!("-ERR {prefix} and more")))
-            else {
-                panic!("{prefix} was not classified as refused")
-            };
+            let text = refusal(&format!("-ERR {prefix} and more"));
             assert_eq!(text, format!("ERR: {remedy} ({prefix} and more)"));
         }
     }
@@ -293,10 +316,8 @@ mod tests {
             "-ERR The user executing the script can't run this command or subcommand script: 0c2d, \
              on @user_script:23.",
         ] {
-            assert!(
-                matches!(to_store_error(error(line)), StoreError::Refused(_)),
-                "{line}"
-            );
+            let classified = to_store_error(error(line));
+            assert!(matches!(classified, StoreError::Refused(_)), "{line}");
         }
     }
 
@@ -309,25 +330,22 @@ mod tests {
             "-UNBLOCKED force unblock from blocking operation, instance state changed",
             "-WHATEVER comes in the next version",
         ] {
-            assert!(
-                matches!(to_store_error(error(line)), StoreError::Indeterminate(_)),
-                "{line}"
-            );
+            let classified = to_store_error(error(line));
+            assert!(matches!(classified, StoreError::Indeterminate(_)), "{line}");
         }
-        let io = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
-        assert!(matches!(
-            to_store_error(io.into()),
-            StoreError::Indeterminate(_)
-        ));
+
+        let broken_pipe = std::io::Error::from(std::io::ErrorKind::BrokenPipe);
+        let classified = to_store_error(broken_pipe.into());
+        assert!(matches!(classified, StoreError::Indeterminate(_)));
     }
 
     #[test]
     fn wrongtype_is_corrupt() {
         let line = "-WRONGTYPE Operation against a key holding the wrong kind of value";
-        assert!(matches!(
-            to_store_error(error(line)),
-            StoreError::Corrupt(_)
-        ));
+
+        let classified = to_store_error(error(line));
+
+        assert!(matches!(classified, StoreError::Corrupt(_)));
     }
 
     #[test]
@@ -340,6 +358,7 @@ mod tests {
         ] {
             assert!(is_misconfiguration(&error(line)), "{line}");
         }
+
         for line in [
             "-LOADING wait",
             "-ERR max number of clients reached",
@@ -353,12 +372,11 @@ mod tests {
 
     #[test]
     fn missing_detail_is_omitted() {
-        let message =
-            rejection_message(&(ErrorKind::AuthenticationFailed, "authentication failed").into())
-                .unwrap();
-        assert!(
-            message.starts_with("WRONGPASS: ") && !message.ends_with("()"),
-            "{message}"
-        );
+        let error = RedisError::from((ErrorKind::AuthenticationFailed, "authentication failed"));
+
+        let message = rejection_message(&error).unwrap();
+
+        assert!(message.starts_with("WRONGPASS: "), "{message}");
+        assert!(!message.ends_with("()"), "{message}");
     }
 }

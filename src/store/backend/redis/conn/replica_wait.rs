@@ -11,7 +11,10 @@
 use std::{sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
-use redis::{Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd, from_redis_value};
+use redis::{
+    Cmd, FromRedisValue, Pipeline, RedisError, Value, aio::MultiplexedConnection, cmd,
+    from_redis_value,
+};
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, timeout},
@@ -29,15 +32,17 @@ use crate::{
     telemetry::LogLimiter,
 };
 
-/// The TTL of the dummy key written before each `WAIT`. Longer than any wait.
+/// The TTL of the watermark, which is longer than any wait.
 const WATERMARK_TTL_MS: u64 = 60_000;
+
 /// How often to check whether missing replicas have returned.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How many names to try for the dummy key, since a cluster node accepts only keys in its own
+
+/// How many names to try for the watermark, since a cluster node accepts only keys in its own
 /// slots.
 const WATERMARK_KEYS: usize = 8192;
-/// Writes the dummy key that `WAIT` tracks. `allow-oom` lets replication be confirmed even when
-/// Redis is full.
+
+/// Writes the watermark. `allow-oom` lets replication be confirmed even when Redis is full.
 const WATERMARK_SCRIPT: &str =
     "#!lua flags=allow-oom\nreturn redis.call('SET', KEYS[1], '', 'PX', ARGV[1])";
 
@@ -53,36 +58,49 @@ enum WaitError {
     /// The server's role or replication ID changed since connecting.
     #[error("Redis changed role during a replica wait")]
     RoleChanged,
-    /// The dummy key written before `WAIT` belongs to another cluster node.
+    /// The watermark belongs to another cluster node.
     #[error("found no writable slot on this node")]
     WrongNode,
     #[error("Redis did not reply")]
     TimedOut,
 }
 
+impl From<WaitError> for StoreError {
+    fn from(error: WaitError) -> Self {
+        match error {
+            WaitError::Forbidden(text) => Self::Refused(text),
+            WaitError::Unconfirmed(_)
+            | WaitError::RoleChanged
+            | WaitError::WrongNode
+            | WaitError::TimedOut => Self::Indeterminate(error.into()),
+        }
+    }
+}
+
 type Confirmation = Result<(), WaitError>;
+
+/// An operation that waits for the replicas, represented by the channel for its result.
+type WaitRequest = oneshot::Sender<Confirmation>;
 
 /// A handle to the task that waits for one node's replicas.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplicaWaitQueue {
-    queue: mpsc::UnboundedSender<oneshot::Sender<Confirmation>>,
+    queue: mpsc::UnboundedSender<WaitRequest>,
     last_error: Arc<Mutex<Option<String>>>,
 }
 
 impl ReplicaWaitQueue {
     /// Waits for replicas to acknowledge all writes that completed before this call.
     pub(crate) async fn confirm(&self) -> Result<(), StoreError> {
-        let (sender, confirmed) = oneshot::channel();
-        // If the task has ended, this drops `sender`.
-        let _ = self.queue.send(sender);
-        match confirmed.await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(WaitError::Forbidden(text))) => Err(StoreError::Refused(text)),
-            Ok(Err(error)) => Err(StoreError::Indeterminate(error.into())),
-            Err(_) => Err(StoreError::Indeterminate(
-                "the replica wait connection was closed".into(),
-            )),
-        }
+        let (request, reply) = oneshot::channel();
+        // If the task has ended, this drops `request`, which closes `reply`.
+        let _ = self.queue.send(request);
+
+        let Ok(confirmation) = reply.await else {
+            let text = "the replica wait connection was closed";
+            return Err(StoreError::Indeterminate(text.into()));
+        };
+        confirmation.map_err(StoreError::from)
     }
 
     /// Returns the error of the last wait, if it failed.
@@ -100,6 +118,7 @@ pub(crate) fn waiter(
 ) -> (ReplicaWaitQueue, impl Future<Output = ()> + Send + 'static) {
     let (queue, requests) = mpsc::unbounded_channel();
     let last_error = Arc::new(Mutex::new(None));
+
     let waiter = Waiter {
         connection,
         options: options.clone(),
@@ -112,12 +131,13 @@ pub(crate) fn waiter(
     (ReplicaWaitQueue { queue, last_error }, waiter.run(requests))
 }
 
+/// The state of the task that serves a [`ReplicaWaitQueue`].
 struct Waiter {
     connection: MultiplexedConnection,
     options: ConnectOptions,
     /// `master_replid`, which changes whenever the server changes role.
     replication_id: String,
-    /// Selects the name of the dummy key written before each `WAIT`.
+    /// Selects the name of the watermark. See [`watermark_key`](Self::watermark_key).
     key_index: usize,
     /// Whether the key selected by `key_index` is known to be in one of this node's slots.
     key_is_local: bool,
@@ -126,40 +146,30 @@ struct Waiter {
 }
 
 impl Waiter {
-    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<oneshot::Sender<Confirmation>>) {
-        let mut timeouts = 0;
-        loop {
-            let mut batch = Vec::new();
-            let is_failing = self.last_error.lock().is_some();
-            let receive = requests.recv_many(&mut batch, usize::MAX);
-            // While replicas are missing, claims are rejected and the queue may stay empty, so poll
-            // for their return.
-            let received = if is_failing {
-                timeout(RECHECK_INTERVAL, receive).await.ok()
-            } else {
-                Some(receive.await)
-            };
-            let is_queue_closed = received == Some(0);
-            if is_queue_closed {
-                return;
-            }
-            let confirmed = self.confirm().await;
-            timeouts = if matches!(confirmed, Err(WaitError::TimedOut)) {
-                timeouts + 1
-            } else {
-                0
-            };
-            if let Err(error @ WaitError::RoleChanged) = confirmed {
+    /// Confirms one batch of requests after another. Returning makes the node reconnect.
+    async fn run(mut self, mut requests: mpsc::UnboundedReceiver<WaitRequest>) {
+        let mut consecutive_timeouts = 0;
+
+        while let Some(batch) = self.next_batch(&mut requests).await {
+            let confirmation = self.confirm().await;
+            if let Err(error @ WaitError::RoleChanged) = confirmation {
                 tracing::warn!("{error}; reconnecting");
                 return;
             }
-            self.record_result(&confirmed);
-            for waiter in batch {
+
+            self.record_result(&confirmation);
+            for request in batch {
                 // The receiver may already have timed out.
-                let _ = waiter.send(confirmed.clone());
+                let _ = request.send(confirmation.clone());
             }
+
             // A middlebox may have dropped just this connection without closing it.
-            if timeouts >= MAX_MISSED_HEARTBEATS {
+            if let Err(WaitError::TimedOut) = confirmation {
+                consecutive_timeouts += 1;
+            } else {
+                consecutive_timeouts = 0;
+            }
+            if consecutive_timeouts >= MAX_MISSED_HEARTBEATS {
                 tracing::warn!(
                     "the replica wait connection is unresponsive; reconnecting to Redis"
                 );
@@ -168,9 +178,34 @@ impl Waiter {
         }
     }
 
-    /// Writes a dummy key and waits for it to replicate. In a cluster, tries key names until one
+    /// Waits for a request and returns all that are queued, or `None` if the queue is closed.
+    ///
+    /// While replicas are missing, claims are rejected and the queue may stay empty. The batch is
+    /// then empty after [`RECHECK_INTERVAL`], so that the task notices when they return.
+    async fn next_batch(
+        &self,
+        requests: &mut mpsc::UnboundedReceiver<WaitRequest>,
+    ) -> Option<Vec<WaitRequest>> {
+        let is_failing = self.last_error.lock().is_some();
+
+        let mut batch = Vec::new();
+        let receive = requests.recv_many(&mut batch, usize::MAX);
+        let received = if is_failing {
+            timeout(RECHECK_INTERVAL, receive).await
+        } else {
+            Ok(receive.await)
+        };
+
+        let is_queue_closed = received == Ok(0);
+        if is_queue_closed {
+            return None;
+        }
+        Some(batch)
+    }
+
+    /// Writes the watermark and waits for it to replicate. In a cluster, tries key names until one
     /// belongs to this node.
-    async fn confirm(&mut self) -> Result<(), WaitError> {
+    async fn confirm(&mut self) -> Confirmation {
         let deadline = Instant::now() + self.options.timeout * 2;
         loop {
             match self.attempt().await {
@@ -183,74 +218,90 @@ impl Waiter {
         }
     }
 
-    /// Writes the current dummy key, waits for it to replicate, and checks that the server is still
-    /// the primary.
-    async fn attempt(&mut self) -> Result<(), WaitError> {
-        let unconfirmed = |text: String| Err(WaitError::Unconfirmed(text));
-        // A node may have only the slot of one partition, or only other slots while its first
-        // partition arrives.
-        let redis_key = match (
-            &self.options.namespace,
-            self.key_index / 2,
-            self.key_index % 2,
-        ) {
-            (namespace, number, 0) => format!("{namespace}:watermark:{number}"),
-            (namespace, number, _) => {
-                Partition::new(namespace, number % PARTITIONS).key("watermark")
-            }
-        };
-        let mut watermark = cmd("EVAL");
-        watermark
-            .arg(WATERMARK_SCRIPT)
-            .arg(1)
-            .arg(redis_key)
-            .arg(WATERMARK_TTL_MS);
+    /// Writes the watermark under its current name, waits for it to replicate, and checks that the
+    /// server is still the primary.
+    async fn attempt(&mut self) -> Confirmation {
+        let store_timeout = self.options.timeout;
+        let write_watermark = self.watermark_command();
+
+        // A new name is first tested on its own, to avoid a pointless `WAIT` if it is redirected.
         if !self.key_is_local {
-            // Test a new key on its own, to avoid a pointless `WAIT` if it is redirected.
-            check_reply(
-                round_trip(
-                    self.options.timeout,
-                    self.connection.send_packed_command(&watermark),
-                )
-                .await?,
-            )?;
+            let send = self.connection.send_packed_command(&write_watermark);
+            let reply = round_trip(store_timeout, send).await?;
+            check_reply(reply)?;
             self.key_is_local = true;
         }
+
+        // With a timeout of zero, `WAIT` would block forever.
+        let wait_millis = store_timeout.as_millis().max(1) as u64;
         let mut commands = Pipeline::new();
-        commands.add_command(watermark);
-        // A timeout of zero would wait forever.
+        commands.add_command(write_watermark);
         commands
             .cmd("WAIT")
             .arg(self.options.wait_replicas)
-            .arg(self.options.timeout.as_millis().max(1) as u64);
+            .arg(wait_millis);
         commands.cmd("INFO").arg("replication");
+
         let send = self
             .connection
             .send_packed_commands(&commands, 0, commands.len());
-        let mut replies = round_trip(self.options.timeout * 2, send)
-            .await?
-            .into_iter()
-            .map(check_reply);
-        let (Some(written), Some(waited), Some(info)) =
+        let replies = round_trip(store_timeout * 2, send).await?;
+        self.evaluate(replies)
+    }
+
+    fn watermark_command(&self) -> Cmd {
+        let key_count = 1;
+        let mut command = cmd("EVAL");
+        command
+            .arg(WATERMARK_SCRIPT)
+            .arg(key_count)
+            .arg(self.watermark_key())
+            .arg(WATERMARK_TTL_MS);
+        command
+    }
+
+    /// Returns the name that `key_index` selects.
+    ///
+    /// The names alternate between arbitrary slots and the slots of partitions. A cluster node may
+    /// have only the slot of one partition, or only other slots while its first partition arrives.
+    fn watermark_key(&self) -> String {
+        let namespace = &self.options.namespace;
+        let number = self.key_index / 2;
+
+        if self.key_index.is_multiple_of(2) {
+            format!("{namespace}:watermark:{number}")
+        } else {
+            Partition::new(namespace, number % PARTITIONS).key("watermark")
+        }
+    }
+
+    /// Decides whether the replies to the write, `WAIT` and `INFO` prove replication.
+    fn evaluate(&self, replies: Vec<Value>) -> Confirmation {
+        let mut replies = replies.into_iter();
+        let (Some(write_reply), Some(wait_reply), Some(info_reply)) =
             (replies.next(), replies.next(), replies.next())
         else {
-            return unconfirmed("unexpected Redis reply to WAIT pipeline".to_owned());
+            let text = "unexpected Redis reply to WAIT pipeline";
+            return Err(WaitError::Unconfirmed(text.to_owned()));
         };
-        written?;
-        let confirmed: u32 =
-            from_redis_value(waited?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
-        let info: String =
-            from_redis_value(info?).map_err(|error| WaitError::Unconfirmed(error.to_string()))?;
-        if info_field(&info, "role") != Some("master")
-            || info_field(&info, "master_replid") != Some(&self.replication_id)
-        {
+
+        check_reply(write_reply)?;
+        let confirmed: u32 = parse_reply(wait_reply)?;
+        let info: String = parse_reply(info_reply)?;
+
+        let is_primary = info_field(&info, "role") == Some("master");
+        let has_same_history = info_field(&info, "master_replid") == Some(&self.replication_id);
+        if !is_primary || !has_same_history {
             return Err(WaitError::RoleChanged);
         }
-        if confirmed < self.options.wait_replicas {
-            return unconfirmed(format!(
-                "{confirmed} of {} replicas (store.wait_replicas) confirmed a write within {:?}",
-                self.options.wait_replicas, self.options.timeout
-            ));
+
+        let required = self.options.wait_replicas;
+        if confirmed < required {
+            let limit = self.options.timeout;
+            return Err(WaitError::Unconfirmed(format!(
+                "{confirmed} of {required} replicas (store.wait_replicas) confirmed a write \
+                 within {limit:?}"
+            )));
         }
         Ok(())
     }
@@ -258,17 +309,30 @@ impl Waiter {
     /// Updates `last_error`, and logs failures (rate-limited) and recovery.
     fn record_result(&mut self, confirmation: &Confirmation) {
         let mut last_error = self.last_error.lock();
-        let Err(error) = confirmation else {
-            *last_error = None;
-            if self.error_log.reset().is_some() {
-                tracing::info!("replicas confirm writes again: new keys are accepted");
+        match confirmation {
+            Ok(()) => {
+                *last_error = None;
+                self.log_recovery();
             }
-            return;
-        };
-        *last_error = Some(error.to_string());
+            Err(error) => {
+                *last_error = Some(error.to_string());
+                self.log_failure(error);
+            }
+        }
+    }
+
+    fn log_recovery(&self) {
+        let logged_failure = self.error_log.reset();
+        if logged_failure.is_some() {
+            tracing::info!("replicas confirm writes again: new keys are accepted");
+        }
+    }
+
+    fn log_failure(&self, error: &WaitError) {
         if !self.error_log.allow() {
             return;
         }
+
         if let WaitError::Forbidden(_) = error {
             tracing::error!(
                 "new keys are rejected because waiting for replicas is not permitted: {error}"
@@ -279,26 +343,37 @@ impl Waiter {
     }
 }
 
+/// Waits at most `limit` for the reply to `send`.
 async fn round_trip<T>(
     limit: Duration,
     send: impl Future<Output = Result<T, RedisError>>,
 ) -> Result<T, WaitError> {
-    let reply = timeout(limit, send)
-        .await
-        .map_err(|_| WaitError::TimedOut)?;
-    reply.map_err(|error| WaitError::Unconfirmed(error.to_string()))
+    match timeout(limit, send).await {
+        Ok(Ok(reply)) => Ok(reply),
+        Ok(Err(error)) => Err(WaitError::Unconfirmed(error.to_string())),
+        Err(_) => Err(WaitError::TimedOut),
+    }
+}
+
+/// Converts a reply to `T`, and fails if it is an error or has another type.
+fn parse_reply<T: FromRedisValue>(reply: Value) -> Result<T, WaitError> {
+    let value = check_reply(reply)?;
+    from_redis_value(value).map_err(|error| WaitError::Unconfirmed(error.to_string()))
 }
 
 /// Converts an error reply into a [`WaitError`].
 fn check_reply(reply: Value) -> Result<Value, WaitError> {
-    reply.extract_error().map_err(|error| {
-        let text = errors::rejection_message(&error).unwrap_or_else(|| error.to_string());
-        match error.code() {
-            Some("MOVED" | "ASK" | "TRYAGAIN") => WaitError::WrongNode,
-            Some("NOPERM") => WaitError::Forbidden(text),
-            // `UNBLOCKED` means that the role changed during `WAIT`.
-            Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => WaitError::RoleChanged,
-            Some(_) | None => WaitError::Unconfirmed(text),
-        }
-    })
+    let error = match reply.extract_error() {
+        Ok(value) => return Ok(value),
+        Err(error) => error,
+    };
+
+    let text = errors::rejection_message(&error).unwrap_or_else(|| error.to_string());
+    match error.code() {
+        Some("MOVED" | "ASK" | "TRYAGAIN") => Err(WaitError::WrongNode),
+        Some("NOPERM") => Err(WaitError::Forbidden(text)),
+        // `UNBLOCKED` means that the role changed during `WAIT`.
+        Some("READONLY" | "MASTERDOWN" | "UNBLOCKED") => Err(WaitError::RoleChanged),
+        Some(_) | None => Err(WaitError::Unconfirmed(text)),
+    }
 }
