@@ -5,7 +5,7 @@ mod node;
 
 use std::collections::BTreeSet;
 
-use redis::{cmd, from_redis_value};
+use redis::{RedisError, cmd, from_redis_value};
 
 use self::node::{NodeInspector, Role};
 use super::{
@@ -14,46 +14,36 @@ use super::{
         errors::TopologyKind,
     },
     preflight::{self, NodeError},
-    router::{cluster, discovery::Discovery, sentinel, slots::SLOTS},
+    router::{
+        cluster,
+        discovery::{Discovery, PeerReply},
+        sentinel,
+        slots::{ClusterView, SLOTS},
+    },
 };
 use crate::store::{Location, RedisEndpoint, SentinelAddress, Settings, backend::finding::Finding};
 
 /// Inspects every primary, and every replica that a failover could promote.
 pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
     let options = ConnectOptions::for_redis(settings);
-    let (endpoints, mut findings) = match discover(settings).await {
-        Ok(found) => found,
-        Err(findings) => return findings,
-    };
-    let multi_node = endpoints.len() > 1 || options.kind != TopologyKind::Standalone;
-    let name = |endpoint: &RedisEndpoint| {
-        if multi_node {
-            format!("store {endpoint}")
-        } else {
-            "store".to_owned()
-        }
-    };
-    let inspector = |endpoint: RedisEndpoint, role| NodeInspector {
-        name: name(&endpoint),
-        endpoint,
-        role,
-        options: &options,
-    };
+    let Discovered { primaries, finding } = discover(settings).await;
+    let mut findings = Vec::from_iter(finding);
+
     let mut replicas = BTreeSet::new();
-    for endpoint in endpoints {
-        replicas.extend(
-            inspector(endpoint, Role::Primary)
-                .inspect(&mut findings)
-                .await,
-        );
+    for endpoint in primaries {
+        let inspector = NodeInspector::new(endpoint, Role::Primary, &options);
+        let its_replicas = inspector.inspect(&mut findings).await;
+        replicas.extend(its_replicas);
     }
-    // Skip the replicas of a standalone server, which are not promoted automatically.
-    if options.kind != TopologyKind::Standalone {
-        for (host, port) in replicas {
-            inspector(RedisEndpoint::Tcp(host, port), Role::Replica)
-                .inspect(&mut findings)
-                .await;
-        }
+
+    // The replicas of a standalone server are not promoted automatically.
+    if options.kind == TopologyKind::Standalone {
+        return findings;
+    }
+    for (host, port) in replicas {
+        let endpoint = RedisEndpoint::Tcp(host, port);
+        let inspector = NodeInspector::new(endpoint, Role::Replica, &options);
+        inspector.inspect(&mut findings).await;
     }
     findings
 }
@@ -61,27 +51,15 @@ pub(in crate::store) async fn inspect(settings: &Settings) -> Vec<Finding> {
 /// Logs in to each primary with the credentials in `settings`, and returns the first failure.
 pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(), String> {
     let options = ConnectOptions::for_redis(settings);
-    let (endpoints, _) = match discover(settings).await {
-        Ok(found) => found,
-        Err(findings) => {
-            return findings
-                .into_iter()
-                .next()
-                .map_or(Ok(()), |finding| Err(finding.message));
-        }
-    };
-    for endpoint in endpoints {
-        // Holds the task that performs the connection's I/O. Dropping it closes the connection.
-        let mut drivers = Drivers::new();
-        let ping = async {
-            query::<()>(
-                &open(&endpoint, &options, &mut drivers).await?,
-                &cmd("PING"),
-                &options,
-            )
-            .await
-        };
-        if let Err(error) = ping.await {
+    let Discovered { primaries, finding } = discover(settings).await;
+    if primaries.is_empty()
+        && let Some(finding) = finding
+    {
+        return Err(finding.message);
+    }
+
+    for endpoint in primaries {
+        if let Err(error) = connect_and_ping(&endpoint, &options).await {
             let text = preflight::classify_error(&error, &options);
             return Err(format!("Redis at {endpoint}: {text}"));
         }
@@ -89,55 +67,79 @@ pub(in crate::store) async fn check_credentials(settings: &Settings) -> Result<(
     Ok(())
 }
 
-/// Returns the primaries and any finding from discovering them, or the findings that explain why
-/// there are none.
-async fn discover(settings: &Settings) -> Result<(Vec<RedisEndpoint>, Vec<Finding>), Vec<Finding>> {
-    let (primaries, finding) = match &settings.location {
-        Location::Redis(address) => return Ok((vec![address.endpoint.clone()], Vec::new())),
+async fn connect_and_ping(
+    endpoint: &RedisEndpoint,
+    options: &ConnectOptions,
+) -> Result<(), RedisError> {
+    let mut drivers = Drivers::new();
+    let connection = open(endpoint, options, &mut drivers).await?;
+    query(&connection, &cmd("PING"), options).await
+}
+
+/// The result of looking for the primaries.
+#[derive(Default)]
+struct Discovered {
+    /// Empty if discovery failed.
+    primaries: Vec<RedisEndpoint>,
+    /// The health of the Sentinels or the cluster, or the reason why discovery failed.
+    finding: Option<Finding>,
+}
+
+impl Discovered {
+    fn failed(check: &str, error: NodeError) -> Self {
+        Self {
+            primaries: Vec::new(),
+            finding: Some(unreachable_finding(check, error)),
+        }
+    }
+}
+
+async fn discover(settings: &Settings) -> Discovered {
+    match &settings.location {
+        Location::Redis(address) => Discovered {
+            primaries: vec![address.endpoint.clone()],
+            finding: None,
+        },
         Location::Sentinel(address) => {
             inspect_sentinels(address, ConnectOptions::for_sentinels(settings)).await
         }
         Location::Cluster(address) => {
             inspect_cluster(&address.seeds, ConnectOptions::for_redis(settings)).await
         }
-        Location::Memory | Location::File(_) | Location::Postgres(_) => return Err(Vec::new()),
-    };
-    if primaries.is_empty() {
-        Err(vec![finding])
-    } else {
-        Ok((primaries, vec![finding]))
+        Location::Memory | Location::File(_) | Location::Postgres(_) => Discovered::default(),
     }
 }
 
 /// Returns the primary reported by the Sentinels, if any, and a finding on their health.
-async fn inspect_sentinels(
-    address: &SentinelAddress,
-    options: ConnectOptions,
-) -> (Vec<RedisEndpoint>, Finding) {
-    let (check, name) = ("store sentinels", &address.master);
-    let replies = Discovery::new(&address.sentinels, options)
-        .query_all(&sentinel::primary_query(name))
-        .await;
-    let unreachable: Vec<String> = replies
+async fn inspect_sentinels(address: &SentinelAddress, options: ConnectOptions) -> Discovered {
+    let check = "store sentinels";
+    let name = &address.master;
+    let mut discovery = Discovery::new(&address.sentinels, options);
+    let replies = discovery.query_all(&sentinel::primary_query(name)).await;
+
+    let mut unreachable = Vec::new();
+    for (endpoint, reply) in &replies {
+        if let Err(error) = reply {
+            unreachable.push(format!("{endpoint}: {error}"));
+        }
+    }
+
+    let details = replies
         .iter()
-        .filter_map(|(endpoint, reply)| Some(format!("{endpoint}: {}", reply.as_ref().err()?)))
-        .collect();
-    // The second reply is to `SENTINEL MASTER`.
-    let details = replies.iter().find_map(|(_, reply)| {
-        let value = reply.as_ref().ok()?.get(1)?.as_ref().ok()?.clone();
-        from_redis_value::<Vec<String>>(value).ok()
-    });
-    let details = details.unwrap_or_default();
-    let [quorum, flags] =
-        ["quorum", "flags"].map(|name| sentinel::detail(&details, name).unwrap_or("?"));
+        .find_map(|(_, reply)| primary_details(reply))
+        .unwrap_or_default();
+    let quorum = sentinel::detail(&details, "quorum").unwrap_or("?");
+    let flags = sentinel::detail(&details, "flags").unwrap_or("?");
+
     let primary = match sentinel::select_primary(name, replies) {
         Ok(primary) => primary,
-        Err(error) => return (Vec::new(), unreachable_finding(check, error)),
+        Err(error) => return Discovered::failed(check, error),
     };
+
+    let total = address.sentinels.len();
+    let replied = total - unreachable.len();
     let message = format!(
-        "{name} is at {primary}; {} of {} Sentinels replied; quorum is {quorum}",
-        address.sentinels.len() - unreachable.len(),
-        address.sentinels.len(),
+        "{name} is at {primary}; {replied} of {total} Sentinels replied; quorum is {quorum}"
     );
     let finding = if !unreachable.is_empty() {
         let remedy = format!(
@@ -152,48 +154,71 @@ async fn inspect_sentinels(
     } else {
         Finding::ok(check, message)
     };
-    (vec![primary], finding)
+
+    Discovered {
+        primaries: vec![primary],
+        finding: Some(finding),
+    }
+}
+
+/// Returns the result of `SENTINEL MASTER` in a reply to [`sentinel::primary_query`].
+fn primary_details(reply: &PeerReply) -> Option<Vec<String>> {
+    let Ok([_address, Ok(details), ..]) = reply.as_deref() else {
+        return None;
+    };
+    from_redis_value(details.clone()).ok()
 }
 
 /// Returns the primaries and a finding on slot coverage, as reported by the first seed that
 /// replies.
-async fn inspect_cluster(
-    seeds: &[(String, u16)],
-    options: ConnectOptions,
-) -> (Vec<RedisEndpoint>, Finding) {
+async fn inspect_cluster(seeds: &[(String, u16)], options: ConnectOptions) -> Discovered {
     let check = "store cluster";
-    let replies = Discovery::new(seeds, options.clone())
-        .query_all(&cluster::view_query())
-        .await;
-    let views = replies
-        .into_iter()
-        .map(|(seed, reply)| cluster::parse_view(&seed, reply, &options));
-    let no_seeds = || {
-        Err(NodeError::Unreachable(
-            "store.url lists no nodes".to_owned(),
-        ))
-    };
-    let view = match views.reduce(Result::or).unwrap_or_else(no_seeds) {
+    let mut discovery = Discovery::new(seeds, options.clone());
+    let replies = discovery.query_all(&cluster::view_query()).await;
+    let view = match first_view(replies, &options) {
         Ok(view) => view,
-        Err(error) => return (Vec::new(), unreachable_finding(check, error)),
+        Err(error) => return Discovered::failed(check, error),
     };
+
     let mut primaries: Vec<_> = view
         .ranges
         .iter()
-        .map(|(_, _, primary)| primary.clone())
+        .map(|range| range.primary.clone())
         .collect();
     primaries.sort_by_key(RedisEndpoint::to_string);
     primaries.dedup();
+
+    let served = view.served_slots();
     let message = format!(
-        "{} primaries serve {} of {SLOTS} slots",
-        primaries.len(),
-        view.served_slots()
+        "{} primaries serve {served} of {SLOTS} slots",
+        primaries.len()
     );
-    if view.healthy && view.served_slots() == usize::from(SLOTS) {
-        return (primaries, Finding::ok(check, message));
+    let finding = if view.healthy && served == usize::from(SLOTS) {
+        Finding::ok(check, message)
+    } else {
+        let remedy = "keys in unserved slots get 503: run redis-cli --cluster check";
+        Finding::error(check, message, remedy)
+    };
+
+    Discovered {
+        primaries,
+        finding: Some(finding),
     }
-    let remedy = "keys in unserved slots get 503: run redis-cli --cluster check";
-    (primaries, Finding::error(check, message, remedy))
+}
+
+/// Returns the first valid view among the replies, or the last error if there is none.
+fn first_view(
+    replies: Vec<(RedisEndpoint, PeerReply)>,
+    options: &ConnectOptions,
+) -> Result<ClusterView, NodeError> {
+    let mut last_error = NodeError::Unreachable("store.url lists no nodes".to_owned());
+    for (seed, reply) in replies {
+        match cluster::parse_view(&seed, reply, options) {
+            Ok(view) => return Ok(view),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Returns the finding for a node that could not be inspected.

@@ -1,10 +1,12 @@
-//! Checks that a Redis server can safely hold records. Runs on every new connection and
-//! periodically afterwards.
+//! The *preflight checks*, which verify that a Redis server can safely hold records. They run on
+//! every new connection, and periodically afterwards.
 //!
 //! Settings are read from `INFO`, so the `CONFIG` permission is not needed. Permissions are
 //! verified by running each command on a key that does not exist.
 
 pub(super) mod acl;
+
+use std::cmp::Ordering;
 
 use redis::{RedisError, cmd};
 
@@ -18,6 +20,9 @@ use super::{
     info::info_field,
 };
 use crate::{store::StoreError, tls};
+
+/// The oldest major version of Redis that supports script flags.
+const MIN_MAJOR_VERSION: u32 = 7;
 
 /// Why a Redis node is unavailable.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -34,7 +39,16 @@ pub(super) enum NodeError {
 }
 
 impl NodeError {
+    /// Returns whether an operator must change the configuration.
+    pub(super) fn is_unusable(&self) -> bool {
+        match self {
+            Self::Unusable(_) => true,
+            Self::Unreachable(_) | Self::NotReady(_) => false,
+        }
+    }
+
     /// Puts `context` before the message.
+    #[must_use]
     pub(super) fn context(mut self, context: &str) -> Self {
         let (Self::Unreachable(text) | Self::NotReady(text) | Self::Unusable(text)) = &mut self;
         *text = format!("{context}: {text}");
@@ -56,9 +70,10 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text);
     }
+
     let text = errors::rejection_message(error).unwrap_or_else(|| error.to_string());
     if error.code() == Some("NOPERM") {
-        NodeError::Unusable(format!("{text}. {}", setuser_hint(options)))
+        missing_permission(&text, options)
     } else if errors::is_misconfiguration(error) {
         NodeError::Unusable(text)
     } else if error.code().is_some() {
@@ -68,10 +83,15 @@ pub(super) fn classify_error(error: &RedisError, options: &ConnectOptions) -> No
     }
 }
 
+/// Returns the error for a forbidden command, with the command that grants all permissions.
+fn missing_permission(text: &str, options: &ConnectOptions) -> NodeError {
+    NodeError::Unusable(format!("{text}. {}", setuser_hint(options)))
+}
+
 /// A server setting that is allowed but risky. The message names the risk and its remedy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SettingWarning {
-    /// No append-only file.
+    /// The server has no append-only file.
     #[error(
         "a Redis restart can lose all records, and retries would execute again: set appendonly yes"
     )]
@@ -131,13 +151,11 @@ pub(super) async fn check_server(
     conns: &NodeConnections,
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
-    let info = cmd("INFO")
-        .query_async::<String>(&mut conns.connection())
-        .await;
-    check_primary_info(
-        &info.map_err(|error| classify_error(&error, options))?,
-        options,
-    )
+    let mut connection = conns.connection();
+    let reply = cmd("INFO").query_async::<String>(&mut connection).await;
+    let info = reply.map_err(|error| classify_error(&error, options))?;
+
+    check_primary_info(&info, options)
 }
 
 /// Checks a primary's version, role, durability settings and replica count.
@@ -146,36 +164,12 @@ pub(super) fn check_primary_info(
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
     check_version_and_mode(info, options)?;
-    if let Some(role) = info_field(info, "role").filter(|role| *role != "master") {
-        return Err(match options.kind {
-            TopologyKind::Standalone => NodeError::Unusable(format!(
-                "this Redis is a {role}: point store.url at the primary"
-            )),
-            // A failover is in progress, and discovery has not caught up yet.
-            TopologyKind::Sentinel | TopologyKind::Cluster => {
-                NodeError::NotReady(format!("the node is now a {role}, not the primary"))
-            }
-        });
-    }
+    check_is_primary(info, options)?;
+
     let mut warnings = check_durability(info, options)?;
-    let connected =
-        info_field(info, "connected_slaves").and_then(|count| count.parse::<u32>().ok());
-    let required = options.wait_replicas;
-    warnings.extend(
-        connected
-            .filter(|connected| *connected != required)
-            .map(|connected| match required {
-                0 => SettingWarning::ReplicasNotAwaited { connected },
-                _ if connected < required => SettingWarning::FewerReplicas {
-                    connected,
-                    required,
-                },
-                _ => SettingWarning::MoreReplicas {
-                    connected,
-                    required,
-                },
-            }),
-    );
+    if let Some(warning) = check_replica_count(info, options) {
+        warnings.push(warning);
+    }
     Ok(warnings)
 }
 
@@ -191,37 +185,84 @@ pub(super) fn check_replica_info(
 /// Checks that the server has finished loading, is Redis 7 or later, and has the expected cluster
 /// mode.
 fn check_version_and_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
-    let unusable = |text: String| Err(NodeError::Unusable(text));
     if info_field(info, "loading") == Some("1") {
-        return Err(NodeError::NotReady(
-            "Redis is still loading its data".to_owned(),
-        ));
+        let text = "Redis is still loading its data";
+        return Err(NodeError::NotReady(text.to_owned()));
     }
+
+    check_version(info)?;
+    check_cluster_mode(info, options)
+}
+
+fn check_version(info: &str) -> Result<(), NodeError> {
     let Some(version) = info_field(info, "redis_version") else {
-        return unusable("the server is not Redis: INFO has no redis_version".to_owned());
+        let text = "the server is not Redis: INFO has no redis_version";
+        return Err(NodeError::Unusable(text.to_owned()));
     };
-    let major = version
-        .split('.')
-        .next()
-        .and_then(|major| major.parse::<u32>().ok());
-    if major.is_none_or(|major| major < 7) {
-        return unusable(format!(
+
+    let major = version.split('.').next().unwrap_or_default();
+    match major.parse::<u32>() {
+        Ok(MIN_MAJOR_VERSION..) => Ok(()),
+        Ok(_) | Err(_) => Err(NodeError::Unusable(format!(
             "Redis {version} is too old: 7.0 or later is required for script flags"
-        ));
+        ))),
     }
-    match (
-        options.kind,
-        info_field(info, "cluster_enabled") == Some("1"),
-    ) {
-        (TopologyKind::Standalone | TopologyKind::Sentinel, true) => {
-            unusable(errors::UNEXPECTED_CLUSTER_NODE.to_owned())
+}
+
+/// Checks that the server is a cluster node exactly if `store.url` says so.
+fn check_cluster_mode(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
+    let is_cluster_node = info_field(info, "cluster_enabled") == Some("1");
+
+    let text = match options.kind {
+        TopologyKind::Standalone | TopologyKind::Sentinel if is_cluster_node => {
+            errors::UNEXPECTED_CLUSTER_NODE
         }
-        (TopologyKind::Cluster, false) => unusable(
+        TopologyKind::Cluster if !is_cluster_node => {
             "this Redis is not a cluster node: use redis:// in store.url, or rediss:// with TLS"
-                .to_owned(),
-        ),
-        (TopologyKind::Standalone | TopologyKind::Sentinel, false)
-        | (TopologyKind::Cluster, true) => Ok(()),
+        }
+        TopologyKind::Standalone | TopologyKind::Sentinel | TopologyKind::Cluster => return Ok(()),
+    };
+    Err(NodeError::Unusable(text.to_owned()))
+}
+
+/// Fails if the server reports any role other than primary.
+fn check_is_primary(info: &str, options: &ConnectOptions) -> Result<(), NodeError> {
+    let role = match info_field(info, "role") {
+        Some("master") | None => return Ok(()),
+        Some(role) => role,
+    };
+
+    match options.kind {
+        TopologyKind::Standalone => {
+            let text = format!("this Redis is a {role}: point store.url at the primary");
+            Err(NodeError::Unusable(text))
+        }
+        // A failover is in progress, and discovery has not caught up yet.
+        TopologyKind::Sentinel | TopologyKind::Cluster => {
+            let text = format!("the node is now a {role}, not the primary");
+            Err(NodeError::NotReady(text))
+        }
+    }
+}
+
+/// Returns a warning if the number of connected replicas differs from `store.wait_replicas`.
+fn check_replica_count(info: &str, options: &ConnectOptions) -> Option<SettingWarning> {
+    let connected: u32 = info_field(info, "connected_slaves")?.parse().ok()?;
+    let required = options.wait_replicas;
+
+    match connected.cmp(&required) {
+        Ordering::Equal => None,
+        Ordering::Less => Some(SettingWarning::FewerReplicas {
+            connected,
+            required,
+        }),
+        Ordering::Greater if required == 0 => {
+            Some(SettingWarning::ReplicasNotAwaited { connected })
+        }
+        Ordering::Greater => Some(SettingWarning::MoreReplicas {
+            connected,
+            required,
+        }),
     }
 }
 
@@ -231,29 +272,22 @@ fn check_durability(
     options: &ConnectOptions,
 ) -> Result<Vec<SettingWarning>, NodeError> {
     let mut warnings = Vec::new();
-    match eviction_policy(info) {
-        Some("noeviction") => {}
-        None if options.assume_noeviction => {}
-        Some(_) | None if options.allow_eviction => warnings.push(SettingWarning::Evicting),
-        None => {
-            let text = "the eviction policy cannot be determined, because INFO does not report \
-                 maxmemory-policy. If Redis evicts records, their retries execute again. Check in \
-                 your provider's settings that the policy is noeviction, then confirm it with \
-                 store.assume_noeviction = true";
-            return Err(NodeError::Unusable(text.to_owned()));
+
+    let policy = eviction_policy(info);
+    let may_evict = match policy {
+        Some(policy) => policy != "noeviction",
+        None => !options.assume_noeviction,
+    };
+    if may_evict {
+        if !options.allow_eviction {
+            return Err(eviction_error(policy));
         }
-        Some(policy) => {
-            return Err(NodeError::Unusable(format!(
-                "maxmemory-policy is {policy}: Redis may evict records, and their retries would \
-                 execute again. Set maxmemory-policy noeviction (with CONFIG SET and in \
-                 redis.conf), use a dedicated Redis, or accept the risk with store.allow_eviction \
-                 = true"
-            )));
-        }
+        warnings.push(SettingWarning::Evicting);
     }
-    if eviction_policy(info).is_some_and(|policy| policy.starts_with("allkeys-")) {
+    if policy.is_some_and(|policy| policy.starts_with("allkeys-")) {
         warnings.push(SettingWarning::EvictingMetadata);
     }
+
     if info_field(info, "maxmemory") == Some("0") {
         warnings.push(SettingWarning::Unbounded);
     }
@@ -261,6 +295,23 @@ fn check_durability(
         warnings.push(SettingWarning::NotDurable);
     }
     Ok(warnings)
+}
+
+/// Returns the error for a server whose policy evicts keys, or is not reported.
+fn eviction_error(policy: Option<&str>) -> NodeError {
+    let Some(policy) = policy else {
+        let text = "the eviction policy cannot be determined, because INFO does not report \
+                    maxmemory-policy. If Redis evicts records, their retries execute again. Check \
+                    in your provider's settings that the policy is noeviction, then confirm it \
+                    with store.assume_noeviction = true";
+        return NodeError::Unusable(text.to_owned());
+    };
+
+    NodeError::Unusable(format!(
+        "maxmemory-policy is {policy}: Redis may evict records, and their retries would execute \
+         again. Set maxmemory-policy noeviction (with CONFIG SET and in redis.conf), use a \
+         dedicated Redis, or accept the risk with store.allow_eviction = true"
+    ))
 }
 
 /// Returns `maxmemory-policy`. Some proxies and managed services omit it from `INFO`.
@@ -276,40 +327,50 @@ pub(super) async fn check_commands(
     conns: &NodeConnections,
     options: &ConnectOptions,
 ) -> Result<Option<String>, NodeError> {
-    let forbidden = |text: &str| NodeError::Unusable(format!("{text}. {}", setuser_hint(options)));
     let permissions = acl::required(options).filter(|permission| permission.need != Need::Listing);
     let tested = acl::test(&mut conns.connection(), options, permissions).await;
-    let acl::TestResult {
-        denied,
-        write_error,
-    } = tested.map_err(|error| classify_error(&error, options))?;
-    if let Some((_, text)) = denied.first() {
-        return Err(forbidden(text));
+    let result = tested.map_err(|error| classify_error(&error, options))?;
+    if let Some(denial) = result.denied.first() {
+        return Err(missing_permission(&denial.message, options));
     }
-    // The second connection must work too, and the first claim must know whether replicas are
-    // missing.
+
+    // The connection for large records must work too.
     if let Err(StoreError::Indeterminate(error)) = conns.ping().await {
         return Err(NodeError::Unreachable(error.to_string()));
     }
-    match conns.wait_for_replicas().await {
-        Err(StoreError::Refused(text)) => Err(forbidden(&text)),
-        // Too few replicas may have acknowledged. That is transient and is logged separately.
-        Ok(()) | Err(_) => Ok(write_error),
+
+    // This wait tells the first claim whether replicas are missing. Their absence does not fail the
+    // check, because it is transient and is logged separately.
+    if let Err(StoreError::Refused(text)) = conns.wait_for_replicas().await {
+        return Err(missing_permission(&text, options));
     }
+
+    Ok(result.write_error)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GOOD_INFO: &str = "# Server\r\nredis_version:7.0.15\r\n# Memory\r\n\
-         maxmemory:104857600\r\nmaxmemory_policy:noeviction\r\n# Persistence\r\nloading:0\r\n\
-         aof_enabled:1\r\n# Replication\r\nrole:master\r\n# Cluster\r\ncluster_enabled:0\r\n";
+    const GOOD_INFO: &str = "\
+        # Server\r\n\
+        redis_version:7.0.15\r\n\
+        # Memory\r\n\
+        maxmemory:104857600\r\n\
+        maxmemory_policy:noeviction\r\n\
+        # Persistence\r\n\
+        loading:0\r\n\
+        aof_enabled:1\r\n\
+        # Replication\r\n\
+        role:master\r\n\
+        # Cluster\r\n\
+        cluster_enabled:0\r\n";
 
     fn standalone() -> ConnectOptions {
         ConnectOptions::for_redis(&crate::store::tests::settings())
     }
 
+    /// Returns `GOOD_INFO` with the text `from` replaced by `to`.
     fn info_with(from: &str, to: &str) -> String {
         assert!(GOOD_INFO.contains(from));
         GOOD_INFO.replace(from, to)
@@ -326,74 +387,63 @@ mod tests {
     #[test]
     fn recommended_settings_give_no_warnings() {
         assert_eq!(check_primary_info(GOOD_INFO, &standalone()), Ok(Vec::new()));
-        assert_eq!(
-            check_primary_info(&info_with("7.0.15", "8.4.0"), &standalone()),
-            Ok(Vec::new())
-        );
+
+        let newer = info_with("7.0.15", "8.4.0");
+        assert_eq!(check_primary_info(&newer, &standalone()), Ok(Vec::new()));
     }
 
     #[test]
     fn unusable_server_error_names_the_cause() {
-        assert_unusable(&info_with("7.0.15", "6.2.14"), "6.2.14");
-        assert_unusable(&info_with("7.0.15", "unstable"), "unstable");
-        assert_unusable(&info_with("role:master", "role:slave"), "slave");
-        assert_unusable(&info_with("noeviction", "allkeys-lru"), "allkeys-lru");
-        assert_unusable(
-            &info_with("noeviction", "volatile-ttl"),
-            "store.allow_eviction",
-        );
-        assert_unusable(
-            &info_with("cluster_enabled:0", "cluster_enabled:1"),
-            "cluster",
-        );
+        // The columns are the text in `GOOD_INFO`, its replacement, and a part of the message.
+        for (from, to, expected) in [
+            ("7.0.15", "6.2.14", "6.2.14"),
+            ("7.0.15", "unstable", "unstable"),
+            ("role:master", "role:slave", "slave"),
+            ("noeviction", "allkeys-lru", "allkeys-lru"),
+            ("noeviction", "volatile-ttl", "store.allow_eviction"),
+            ("cluster_enabled:0", "cluster_enabled:1", "cluster"),
+        ] {
+            assert_unusable(&info_with(from, to), expected);
+        }
         assert_unusable("", "not Redis");
+
         // An eviction policy is rejected even without `maxmemory`, because a limit can be set at
         // any time.
-        assert_unusable(
-            &info_with("noeviction", "allkeys-lru").replace("104857600", "0"),
-            "allkeys-lru",
-        );
+        let without_limit = info_with("noeviction", "allkeys-lru").replace("104857600", "0");
+        assert_unusable(&without_limit, "allkeys-lru");
     }
 
     #[test]
     fn risky_settings_give_warnings() {
-        assert_eq!(
-            check_primary_info(&info_with("aof_enabled:1", "aof_enabled:0"), &standalone()),
-            Ok(vec![SettingWarning::NotDurable])
-        );
-        assert_eq!(
-            check_primary_info(
-                &info_with("maxmemory:104857600", "maxmemory:0"),
-                &standalone()
-            ),
-            Ok(vec![SettingWarning::Unbounded])
-        );
-        assert_eq!(
-            check_primary_info(
-                &info_with("noeviction", "allkeys-lru"),
-                &ConnectOptions {
-                    allow_eviction: true,
-                    ..standalone()
-                }
-            ),
-            Ok(vec![
-                SettingWarning::Evicting,
-                SettingWarning::EvictingMetadata
-            ])
-        );
+        let without_aof = info_with("aof_enabled:1", "aof_enabled:0");
+        let warnings = check_primary_info(&without_aof, &standalone());
+        assert_eq!(warnings, Ok(vec![SettingWarning::NotDurable]));
+
+        let without_limit = info_with("maxmemory:104857600", "maxmemory:0");
+        let warnings = check_primary_info(&without_limit, &standalone());
+        assert_eq!(warnings, Ok(vec![SettingWarning::Unbounded]));
+
+        let evicting = info_with("noeviction", "allkeys-lru");
+        let options = ConnectOptions {
+            allow_eviction: true,
+            ..standalone()
+        };
+        let expected = vec![SettingWarning::Evicting, SettingWarning::EvictingMetadata];
+        assert_eq!(check_primary_info(&evicting, &options), Ok(expected));
     }
 
     #[test]
     fn loading_server_is_unreachable() {
         let loading = info_with("loading:0", "loading:1");
-        assert!(
-            matches!(check_primary_info(&loading, &standalone()), Err(NodeError::NotReady(text)) if text.contains("loading"))
-        );
+        match check_primary_info(&loading, &standalone()) {
+            Err(NodeError::NotReady(text)) => assert!(text.contains("loading"), "{text}"),
+            other => panic!("{other:?}"),
+        }
+
         // Loading takes precedence over other problems.
-        assert!(matches!(
-            check_primary_info(&loading.replace("noeviction", "allkeys-lru"), &standalone()),
-            Err(NodeError::NotReady(_))
-        ));
+        let loading_and_evicting = loading.replace("noeviction", "allkeys-lru");
+        let result = check_primary_info(&loading_and_evicting, &standalone());
+        assert!(matches!(result, Err(NodeError::NotReady(_))));
     }
 
     #[test]

@@ -1,7 +1,12 @@
 //! Sends each command to the node that serves its key, following redirects and failovers.
 //!
-//! A `supervisor` keeps each primary connected. `sentinel` and `cluster` find the primaries, using
-//! `discovery`.
+//! A caller gets a [`Route`] from the [`Router`], adjusts its fields if necessary, and sends a
+//! pipeline on it. A command is sent again only after a [`Redirect`], which proves that it was not
+//! applied, or if it follows a redirected command in its pipeline.
+//!
+//! - [`supervisor`] keeps one primary connected.
+//! - [`sentinel`] and [`cluster`] find the primaries, and query their servers with [`discovery`].
+//! - [`slots`] hashes keys to cluster slots, and parses slot maps and redirects.
 
 pub(super) mod cluster;
 pub(super) mod discovery;
@@ -29,7 +34,7 @@ use super::{
     conn::{
         NodeConnections, Size,
         connect::ConnectOptions,
-        errors::{self, TopologyKind, to_store_error},
+        errors::{self, to_store_error},
         with_deadline,
     },
     partition::{PARTITIONS, Partition},
@@ -41,9 +46,13 @@ use crate::store::{
 
 /// Delay before resending a command whose key is temporarily unserved.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
 /// Redirects beyond this count are followed after a delay, since they indicate that the nodes' slot
 /// maps conflict.
 const MAX_IMMEDIATE_REDIRECTS: u32 = 4;
+
+/// How many bytes of its hash [`Router::layout`] returns.
+const LAYOUT_HASH_LEN: usize = 8;
 
 /// The partitions, and the nodes that serve them.
 pub(super) struct Router {
@@ -52,10 +61,45 @@ pub(super) struct Router {
     pub(super) settings: Settings,
 }
 
+/// The primaries of each type of deployment.
 enum Nodes {
+    Standalone(Arc<SupervisedNode>),
     /// The same [`SupervisedNode`] stands for each primary that the Sentinels elect.
-    Single(TopologyKind, Arc<SupervisedNode>),
+    Sentinel(Arc<SupervisedNode>),
     Cluster(Box<Cluster>),
+}
+
+impl Nodes {
+    /// Starts connecting in the background.
+    fn start(settings: &Settings, workers: &Arc<[Handle]>) -> Result<Self, OpenError> {
+        let options = ConnectOptions {
+            workers: Arc::clone(workers),
+            ..ConnectOptions::for_redis(settings)
+        };
+
+        match &settings.location {
+            Location::Redis(address) => {
+                let target = Target::Fixed(address.endpoint.clone());
+                let node = SupervisedNode::start(target, options);
+                Ok(Self::Standalone(Arc::new(node)))
+            }
+            Location::Sentinel(address) => {
+                let sentinel_options = ConnectOptions::for_sentinels(settings);
+                let sentinels =
+                    Sentinels::start(&address.sentinels, &address.master, sentinel_options);
+                let node = SupervisedNode::start(Target::Sentinels(sentinels), options);
+                Ok(Self::Sentinel(Arc::new(node)))
+            }
+            Location::Cluster(address) => {
+                let cluster = Cluster::start(&address.seeds, options);
+                Ok(Self::Cluster(Box::new(cluster)))
+            }
+            Location::Memory | Location::File(_) | Location::Postgres(_) => {
+                let text = "store.url is not a Redis URL";
+                Err(OpenError::Unusable(text.to_owned()))
+            }
+        }
+    }
 }
 
 /// A node that accepts writes, and the partitions that it was last known to serve.
@@ -71,37 +115,13 @@ impl Router {
         settings: &Settings,
         workers: &Arc<[Handle]>,
     ) -> Result<Self, OpenError> {
-        let options = ConnectOptions {
-            workers: Arc::clone(workers),
-            ..ConnectOptions::for_redis(settings)
-        };
-        let single = |target| {
-            Nodes::Single(
-                options.kind,
-                Arc::new(SupervisedNode::start(target, options.clone())),
-            )
-        };
-        let nodes = match &settings.location {
-            Location::Redis(address) => single(Target::Fixed(address.endpoint.clone())),
-            Location::Sentinel(address) => {
-                let options = ConnectOptions::for_sentinels(settings);
-                let sentinels = Sentinels::start(&address.sentinels, &address.master, options);
-                single(Target::Sentinels(sentinels))
-            }
-            Location::Cluster(address) => {
-                Nodes::Cluster(Box::new(Cluster::start(&address.seeds, options)))
-            }
-            Location::Memory | Location::File(_) | Location::Postgres(_) => {
-                return Err(OpenError::Unusable(
-                    "store.url is not a Redis URL".to_owned(),
-                ));
-            }
-        };
+        let nodes = Nodes::start(settings, workers)?;
         let connected = match &nodes {
-            Nodes::Single(_, node) => node.wait_for_connect().await,
+            Nodes::Standalone(node) | Nodes::Sentinel(node) => node.wait_for_connect().await,
             Nodes::Cluster(cluster) => cluster.wait_for_first_connect().await,
         };
         connected.map_err(OpenError::Unusable)?;
+
         let partitions = std::array::from_fn(|number| Partition::new(&settings.namespace, number));
         Ok(Self {
             nodes,
@@ -110,6 +130,7 @@ impl Router {
         })
     }
 
+    /// Returns the partition that holds the record `id`.
     pub(super) fn partition_of(&self, id: &RecordId) -> &Partition {
         &self.partitions[Partition::number_of(id)]
     }
@@ -138,13 +159,16 @@ impl Router {
 
     /// Returns whether this is a cluster, in which a command must not cover several partitions.
     pub(super) fn is_sharded(&self) -> bool {
-        matches!(self.nodes, Nodes::Cluster(_))
+        match self.nodes {
+            Nodes::Standalone(_) | Nodes::Sentinel(_) => false,
+            Nodes::Cluster(_) => true,
+        }
     }
 
     /// Returns the known primaries in address order.
     pub(super) fn primaries(&self) -> Vec<Primary<'_>> {
         match &self.nodes {
-            Nodes::Single(_, node) => {
+            Nodes::Standalone(node) | Nodes::Sentinel(node) => {
                 vec![Primary {
                     node: Arc::clone(node),
                     partitions: self.partitions.iter().collect(),
@@ -154,6 +178,7 @@ impl Router {
         }
     }
 
+    /// Returns the primary that was last known to serve `partition`.
     pub(super) fn primary_of(&self, partition: &Partition) -> Option<Primary<'_>> {
         self.primaries()
             .into_iter()
@@ -170,79 +195,76 @@ impl Router {
 
     /// Checks that every primary is reachable and accepts writes.
     pub(super) async fn ping(&self) -> Result<(), StoreError> {
-        for Primary { node, .. } in self.all_primaries()? {
-            let route = Route {
-                purpose: Purpose::Claim,
-                ..self.server(&node)
-            };
+        for primary in self.all_primaries()? {
+            let mut route = self.server(&primary.node);
+            route.purpose = Purpose::Claim;
+
             for size in [Size::Small, Size::Large] {
-                let Replies { conns, .. } = Route { size, ..route }.send(pipe().ping()).await?;
-                conns
-                    .write_error()
-                    .map_or(Ok(()), |text| Err(StoreError::Refused(text)))?;
+                route.size = size;
+                let replies = route.send(pipe().ping()).await?;
+                if let Some(text) = replies.conns.write_error() {
+                    return Err(StoreError::Refused(text));
+                }
             }
         }
         Ok(())
     }
 
-    /// Runs one step of a `SCAN` over each primary in turn, which visits about `count` keys.
-    /// Returns those in the namespace and the position of the next step, if any. Returns `None` if
-    /// `position` names no primary.
+    /// Runs one step of a `SCAN` over each primary in turn. A step visits about `count` keys.
+    ///
+    /// Returns the visited keys that are in the namespace, and the position of the next step, if
+    /// any. Returns `None` if `position` names no primary.
     pub(super) async fn scan(
         &self,
         position: ScanPosition,
         count: usize,
     ) -> Result<Option<(Vec<Vec<u8>>, Option<ScanPosition>)>, StoreError> {
         let primaries = self.all_primaries()?;
-        let Some(Primary { node, .. }) = primaries.get(usize::from(position.node)) else {
+        let Some(primary) = primaries.get(usize::from(position.node)) else {
             return Ok(None);
         };
-        let mut commands = pipe();
+
         // A valid namespace contains no glob characters.
         let pattern = format!("{}:*", self.settings.namespace);
-        commands
-            .cmd("SCAN")
-            .arg(position.cursor)
-            .arg("MATCH")
-            .arg(pattern)
-            .arg("COUNT")
-            .arg(count);
-        let ((cursor, keys),) = Route {
+        let mut scan = cmd("SCAN");
+        scan.arg(position.cursor);
+        scan.arg("MATCH").arg(pattern);
+        scan.arg("COUNT").arg(count);
+
+        let route = Route {
             purpose: Purpose::Listing,
-            ..self.server(node)
-        }
-        .query(&commands)
-        .await?;
-        let next = if cursor == 0 {
-            ScanPosition {
-                node: position.node + 1,
-                cursor,
-            }
-        } else {
-            ScanPosition { cursor, ..position }
+            ..self.server(&primary.node)
         };
-        Ok(Some((
-            keys,
-            (usize::from(next.node) < primaries.len()).then_some(next),
-        )))
+        let (cursor, keys) = route.command(scan).await?;
+
+        // In Redis, the cursor 0 both ends a scan and starts one.
+        let mut next = ScanPosition { cursor, ..position };
+        if cursor == 0 {
+            next.node += 1;
+        }
+
+        if usize::from(next.node) < primaries.len() {
+            Ok(Some((keys, Some(next))))
+        } else {
+            Ok(Some((keys, None)))
+        }
     }
 
-    /// Returns a hash of which server process has which partitions. A scan can miss keys if it
-    /// changes.
+    /// Returns a hash of which server process has which partitions. A scan can miss keys if the
+    /// hash changes.
     pub(super) async fn layout(&self) -> Result<String, StoreError> {
         let mut hash = Sha256::new();
         for Primary { node, partitions } in self.all_primaries()? {
-            hash.update(
-                node.get(Instant::now() + self.settings.timeout)
-                    .await?
-                    .run_id
-                    .as_bytes(),
-            );
-            partitions
-                .iter()
-                .for_each(|partition| hash.update(&partition.prefix));
+            let deadline = Instant::now() + self.settings.timeout;
+            let conns = node.get(deadline).await?;
+
+            hash.update(conns.run_id.as_bytes());
+            for partition in partitions {
+                hash.update(&partition.prefix);
+            }
         }
-        Ok(hex::encode(&hash.finalize()[..8]))
+
+        Ok(hex::encode(&hash.finalize()[..LAYOUT_HASH_LEN]))
     }
 
     /// Requests an immediate refresh of a cluster's slot map, which may be stale after a failure.
@@ -258,7 +280,7 @@ impl Router {
 pub(super) struct Route<'a> {
     pub(super) router: &'a Router,
     pub(super) destination: Destination<'a>,
-    /// Covers connecting and all redirects.
+    /// The deadline for the whole operation, including connecting and all redirects.
     pub(super) deadline: Instant,
     pub(super) purpose: Purpose,
     pub(super) size: Size,
@@ -267,52 +289,53 @@ pub(super) struct Route<'a> {
     pub(super) connection: Option<u64>,
 }
 
+/// Determines the node that gets a command.
 #[derive(Clone, Copy)]
 pub(super) enum Destination<'a> {
+    /// The primary that serves this key.
     Key(&'a str),
+    /// This node, whichever keys it serves.
     Node(&'a Arc<SupervisedNode>),
 }
 
+/// What commands are for, which determines how they treat a node that has rejected a command.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// Starts an execution, which is safe only if its outcome can be written later. It therefore
-    /// waits while the node's role and permissions are being checked, and is refused while replicas
-    /// are missing.
+    /// The commands start an execution, which is safe only if its outcome can be written later.
+    /// They therefore wait while the node's role and permissions are being checked, and are refused
+    /// while replicas are missing.
     Claim,
-    /// Needs permissions that requests do not, so a rejection must not hold up claims.
+    /// The commands need permissions that requests do not, so their rejection must not delay
+    /// claims.
     Listing,
+    /// The commands are sent whenever the node is connected, and their rejection is reported to its
+    /// supervisor.
     Other,
 }
 
-/// The reply to each command of a pipeline, and the node that ran the first.
-pub(super) struct Replies {
-    pub(super) values: Vec<Value>,
-    pub(super) conns: Arc<NodeConnections>,
-    node: Arc<SupervisedNode>,
-}
-
 impl Route<'_> {
-    /// Runs `commands` in order, normally in one round trip. Fails if the first does. The error of
-    /// a later command is one of the values.
+    /// Runs `commands` in order, normally in one round trip.
     ///
     /// While a slot migrates, each of its keys can be on either node, so each command needs its own
     /// redirect. To keep the order, the commands after a redirected one are sent again too. All but
-    /// the first must be safe to repeat.
+    /// the first command must therefore be safe to repeat.
+    ///
+    /// # Errors
+    /// Fails if the first command does. An error reply to a later command is one of the values.
     pub(super) async fn send(self, commands: &Pipeline) -> Result<Replies, StoreError> {
         let mut replies = self.exchange(commands, None).await?;
+
         if let Destination::Key(_) = self.destination
-            && let Some(first) = replies
-                .values
-                .iter()
-                .position(|value| replies.redirect(value).is_some())
+            && let Some(first_redirected) = replies.first_redirected()
         {
             // Rare paths are boxed to keep this future small.
-            Box::pin(self.resend(commands, first, &mut replies)).await?;
+            Box::pin(self.resend(commands, first_redirected, &mut replies)).await?;
         }
-        match replies.values.first() {
-            Some(Value::ServerError(error)) => Err(self.failure(&replies.node, error)),
-            Some(_) | None => Ok(replies),
+
+        if let Some(Value::ServerError(error)) = replies.values.first() {
+            return Err(self.report_failure(&replies.node, error));
         }
+        Ok(replies)
     }
 
     /// Like [`send`](Self::send), but fails if any command does, and converts the replies to a
@@ -322,137 +345,160 @@ impl Route<'_> {
         commands: &Pipeline,
     ) -> Result<T, StoreError> {
         let Replies { values, node, .. } = self.send(commands).await?;
-        if let Some(Value::ServerError(error)) = values
-            .iter()
-            .find(|value| matches!(value, Value::ServerError(_)))
-        {
-            return Err(self.failure(&node, error));
+
+        for value in &values {
+            if let Value::ServerError(error) = value {
+                return Err(self.report_failure(&node, error));
+            }
         }
         errors::convert(Value::Array(values))
     }
 
     /// Runs one command and converts its reply.
     pub(super) async fn command<T: FromRedisValue>(self, command: Cmd) -> Result<T, StoreError> {
-        self.query::<(T,)>(pipe().add_command(command))
-            .await
-            .map(|(reply,)| reply)
+        let mut commands = pipe();
+        commands.add_command(command);
+
+        let (reply,) = self.query::<(T,)>(&commands).await?;
+        Ok(reply)
     }
 
-    /// Runs the commands from `first` on one at a time, and replaces their replies.
+    /// Runs the commands from the index `start` on, one at a time, and replaces their replies.
     async fn resend(
         self,
         commands: &Pipeline,
-        first: usize,
+        start: usize,
         replies: &mut Replies,
     ) -> Result<(), StoreError> {
-        replies.values.truncate(first);
-        for command in commands.cmd_iter().skip(first) {
-            if replies.values.is_empty() {
+        replies.values.truncate(start);
+
+        for command in commands.cmd_iter().skip(start) {
+            let is_first_command = replies.values.is_empty();
+            if is_first_command {
+                // This also replaces the node, which must be the one that ran the first command.
                 *replies = self.follow_redirects(command).await?;
                 if let [Value::ServerError(_)] = replies.values[..] {
                     break;
                 }
-            } else {
-                // The first command has run, so a failure no longer proves that nothing was
-                // written.
-                let reply = Route {
-                    connection: None,
-                    ..self
-                }
-                .follow_redirects(command)
-                .await;
-                replies
-                    .values
-                    .extend(reply.map_err(StoreError::for_existing_record)?.values);
+                continue;
             }
+
+            let on_any_connection = Route {
+                connection: None,
+                ..self
+            };
+            let result = on_any_connection.follow_redirects(command).await;
+            // The first command has run, so a failure no longer proves that nothing was written.
+            let reply = result.map_err(StoreError::for_existing_record)?;
+            replies.values.extend(reply.values);
         }
         Ok(())
     }
 
-    /// Sends one command until it is not redirected. A redirect proves that the command was not
-    /// applied.
+    /// Sends one command until it is not redirected, and returns its last reply. A redirect proves
+    /// that the command was not applied.
     async fn follow_redirects(self, command: &Cmd) -> Result<Replies, StoreError> {
-        let (mut importing, mut hops) = (None, 0);
+        let mut importing = None;
+        let mut redirect_count = 0;
+
         loop {
-            let mut commands = pipe();
-            if importing.is_some() {
-                commands.add_command(cmd("ASKING"));
-            }
-            let mut replies = self
-                .exchange(commands.add_command(command.clone()), importing.take())
-                .await?;
-            replies
-                .values
-                .drain(..replies.values.len().saturating_sub(1));
-            let [value @ Value::ServerError(error)] = &replies.values[..] else {
+            let replies = self.exchange_one(command, importing.as_ref()).await?;
+            // `ASK` applies to one attempt only.
+            importing = None;
+
+            let [Value::ServerError(error)] = &replies.values[..] else {
                 return Ok(replies);
             };
-            let Some(redirect) = replies.redirect(value) else {
+            let Some(redirect) = Redirect::parse(&replies.conns.endpoint, error) else {
                 return Ok(replies);
             };
+
             match (&self.router.nodes, &redirect) {
-                (Nodes::Cluster(cluster), Redirect::Moved(slot, node)) => {
-                    cluster.record_moved(*slot, node)
+                (Nodes::Cluster(cluster), Redirect::Moved { slot, owner }) => {
+                    cluster.record_moved(*slot, owner);
                 }
                 (Nodes::Cluster(_), Redirect::Ask(node)) => importing = Some(node.clone()),
                 (Nodes::Cluster(cluster), Redirect::TryAgain | Redirect::Demoted) => {
-                    cluster.refresh()
+                    cluster.refresh();
                 }
-                (Nodes::Single(TopologyKind::Sentinel, _), Redirect::Demoted) => {}
-                (Nodes::Single(..), _) => return Ok(replies),
+                // The supervisor will connect to the primary that the Sentinels have elected.
+                (Nodes::Sentinel(_), Redirect::Demoted) => {}
+                // No other node can take the command, so the redirect is an ordinary error.
+                (
+                    Nodes::Sentinel(_),
+                    Redirect::Moved { .. } | Redirect::Ask(_) | Redirect::TryAgain,
+                )
+                | (Nodes::Standalone(_), _) => return Ok(replies),
             }
             if redirect == Redirect::Demoted {
                 // This makes the supervisor check the node's role.
-                self.failure(&replies.node, error);
+                self.report_failure(&replies.node, error);
             }
+
             if Instant::now() + RETRY_DELAY >= self.deadline {
                 return Err(StoreError::Refused(redirect.timeout_message().to_owned()));
             }
-            hops += 1;
-            if hops > MAX_IMMEDIATE_REDIRECTS
-                || matches!(redirect, Redirect::TryAgain | Redirect::Demoted)
-            {
+            redirect_count += 1;
+            if redirect_count > MAX_IMMEDIATE_REDIRECTS || !redirect.names_node() {
                 sleep(RETRY_DELAY).await;
             }
         }
     }
 
-    /// Sends `commands` once: to the destination, or to the node that is `importing` its key.
+    /// Like [`exchange`](Self::exchange) for a single command. The result has only its reply.
+    async fn exchange_one(
+        self,
+        command: &Cmd,
+        importing: Option<&RedisEndpoint>,
+    ) -> Result<Replies, StoreError> {
+        let mut commands = pipe();
+        if importing.is_some() {
+            // Without `ASKING`, the importing node would redirect the command back.
+            commands.add_command(cmd("ASKING"));
+        }
+        commands.add_command(command.clone());
+
+        let mut replies = self.exchange(&commands, importing).await?;
+        let asking_replies = replies.values.len().saturating_sub(1);
+        replies.values.drain(..asking_replies);
+        Ok(replies)
+    }
+
+    /// Sends `commands` once: to the destination or, after an `ASK` redirect, to the node that is
+    /// `importing` its slot.
     async fn exchange(
         self,
         commands: &Pipeline,
-        importing: Option<RedisEndpoint>,
+        importing: Option<&RedisEndpoint>,
     ) -> Result<Replies, StoreError> {
-        let Self {
-            router,
-            deadline,
-            purpose,
-            ..
-        } = self;
-        let node = match (self.destination, &router.nodes, &importing) {
-            (Destination::Node(node), ..) | (_, Nodes::Single(_, node), _) => Arc::clone(node),
-            (_, Nodes::Cluster(cluster), Some(endpoint)) => cluster.node(endpoint),
-            (Destination::Key(key), Nodes::Cluster(cluster), None) => cluster.owner(slot(key))?,
-        };
-        let conns = match node.try_get() {
+        let node = self.select_node(importing)?;
+        let connected = match node.try_get() {
             Some(conns) => Ok(conns),
-            None if purpose == Purpose::Claim => Box::pin(node.get_verified(deadline)).await,
-            None => Box::pin(node.get(deadline)).await,
+            None => match self.purpose {
+                Purpose::Claim => Box::pin(node.get_verified(self.deadline)).await,
+                Purpose::Listing | Purpose::Other => Box::pin(node.get(self.deadline)).await,
+            },
         };
-        let conns = conns.inspect_err(|_| router.refresh())?;
-        if importing.is_none() && self.connection.is_some_and(|id| id != conns.id) {
+        let conns = connected.inspect_err(|_| self.router.refresh())?;
+
+        // The required connection is that of the slot's owner, so an importing node is exempt.
+        let is_other_connection = self.connection.is_some_and(|required| required != conns.id);
+        if is_other_connection && importing.is_none() {
             return Err(StoreError::Suspended(SuspendReason::DataUnverified));
         }
-        if purpose == Purpose::Claim
+        if self.purpose == Purpose::Claim
             && let Some(text) = conns.replica_error()
         {
             return Err(StoreError::Refused(text));
         }
-        let values = with_deadline(deadline, pin!(conns.send(self.size, commands))).await;
-        let values = values
-            .ok_or_else(errors::timed_out)
-            .inspect_err(|_| router.refresh())?
-            .map_err(to_store_error)?;
+
+        let received = with_deadline(self.deadline, pin!(conns.send(self.size, commands))).await;
+        let Some(result) = received else {
+            self.router.refresh();
+            return Err(errors::timed_out());
+        };
+
+        let values = result.map_err(to_store_error)?;
         Ok(Replies {
             values,
             conns,
@@ -460,9 +506,30 @@ impl Route<'_> {
         })
     }
 
-    /// Classifies an error reply, and reports a rejection to the node's supervisor.
-    fn failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
+    /// Returns the node to send to. Fails if no cluster node serves the key.
+    fn select_node(
+        &self,
+        importing: Option<&RedisEndpoint>,
+    ) -> Result<Arc<SupervisedNode>, StoreError> {
+        let key = match self.destination {
+            Destination::Node(node) => return Ok(Arc::clone(node)),
+            Destination::Key(key) => key,
+        };
+
+        match &self.router.nodes {
+            Nodes::Standalone(node) | Nodes::Sentinel(node) => Ok(Arc::clone(node)),
+            Nodes::Cluster(cluster) => match importing {
+                Some(endpoint) => Ok(cluster.node(endpoint)),
+                None => cluster.owner(slot(key)),
+            },
+        }
+    }
+
+    /// Classifies an error reply, and reports it to the node's supervisor if it is a rejection that
+    /// may affect claims.
+    fn report_failure(self, node: &SupervisedNode, error: &ServerError) -> StoreError {
         let failure = to_store_error(error.clone().into());
+
         if let StoreError::Refused(text) = &failure
             && self.purpose != Purpose::Listing
             && !errors::is_unknown_script(text)
@@ -473,16 +540,32 @@ impl Route<'_> {
     }
 }
 
+/// The result of a pipeline.
+pub(super) struct Replies {
+    /// The reply to each command, in order.
+    pub(super) values: Vec<Value>,
+    /// The connections on which the first command ran.
+    pub(super) conns: Arc<NodeConnections>,
+    /// The node that ran the first command.
+    node: Arc<SupervisedNode>,
+}
+
 impl Replies {
     /// Removes and converts the last value.
     pub(super) fn take_last<T: FromRedisValue>(&mut self) -> Result<T, StoreError> {
-        errors::convert(self.values.pop().unwrap_or(Value::Nil))
+        let last = self.values.pop().unwrap_or(Value::Nil);
+        errors::convert(last)
     }
 
-    fn redirect(&self, value: &Value) -> Option<Redirect> {
+    /// Returns the index of the first value that is a redirect.
+    fn first_redirected(&self) -> Option<usize> {
+        self.values.iter().position(|value| self.is_redirect(value))
+    }
+
+    fn is_redirect(&self, value: &Value) -> bool {
         let Value::ServerError(error) = value else {
-            return None;
+            return false;
         };
-        Redirect::parse(&self.conns.endpoint, error)
+        Redirect::parse(&self.conns.endpoint, error).is_some()
     }
 }

@@ -1,6 +1,6 @@
 //! The Redis ACL permissions that oncegate needs, and a test of them that has no side effects.
 
-use redis::{RedisError, Value, aio::MultiplexedConnection, pipe};
+use redis::{Cmd, Pipeline, RedisError, Value, aio::MultiplexedConnection, pipe};
 
 use crate::store::backend::redis::{
     conn::{
@@ -16,8 +16,15 @@ pub(crate) struct Permission {
     /// The name in `ACL SETUSER`.
     pub(crate) name: &'static str,
     pub(crate) need: Need,
-    /// A command that needs the permission. Empty if connecting already tests it.
+    /// A command that needs the permission, with its arguments. Empty if connecting already tests
+    /// the permission.
     test: &'static [&'static str],
+}
+
+impl Permission {
+    const fn new(name: &'static str, need: Need, test: &'static [&'static str]) -> Self {
+        Self { name, need, test }
+    }
 }
 
 /// When a permission is needed.
@@ -26,144 +33,69 @@ pub(crate) enum Need {
     Always,
     /// Only to list and count records.
     Listing,
+    /// Only with `store.wait_replicas`.
     Replicas,
+    /// Only with Redis Cluster.
     Cluster,
 }
 
-/// Stands for a key that does not exist.
+/// A placeholder in a test command, which is replaced by the name of a key that does not exist.
 const KEY: &str = "KEY";
 
-/// In the order of `docs/guides/redis.md`.
+/// All permissions, in the order of `docs/guides/redis.md`.
 static PERMISSIONS: [Permission; 24] = [
-    Permission {
-        name: "ping",
-        need: Need::Always,
-        test: &["PING"],
-    },
-    Permission {
-        name: "info",
-        need: Need::Always,
-        test: &[],
-    },
-    Permission {
-        name: "select",
-        need: Need::Always,
-        test: &[],
-    },
-    Permission {
-        name: "get",
-        need: Need::Always,
-        test: &["GET", KEY],
-    },
-    Permission {
-        name: "mget",
-        need: Need::Always,
-        test: &["MGET", KEY],
-    },
-    Permission {
-        name: "getrange",
-        need: Need::Always,
-        test: &["GETRANGE", KEY, "0", "0"],
-    },
-    Permission {
-        name: "strlen",
-        need: Need::Always,
-        test: &["STRLEN", KEY],
-    },
-    Permission {
-        name: "set",
-        need: Need::Always,
-        test: &["SET", KEY, "", "XX", "PX", "1"],
-    },
-    Permission {
-        name: "del",
-        need: Need::Always,
-        test: &["DEL", KEY],
-    },
-    Permission {
-        name: "pttl",
-        need: Need::Always,
-        test: &["PTTL", KEY],
-    },
-    Permission {
-        name: "eval",
-        need: Need::Always,
-        test: &["EVAL", "return 1", "1", KEY],
-    },
-    Permission {
-        name: "evalsha",
-        need: Need::Always,
-        test: &["EVALSHA", "no such script", "1", KEY],
-    },
-    Permission {
-        name: "scan",
-        need: Need::Listing,
-        test: &["SCAN", "0", "MATCH", KEY, "COUNT", "1"],
-    },
-    Permission {
-        name: "zadd",
-        need: Need::Listing,
-        test: &["ZADD", KEY, "XX", "0", ""],
-    },
-    Permission {
-        name: "zrem",
-        need: Need::Listing,
-        test: &["ZREM", KEY, ""],
-    },
-    Permission {
-        name: "zrange",
-        need: Need::Listing,
-        test: &["ZRANGE", KEY, "0", "0"],
-    },
-    Permission {
-        name: "zinter",
-        need: Need::Listing,
-        test: &["ZINTER", "1", KEY],
-    },
-    Permission {
-        name: "zunion",
-        need: Need::Listing,
-        test: &["ZUNION", "1", KEY],
-    },
-    Permission {
-        name: "wait",
-        need: Need::Replicas,
-        test: &["WAIT", "0", "1"],
-    },
-    Permission {
-        name: "asking",
-        need: Need::Cluster,
-        test: &["ASKING"],
-    },
-    Permission {
-        name: "cluster|slots",
-        need: Need::Cluster,
-        test: &["CLUSTER", "SLOTS"],
-    },
-    Permission {
-        name: "cluster|info",
-        need: Need::Cluster,
-        test: &["CLUSTER", "INFO"],
-    },
-    Permission {
-        name: "cluster|nodes",
-        need: Need::Cluster,
-        test: &["CLUSTER", "NODES"],
-    },
-    Permission {
-        name: "cluster|countkeysinslot",
-        need: Need::Cluster,
-        test: &["CLUSTER", "COUNTKEYSINSLOT", "0"],
-    },
+    Permission::new("ping", Need::Always, &["PING"]),
+    Permission::new("info", Need::Always, &[]),
+    Permission::new("select", Need::Always, &[]),
+    Permission::new("get", Need::Always, &["GET", KEY]),
+    Permission::new("mget", Need::Always, &["MGET", KEY]),
+    Permission::new("getrange", Need::Always, &["GETRANGE", KEY, "0", "0"]),
+    Permission::new("strlen", Need::Always, &["STRLEN", KEY]),
+    Permission::new("set", Need::Always, &["SET", KEY, "", "XX", "PX", "1"]),
+    Permission::new("del", Need::Always, &["DEL", KEY]),
+    Permission::new("pttl", Need::Always, &["PTTL", KEY]),
+    Permission::new("eval", Need::Always, &["EVAL", "return 1", "1", KEY]),
+    Permission::new(
+        "evalsha",
+        Need::Always,
+        &["EVALSHA", "no such script", "1", KEY],
+    ),
+    Permission::new(
+        "scan",
+        Need::Listing,
+        &["SCAN", "0", "MATCH", KEY, "COUNT", "1"],
+    ),
+    Permission::new("zadd", Need::Listing, &["ZADD", KEY, "XX", "0", ""]),
+    Permission::new("zrem", Need::Listing, &["ZREM", KEY, ""]),
+    Permission::new("zrange", Need::Listing, &["ZRANGE", KEY, "0", "0"]),
+    Permission::new("zinter", Need::Listing, &["ZINTER", "1", KEY]),
+    Permission::new("zunion", Need::Listing, &["ZUNION", "1", KEY]),
+    Permission::new("wait", Need::Replicas, &["WAIT", "0", "1"]),
+    Permission::new("asking", Need::Cluster, &["ASKING"]),
+    Permission::new("cluster|slots", Need::Cluster, &["CLUSTER", "SLOTS"]),
+    Permission::new("cluster|info", Need::Cluster, &["CLUSTER", "INFO"]),
+    Permission::new("cluster|nodes", Need::Cluster, &["CLUSTER", "NODES"]),
+    Permission::new(
+        "cluster|countkeysinslot",
+        Need::Cluster,
+        &["CLUSTER", "COUNTKEYSINSLOT", "0"],
+    ),
 ];
 
 /// The result of [`test()`].
 #[derive(Debug, Default)]
 pub(crate) struct TestResult {
-    /// The commands that are forbidden or unsupported, each with its error message.
-    pub(crate) denied: Vec<(&'static Permission, String)>,
+    pub(crate) denied: Vec<Denial>,
     /// Set if Redis temporarily accepts only reads.
     pub(crate) write_error: Option<String>,
+}
+
+/// A command that is forbidden or unsupported.
+#[derive(Debug)]
+pub(crate) struct Denial {
+    pub(crate) permission: &'static Permission,
+    /// The server's error, with a remedy.
+    pub(crate) message: String,
 }
 
 /// Returns the permissions required with these settings.
@@ -184,47 +116,62 @@ pub(crate) async fn test(
     options: &ConnectOptions,
     permissions: impl Iterator<Item = &'static Permission>,
 ) -> Result<TestResult, RedisError> {
-    let permissions: Vec<_> = permissions
+    let testable: Vec<_> = permissions
         .filter(|permission| !permission.test.is_empty())
         .collect();
-    let (key, mut commands) = (Partition::new(&options.namespace, 0).key("test"), pipe());
-    for Permission { test, .. } in &permissions {
-        let arguments = test[1..]
-            .iter()
-            .map(|argument| if *argument == KEY { &*key } else { argument });
-        commands.cmd(test[0]).arg(Vec::from_iter(arguments));
-    }
-    if options.kind == TopologyKind::Cluster {
-        // A redirected `SET` does not show whether this node accepts writes, but a script that has
-        // no keys does.
-        commands
-            .cmd("EVAL")
-            .arg("#!lua flags=allow-oom\nreturn 1")
-            .arg(0);
-    }
-    let mut result = TestResult::default();
-    for (index, reply) in connection
+    let commands = test_commands(&testable, options);
+    let replies = connection
         .send_packed_commands(&commands, 0, commands.len())
-        .await?
-        .into_iter()
-        .enumerate()
-    {
+        .await?;
+
+    let mut result = TestResult::default();
+    for (index, reply) in replies.into_iter().enumerate() {
         let Value::ServerError(error) = reply else {
             continue;
         };
-        match (
-            errors::rejection_message(&error.into()),
-            permissions.get(index),
-        ) {
-            (Some(text), _) if errors::is_write_blocked(&text) => result.write_error = Some(text),
-            (Some(text), Some(permission)) if errors::is_permission_error(&text) => {
-                result.denied.push((permission, text))
-            }
-            // Other errors, such as redirects or a full memory, are unrelated to permissions.
-            _ => {}
+        let Some(message) = errors::rejection_message(&error.into()) else {
+            continue;
+        };
+
+        // Other rejections, such as redirects or a full memory, are unrelated to permissions.
+        if errors::is_write_blocked(&message) {
+            result.write_error = Some(message);
+        } else if errors::is_permission_error(&message)
+            && let Some(permission) = testable.get(index)
+        {
+            result.denied.push(Denial {
+                permission,
+                message,
+            });
         }
     }
     Ok(result)
+}
+
+/// Returns the test command of each permission, in order. In a cluster, one more command follows.
+fn test_commands(permissions: &[&Permission], options: &ConnectOptions) -> Pipeline {
+    let absent_key = Partition::new(&options.namespace, 0).key("test");
+
+    let mut commands = pipe();
+    for permission in permissions {
+        let mut command = Cmd::new();
+        for word in permission.test {
+            match *word {
+                KEY => command.arg(&absent_key),
+                literal => command.arg(literal),
+            };
+        }
+        commands.add_command(command);
+    }
+
+    if options.kind == TopologyKind::Cluster {
+        // A redirected `SET` does not show whether this node accepts writes, but a script that has
+        // no keys does.
+        let script = "#!lua flags=allow-oom\nreturn 1";
+        let key_count = 0;
+        commands.cmd("EVAL").arg(script).arg(key_count);
+    }
+    commands
 }
 
 /// Returns a hint with the `ACL SETUSER` command that grants all required permissions.

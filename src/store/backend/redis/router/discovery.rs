@@ -21,20 +21,30 @@ pub(crate) struct Discovery {
     peers: Vec<Peer>,
 }
 
+/// One of the servers to query.
 struct Peer {
     endpoint: RedisEndpoint,
-    connection: Option<(MultiplexedConnection, Drivers)>,
+    /// `None` before the first query and after a failure.
+    open: Option<OpenConnection>,
 }
 
-/// One server's reply to each command, or a connection error.
+struct OpenConnection {
+    connection: MultiplexedConnection,
+    drivers: Drivers,
+}
+
+/// One server's reply to each command, or a connection error. The reply to a command may be an
+/// error too.
 pub(crate) type PeerReply = Result<Vec<Result<Value, RedisError>>, RedisError>;
 
 impl Discovery {
+    /// Prepares to query the servers at `addresses`, each a host and a port.
     pub(crate) fn new(addresses: &[(String, u16)], options: ConnectOptions) -> Self {
         let configured = addresses
             .iter()
             .map(|(host, port)| RedisEndpoint::Tcp(host.clone(), *port))
             .collect();
+
         let mut discovery = Self {
             options,
             configured,
@@ -49,11 +59,13 @@ impl Discovery {
     pub(crate) fn set_discovered(&mut self, discovered: impl IntoIterator<Item = RedisEndpoint>) {
         let endpoints: Vec<_> = self.configured.iter().cloned().chain(discovered).collect();
         self.peers.retain(|peer| endpoints.contains(&peer.endpoint));
+
         for endpoint in endpoints {
-            if !self.peers.iter().any(|peer| peer.endpoint == endpoint) {
+            let is_known = self.peers.iter().any(|peer| peer.endpoint == endpoint);
+            if !is_known {
                 self.peers.push(Peer {
                     endpoint,
-                    connection: None,
+                    open: None,
                 });
             }
         }
@@ -64,12 +76,6 @@ impl Discovery {
         let options = &self.options;
         let queries = self.peers.iter_mut().map(|peer| async move {
             let reply = peer.query(options, query).await;
-            // After a rejected command, a new connection may have newer credentials.
-            let is_rejected =
-                |value: &Result<Value, RedisError>| value.as_ref().is_err_and(is_misconfiguration);
-            if reply.is_err() || reply.iter().flatten().any(is_rejected) {
-                peer.connection = None;
-            }
             (peer.endpoint.clone(), reply)
         });
         join_all(queries).await
@@ -77,29 +83,57 @@ impl Discovery {
 }
 
 impl Peer {
+    /// Sends `query`, and closes the connection if the next query should use a new one.
     async fn query(&mut self, options: &ConnectOptions, query: &Pipeline) -> PeerReply {
-        // A finished driver (I/O task) means that the connection has closed. Discard it, or this
-        // query would fail.
-        if self
-            .connection
-            .as_mut()
-            .is_some_and(|(_, drivers)| drivers.try_join_next().is_some())
-        {
-            self.connection = None;
+        let reply = self.send(options, query).await;
+        if needs_new_connection(&reply) {
+            self.open = None;
         }
-        let (connection, _) = match &mut self.connection {
-            Some(existing) => existing,
-            none @ None => {
-                let mut drivers = Drivers::new();
-                let connection = open(&self.endpoint, options, &mut drivers).await?;
-                none.insert((connection, drivers))
-            }
-        };
-        let values = with_timeout(
-            options.timeout,
-            connection.send_packed_commands(query, 0, query.len()),
-        )
-        .await?;
+        reply
+    }
+
+    async fn send(&mut self, options: &ConnectOptions, query: &Pipeline) -> PeerReply {
+        let connection = self.connection(options).await?;
+        let send = connection.send_packed_commands(query, 0, query.len());
+        let values = with_timeout(options.timeout, send).await?;
         Ok(values.into_iter().map(Value::extract_error).collect())
     }
+
+    /// Returns the existing connection if it is still open, and otherwise a new one.
+    async fn connection(
+        &mut self,
+        options: &ConnectOptions,
+    ) -> Result<&mut MultiplexedConnection, RedisError> {
+        if let Some(existing) = &mut self.open {
+            // A connection's driver finishes when the connection closes.
+            let finished_driver = existing.drivers.try_join_next();
+            if finished_driver.is_some() {
+                self.open = None;
+            }
+        }
+
+        let current = match &mut self.open {
+            Some(existing) => existing,
+            vacant @ None => {
+                let mut drivers = Drivers::new();
+                let connection = open(&self.endpoint, options, &mut drivers).await?;
+                vacant.insert(OpenConnection {
+                    connection,
+                    drivers,
+                })
+            }
+        };
+        Ok(&mut current.connection)
+    }
+}
+
+/// Returns whether the connection failed, or the server rejected a command. After a rejection, a
+/// new connection may have newer credentials.
+fn needs_new_connection(reply: &PeerReply) -> bool {
+    let Ok(results) = reply else {
+        return true;
+    };
+    results
+        .iter()
+        .any(|result| result.as_ref().is_err_and(is_misconfiguration))
 }

@@ -10,7 +10,6 @@ use tokio::{
     sync::{Notify, watch},
     time::timeout,
 };
-
 use tokio_util::task::AbortOnDropHandle;
 
 use super::discovery::{Discovery, PeerReply};
@@ -29,9 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A handle to the task that polls the Sentinels. Dropping it stops the task.
 pub(crate) struct Sentinels {
+    /// The primary's name in the Sentinel configuration.
     pub(super) master: String,
     /// The result of the latest poll.
     latest: watch::Receiver<Result<RedisEndpoint, NodeError>>,
+    /// Triggers an early poll.
     refresh: Arc<Notify>,
     _task: AbortOnDropHandle<()>,
 }
@@ -46,17 +47,11 @@ impl Sentinels {
         let initial = NodeError::Unreachable("the Sentinels have not replied yet".to_owned());
         let (sender, latest) = watch::channel(Err(initial));
         let refresh = Arc::new(Notify::new());
-        let mut discovery = Discovery::new(addresses, options);
-        let task_refresh = Arc::clone(&refresh);
-        let name = master.to_owned();
-        let task = tokio::spawn(async move {
-            let query = primary_query(&name);
-            loop {
-                let _ = sender.send(select_primary(&name, discovery.query_all(&query).await));
-                // Poll early if `find_primary` is waiting.
-                let _ = timeout(POLL_INTERVAL, task_refresh.notified()).await;
-            }
-        });
+
+        let discovery = Discovery::new(addresses, options);
+        let polling = poll_sentinels(discovery, master.to_owned(), sender, Arc::clone(&refresh));
+        let task = tokio::spawn(polling);
+
         Self {
             master: master.to_owned(),
             latest,
@@ -73,28 +68,46 @@ impl Sentinels {
         let mut latest = self.latest.clone();
         latest.mark_unchanged();
         self.refresh.notify_one();
+
         // A poll can take several timeouts: connecting, TLS, authentication and the query each have
         // their own.
-        match timeout(store_timeout * 8, latest.changed()).await {
-            Ok(Ok(())) => latest.borrow().clone(),
-            Ok(Err(_)) | Err(_) => Err(NodeError::Unreachable(
-                "no Sentinel replied within store.timeout".to_owned(),
-            )),
-        }
+        let Ok(Ok(())) = timeout(store_timeout * 8, latest.changed()).await else {
+            let text = "no Sentinel replied within store.timeout";
+            return Err(NodeError::Unreachable(text.to_owned()));
+        };
+        latest.borrow().clone()
     }
 
     /// Waits until the Sentinels report a primary other than `current`.
     pub(crate) async fn wait_for_new_primary(&self, current: &RedisEndpoint) -> RedisEndpoint {
+        let is_new_primary = |found: &Result<RedisEndpoint, NodeError>| {
+            found.as_ref().is_ok_and(|primary| primary != current)
+        };
+
         let mut latest = self.latest.clone();
-        if let Ok(Ok(primary)) = latest
-            .wait_for(|found| found.as_ref().is_ok_and(|primary| primary != current))
-            .await
-            .as_deref()
-        {
+        if let Ok(Ok(primary)) = latest.wait_for(is_new_primary).await.as_deref() {
             return primary.clone();
         }
+
         // The polling task has ended, so no change will ever be reported.
         std::future::pending().await
+    }
+}
+
+/// Publishes the result of each poll in `latest`. `refresh` triggers an early poll.
+async fn poll_sentinels(
+    mut discovery: Discovery,
+    master: String,
+    latest: watch::Sender<Result<RedisEndpoint, NodeError>>,
+    refresh: Arc<Notify>,
+) {
+    let query = primary_query(&master);
+    loop {
+        let replies = discovery.query_all(&query).await;
+        let primary = select_primary(&master, replies);
+        let _ = latest.send(primary);
+
+        let _ = timeout(POLL_INTERVAL, refresh.notified()).await;
     }
 }
 
@@ -109,85 +122,104 @@ pub(crate) fn primary_query(master: &str) -> Pipeline {
     query
 }
 
-/// Returns the most recently elected primary (highest `config-epoch`), or the most actionable error
-/// if no Sentinel reports one.
+/// The primary according to one Sentinel.
+struct ReportedPrimary {
+    endpoint: RedisEndpoint,
+    /// `config-epoch`, which increases with each election.
+    epoch: u64,
+}
+
+/// A Sentinel that gave no usable reply.
+struct FailedSentinel {
+    sentinel: RedisEndpoint,
+    error: NodeError,
+}
+
+/// Returns the most recently elected primary in the replies to [`primary_query`], or the most
+/// actionable error if no Sentinel reports one.
 pub(crate) fn select_primary(
     master: &str,
     replies: Vec<(RedisEndpoint, PeerReply)>,
 ) -> Result<RedisEndpoint, NodeError> {
-    let mut primary: Option<(u64, RedisEndpoint)> = None;
-    let mut name_unknown = false;
-    let mut errors = Vec::new();
+    let mut newest: Option<ReportedPrimary> = None;
+    let mut is_name_unknown = false;
+    let mut failures = Vec::new();
     for (sentinel, reply) in replies {
-        match reply
-            .map_err(|error| classify_error(&error))
-            .and_then(parse_reply)
-        {
-            Ok(Some((epoch, endpoint))) => {
-                if primary.as_ref().is_none_or(|(highest, _)| epoch > *highest) {
-                    primary = Some((epoch, endpoint));
+        match parse_reply(reply) {
+            Ok(Some(reported)) => {
+                if newest
+                    .as_ref()
+                    .is_none_or(|known| reported.epoch > known.epoch)
+                {
+                    newest = Some(reported);
                 }
             }
-            Ok(None) => name_unknown = true,
-            Err(error) => errors.push((sentinel, error)),
+            Ok(None) => is_name_unknown = true,
+            Err(error) => failures.push(FailedSentinel { sentinel, error }),
         }
     }
-    if let Some((_, endpoint)) = primary {
-        return Ok(endpoint);
+
+    if let Some(primary) = newest {
+        return Ok(primary.endpoint);
     }
-    if name_unknown {
+    if is_name_unknown {
         return Err(NodeError::Unusable(format!(
             "the Sentinels have no primary called `{master}`: use a name from SENTINEL MASTERS in \
              store.url (redis+sentinel://HOST:PORT,…/NAME/DB)"
         )));
     }
-    let unusable = errors
-        .iter()
-        .find(|(_, error)| matches!(error, NodeError::Unusable(_)));
-    Err(match (unusable, errors.first()) {
-        (Some((sentinel, error)), _) => error.clone().context(&format!("Sentinel at {sentinel}")),
-        (None, Some((sentinel, error))) => error
-            .clone()
-            .context(&format!("no Sentinel is reachable; {sentinel}")),
-        (None, None) => NodeError::Unreachable("store.url lists no Sentinels".to_owned()),
-    })
+    Err(most_actionable_error(&failures))
 }
 
-/// Returns the primary's `config-epoch` and address in a reply, or `None` if the Sentinel does not
-/// monitor this primary.
-fn parse_reply(
-    reply: Vec<Result<Value, RedisError>>,
-) -> Result<Option<(u64, RedisEndpoint)>, NodeError> {
+/// Returns the first misconfiguration, or else the first error.
+fn most_actionable_error(failures: &[FailedSentinel]) -> NodeError {
+    for FailedSentinel { sentinel, error } in failures {
+        if error.is_unusable() {
+            return error.clone().context(&format!("Sentinel at {sentinel}"));
+        }
+    }
+
+    let Some(FailedSentinel { sentinel, error }) = failures.first() else {
+        return NodeError::Unreachable("store.url lists no Sentinels".to_owned());
+    };
+    let context = format!("no Sentinel is reachable; {sentinel}");
+    error.clone().context(&context)
+}
+
+/// Parses a reply to [`primary_query`]. Returns `None` if the Sentinel does not monitor this
+/// primary.
+fn parse_reply(reply: PeerReply) -> Result<Option<ReportedPrimary>, NodeError> {
+    let classify = |error| classify_error(&error);
     let unexpected_reply =
         || NodeError::Unusable("unexpected reply to SENTINEL command".to_owned());
-    let mut reply = reply.into_iter();
-    let (Some(address), Some(details)) = (reply.next(), reply.next()) else {
+
+    let mut results = reply.map_err(classify)?.into_iter();
+    let (Some(address), Some(details)) = (results.next(), results.next()) else {
         return Err(unexpected_reply());
     };
-    let address: Option<(String, u16)> =
-        from_redis_value(address.map_err(|error| classify_error(&error))?)
-            .map_err(|_| unexpected_reply())?;
-    let Some((host, port)) = address else {
-        return Ok(None);
+
+    let address = address.map_err(classify)?;
+    let endpoint = match from_redis_value::<Option<(String, u16)>>(address) {
+        Ok(Some((host, port))) => RedisEndpoint::Tcp(host, port),
+        Ok(None) => return Ok(None),
+        Err(_) => return Err(unexpected_reply()),
     };
-    // The primary may have been removed between the two commands.
-    let details: Vec<String> = details
-        .ok()
-        .and_then(|value| from_redis_value(value).ok())
-        .unwrap_or_default();
-    let epoch = detail(&details, "config-epoch")
-        .and_then(|epoch| epoch.parse().ok())
-        .unwrap_or(0);
-    Ok(Some((epoch, RedisEndpoint::Tcp(host, port))))
+
+    // The details may be missing, because the primary can be removed between the two commands.
+    let epoch = details.ok().and_then(parse_epoch).unwrap_or(0);
+    Ok(Some(ReportedPrimary { endpoint, epoch }))
+}
+
+/// Returns `config-epoch` from the reply to `SENTINEL MASTER`.
+fn parse_epoch(reply: Value) -> Option<u64> {
+    let details: Vec<String> = from_redis_value(reply).ok()?;
+    detail(&details, "config-epoch")?.parse().ok()
 }
 
 /// Returns a field of the reply to `SENTINEL MASTER`, which alternates names and values.
 pub(crate) fn detail<'a>(details: &'a [String], name: &str) -> Option<&'a str> {
-    details
-        .iter()
-        .skip_while(|field| *field != name)
-        .nth(1)
-        .map(String::as_str)
+    let name_index = details.iter().position(|field| field == name)?;
+    details.get(name_index + 1).map(String::as_str)
 }
 
 /// Classifies a Sentinel error and adds a remedy.
@@ -195,6 +227,7 @@ fn classify_error(error: &RedisError) -> NodeError {
     if let Some(text) = tls::explain_error(error, "store.tls") {
         return NodeError::Unusable(text);
     }
+
     let detail = error.detail().unwrap_or_default();
     let remedy = match error.code() {
         Some("NOAUTH") => "a password is required: set store.sentinel_auth = \"USER:PASSWORD\"",
@@ -221,123 +254,113 @@ fn classify_error(error: &RedisError) -> NodeError {
 mod tests {
     use super::*;
 
-    fn sentinel(port: u16) -> RedisEndpoint {
-        RedisEndpoint::Tcp("s".to_owned(), port)
-    }
-
+    /// Parses a RESP error line.
     fn error(line: &str) -> RedisError {
-        let Ok(Value::ServerError(error)) =
-            redis::parse_redis_value(format!("{line}\r\n").as_bytes())
-        else {
-            panic!("{line}")
-        };
-        error.into()
+        match redis::parse_redis_value(format!("{line}\r\n").as_bytes()) {
+            Ok(Value::ServerError(error)) => error.into(),
+            other => panic!("{line}: {other:?}"),
+        }
     }
 
-    fn reports(port: &str, epoch: &str) -> PeerReply {
-        let texts = |texts: &[&str]| {
-            Value::Array(
-                texts
-                    .iter()
-                    .map(|text| Value::BulkString(text.as_bytes().to_vec()))
-                    .collect(),
-            )
-        };
-        Ok(vec![
-            Ok(texts(&["10.0.0.1", port])),
-            Ok(texts(&[
-                "name",
-                "mymaster",
-                "config-epoch",
-                epoch,
-                "quorum",
-                "2",
-            ])),
-        ])
+    fn strings(texts: &[&str]) -> Value {
+        let values = texts
+            .iter()
+            .map(|text| Value::BulkString(text.as_bytes().to_vec()));
+        Value::Array(values.collect())
+    }
+
+    /// Returns the reply of a Sentinel that knows the primary.
+    fn reports(port: u16, epoch: u64) -> PeerReply {
+        let address = strings(&["10.0.0.1", &port.to_string()]);
+        let epoch = epoch.to_string();
+        let details = strings(&["name", "mymaster", "config-epoch", &epoch, "quorum", "2"]);
+        Ok(vec![Ok(address), Ok(details)])
     }
 
     fn unknown_name() -> PeerReply {
-        Ok(vec![
-            Ok(Value::Nil),
-            Err(error("-ERR No such master with that name")),
-        ])
+        let details = error("-ERR No such master with that name");
+        Ok(vec![Ok(Value::Nil), Err(details)])
     }
 
+    /// Returns the reply of a Sentinel that answers the first command with the error `line`.
+    fn rejects(line: &str) -> PeerReply {
+        Ok(vec![Err(error(line)), Ok(Value::Nil)])
+    }
+
+    fn dead() -> PeerReply {
+        Err(std::io::Error::other("gone").into())
+    }
+
+    /// Returns the port of the primary that is selected from one reply per Sentinel.
     fn selected_port(replies: Vec<PeerReply>) -> Result<u16, NodeError> {
-        let replies = replies
-            .into_iter()
-            .enumerate()
-            .map(|(index, reply)| (sentinel(index as u16), reply))
-            .collect();
-        select_primary("mymaster", replies).map(|endpoint| {
-            let RedisEndpoint::Tcp(host, port) = endpoint else {
-                panic!("{endpoint:?}")
-            };
-            assert_eq!(host, "10.0.0.1");
-            port
-        })
+        let mut by_sentinel = Vec::new();
+        for (index, reply) in replies.into_iter().enumerate() {
+            let sentinel = RedisEndpoint::Tcp("s".to_owned(), index as u16);
+            by_sentinel.push((sentinel, reply));
+        }
+
+        let primary = select_primary("mymaster", by_sentinel)?;
+
+        let RedisEndpoint::Tcp(host, port) = primary else {
+            panic!("{primary:?}")
+        };
+        assert_eq!(host, "10.0.0.1");
+        Ok(port)
+    }
+
+    #[track_caller]
+    fn assert_unusable(replies: Vec<PeerReply>, expected: &str) {
+        match selected_port(replies) {
+            Err(NodeError::Unusable(text)) => assert!(text.contains(expected), "{text}"),
+            other => panic!("{other:?}"),
+        }
     }
 
     #[test]
     fn highest_epoch_wins_in_any_order() {
-        let dead = || Err(std::io::Error::other("gone").into());
-        assert_eq!(
-            selected_port(vec![
-                reports("1", "3"),
-                reports("2", "4"),
-                reports("1", "3")
-            ]),
-            Ok(2)
-        );
-        assert_eq!(
-            selected_port(vec![reports("2", "10"), reports("1", "9"), dead()]),
-            Ok(2)
-        );
-        assert_eq!(
-            selected_port(vec![dead(), unknown_name(), reports("1", "0")]),
-            Ok(1)
-        );
+        let old_port = 1;
+        let new_port = 2;
+
+        let replies = vec![
+            reports(old_port, 3),
+            reports(new_port, 4),
+            reports(old_port, 3),
+        ];
+        assert_eq!(selected_port(replies), Ok(new_port));
+
+        let replies = vec![reports(new_port, 10), reports(old_port, 9), dead()];
+        assert_eq!(selected_port(replies), Ok(new_port));
+
+        let replies = vec![dead(), unknown_name(), reports(old_port, 0)];
+        assert_eq!(selected_port(replies), Ok(old_port));
     }
 
     #[test]
     fn misconfiguration_errors_name_the_fix() {
-        let assert_unusable = |replies, expected: &str| match selected_port(replies) {
-            Err(NodeError::Unusable(text)) => assert!(text.contains(expected), "{text}"),
+        let replies = vec![unknown_name(), unknown_name()];
+        assert_unusable(replies, "no primary called `mymaster`");
+
+        let no_password = rejects("-NOAUTH Authentication required.");
+        assert_unusable(vec![no_password], "store.sentinel_auth");
+
+        let failed_login = Err(error("-WRONGPASS invalid"));
+        assert_unusable(vec![failed_login], "store.sentinel_auth");
+
+        let no_permission = rejects("-NOPERM no");
+        assert_unusable(vec![no_permission], "+sentinel|master");
+
+        let plain_redis = rejects("-ERR unknown command 'SENTINEL'");
+        assert_unusable(vec![plain_redis], "not a Sentinel");
+
+        let malformed = Ok(vec![Ok(Value::Int(1)), Ok(Value::Nil)]);
+        assert_unusable(vec![malformed], "unexpected reply to SENTINEL command");
+    }
+
+    #[test]
+    fn connection_error_is_unreachable() {
+        match selected_port(vec![dead()]) {
+            Err(NodeError::Unreachable(text)) => assert!(text.contains("gone"), "{text}"),
             other => panic!("{other:?}"),
-        };
-        assert_unusable(
-            vec![unknown_name(), unknown_name()],
-            "no primary called `mymaster`",
-        );
-        assert_unusable(
-            vec![Ok(vec![
-                Err(error("-NOAUTH Authentication required.")),
-                Ok(Value::Nil),
-            ])],
-            "store.sentinel_auth",
-        );
-        assert_unusable(
-            vec![Err(error("-WRONGPASS invalid"))],
-            "store.sentinel_auth",
-        );
-        assert_unusable(
-            vec![Ok(vec![Err(error("-NOPERM no")), Ok(Value::Nil)])],
-            "+sentinel|master",
-        );
-        assert_unusable(
-            vec![Ok(vec![
-                Err(error("-ERR unknown command 'SENTINEL'")),
-                Ok(Value::Nil),
-            ])],
-            "not a Sentinel",
-        );
-        assert_unusable(
-            vec![Ok(vec![Ok(Value::Int(1)), Ok(Value::Nil)])],
-            "unexpected reply to SENTINEL command",
-        );
-        let unreachable: PeerReply = Err(std::io::Error::other("gone").into());
-        assert!(
-            matches!(selected_port(vec![unreachable]), Err(NodeError::Unreachable(text)) if text.contains("gone"))
-        );
+        }
     }
 }

@@ -1,40 +1,62 @@
 //! Redis Cluster key hashing, and parsing of slot maps and redirects.
+//!
+//! A cluster hashes each key to a *slot*, and each slot belongs to one primary. See the
+//! [cluster specification][spec].
+//!
+//! [spec]: https://redis.io/docs/latest/operate/oss_and_stack/reference/cluster-spec/
 
 use redis::{RedisError, ServerError, Value, from_redis_value};
 
-use crate::store::{RedisEndpoint, backend::redis::info::info_field};
+use crate::store::{
+    RedisEndpoint,
+    backend::redis::info::{info_field, info_number},
+};
 
 /// The number of hash slots in a cluster.
 pub(crate) const SLOTS: u16 = 16_384;
 
-/// Returns the key's slot: the CRC-16/XMODEM of its `{hash tag}`, or of the whole key if it has
+/// Returns the key's slot, which is derived from its hash tag, or from the whole key if it has
 /// none.
 pub(crate) fn slot(redis_key: &str) -> u16 {
-    let tag = redis_key
-        .split_once('{')
-        .and_then(|(_, rest)| rest.split_once('}'))
-        .map(|(tag, _)| tag);
-    crc(tag.filter(|tag| !tag.is_empty()).unwrap_or(redis_key)) % SLOTS
+    let hashed = hash_tag(redis_key).unwrap_or(redis_key);
+    crc16(hashed) % SLOTS
 }
 
-fn crc(text: &str) -> u16 {
-    text.bytes().fold(0_u16, |crc, byte| {
-        (0..8).fold(crc ^ (u16::from(byte) << 8), |crc, _| {
-            if crc & 0x8000 == 0 {
+/// Returns the text between the first `{` and the next `}`, unless it is empty.
+fn hash_tag(redis_key: &str) -> Option<&str> {
+    let (_, after_brace) = redis_key.split_once('{')?;
+    let (tag, _) = after_brace.split_once('}')?;
+    if tag.is_empty() {
+        return None;
+    }
+    Some(tag)
+}
+
+/// Computes CRC-16/XMODEM.
+fn crc16(text: &str) -> u16 {
+    const POLYNOMIAL: u16 = 0x1021;
+    const HIGH_BIT: u16 = 0x8000;
+
+    let mut crc = 0;
+    for byte in text.bytes() {
+        crc ^= u16::from(byte) << 8;
+        for _ in 0..u8::BITS {
+            crc = if crc & HIGH_BIT == 0 {
                 crc << 1
             } else {
-                (crc << 1) ^ 0x1021
-            }
-        })
-    })
+                (crc << 1) ^ POLYNOMIAL
+            };
+        }
+    }
+    crc
 }
 
 /// An error reply that requires sending the command to another node, or later.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Redirect {
-    /// The slot with this number has moved permanently to this node (`MOVED`).
-    Moved(u16, RedisEndpoint),
-    /// Only this command should go to this node (`ASK`).
+    /// The slot has moved permanently to another node (`MOVED`).
+    Moved { slot: u16, owner: RedisEndpoint },
+    /// Only this command should go to this node, which is importing the slot (`ASK`).
     Ask(RedisEndpoint),
     /// The slot is migrating or unserved (`TRYAGAIN`, `CLUSTERDOWN`).
     TryAgain,
@@ -43,30 +65,37 @@ pub(crate) enum Redirect {
 }
 
 impl Redirect {
-    /// Parses an error reply from `source`.
+    /// Parses an error reply from `source`. Returns `None` for any other error, and for a malformed
+    /// redirect.
     pub(crate) fn parse(source: &RedisEndpoint, error: &ServerError) -> Option<Self> {
-        let target = || {
-            // "<slot> <host>:<port>". Redis sends IPv6 addresses without brackets.
-            let (slot, address) = error.details()?.split_once(' ')?;
-            let (host, port) = address.rsplit_once(':')?;
-            Some((
-                slot.parse().ok()?,
-                resolve_endpoint(source, host, port.parse().ok()?),
-            ))
-        };
         match error.code() {
-            "MOVED" => target().map(|(slot, node)| Self::Moved(slot, node)),
-            "ASK" => target().map(|(_, node)| Self::Ask(node)),
+            "MOVED" => {
+                let (slot, owner) = parse_slot_and_node(source, error)?;
+                Some(Self::Moved { slot, owner })
+            }
+            "ASK" => {
+                let (_, importing) = parse_slot_and_node(source, error)?;
+                Some(Self::Ask(importing))
+            }
             "TRYAGAIN" | "CLUSTERDOWN" => Some(Self::TryAgain),
             "READONLY" | "MASTERDOWN" => Some(Self::Demoted),
             _ => None,
         }
     }
 
+    /// Returns whether the redirect says where to send the command. Otherwise the command must wait
+    /// for the deployment to change.
+    pub(crate) fn names_node(&self) -> bool {
+        match self {
+            Self::Moved { .. } | Self::Ask(_) => true,
+            Self::TryAgain | Self::Demoted => false,
+        }
+    }
+
     /// Returns the message for a command that got this redirect just before its deadline.
     pub(crate) fn timeout_message(&self) -> &'static str {
         match self {
-            Self::Moved(..) | Self::Ask(_) => {
+            Self::Moved { .. } | Self::Ask(_) => {
                 "MOVED: the command was still being redirected when store.timeout expired"
             }
             Self::TryAgain => {
@@ -78,6 +107,20 @@ impl Redirect {
     }
 }
 
+/// Parses the details of `MOVED` or `ASK`, which are `SLOT HOST:PORT`.
+fn parse_slot_and_node(
+    source: &RedisEndpoint,
+    error: &ServerError,
+) -> Option<(u16, RedisEndpoint)> {
+    let (slot, address) = error.details()?.split_once(' ')?;
+    // Redis sends IPv6 addresses without brackets, so the port follows the last colon.
+    let (host, port) = address.rsplit_once(':')?;
+
+    let slot = slot.parse().ok()?;
+    let port = port.parse().ok()?;
+    Some((slot, resolve_endpoint(source, host, port)))
+}
+
 /// The cluster topology as reported by one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ClusterView {
@@ -85,37 +128,37 @@ pub(crate) struct ClusterView {
     pub(crate) epoch: u64,
     /// Whether `cluster_state` is `ok`.
     pub(crate) healthy: bool,
-    /// Inclusive slot ranges and their primaries.
-    pub(crate) ranges: Vec<(u16, u16, RedisEndpoint)>,
+    pub(crate) ranges: Vec<SlotRange>,
 }
 
 impl ClusterView {
-    /// Parses the `CLUSTER SLOTS` and `CLUSTER INFO` replies from `source`.
+    /// Parses the `CLUSTER SLOTS` and `CLUSTER INFO` replies from `source`. Returns `None` if
+    /// either is malformed.
     pub(crate) fn parse(source: &RedisEndpoint, slots: Value, info: Value) -> Option<Self> {
         let info: String = from_redis_value(info).ok()?;
-        let Value::Array(rows) = slots else {
-            return None;
-        };
-        let ranges = rows
-            .into_iter()
-            .map(|row| parse_range(source, row))
-            .collect::<Option<Vec<_>>>()?;
+        let epoch = info_number(&info, "cluster_current_epoch")?;
+        let healthy = info_field(&info, "cluster_state") == Some("ok");
+
+        let mut ranges = Vec::new();
+        for row in elements(slots)? {
+            ranges.push(SlotRange::parse(source, row)?);
+        }
+
         Some(Self {
-            epoch: info_field(&info, "cluster_current_epoch")?.parse().ok()?,
-            healthy: info_field(&info, "cluster_state") == Some("ok"),
+            epoch,
+            healthy,
             ranges,
         })
     }
 
     /// Returns the number of slots that have a primary.
     pub(crate) fn served_slots(&self) -> usize {
-        self.ranges
-            .iter()
-            .map(|(from, to, _)| usize::from(to - from) + 1)
-            .sum()
+        self.ranges.iter().map(SlotRange::slot_count).sum()
     }
 
-    /// Returns the preferred view, comparing epoch, then health, then slot coverage.
+    /// Returns the preferred view, comparing epoch, then health, then slot coverage. `self` wins a
+    /// tie.
+    #[must_use]
     pub(crate) fn better(self, other: Self) -> Self {
         let rank = |view: &Self| (view.epoch, view.healthy, view.served_slots());
         if rank(&other) > rank(&self) {
@@ -126,50 +169,73 @@ impl ClusterView {
     }
 }
 
-/// Parses one row of `CLUSTER SLOTS`, ignoring replicas.
-fn parse_range(source: &RedisEndpoint, row: Value) -> Option<(u16, u16, RedisEndpoint)> {
-    let Value::Array(row) = row else { return None };
-    let mut row = row.into_iter();
-    let from: u16 = from_redis_value(row.next()?).ok()?;
-    let to: u16 = from_redis_value(row.next()?).ok()?;
-    let Value::Array(primary) = row.next()? else {
-        return None;
-    };
-    let mut primary = primary.into_iter();
-    let host: Option<String> = from_redis_value(primary.next()?).ok()?;
-    let port: u16 = from_redis_value(primary.next()?).ok()?;
-    if from > to || to >= SLOTS {
-        return None;
-    }
-    Some((
-        from,
-        to,
-        resolve_endpoint(source, host.as_deref().unwrap_or_default(), port),
-    ))
+/// Consecutive slots that one primary serves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SlotRange {
+    pub(crate) first: u16,
+    /// The last slot of the range. It is at least `first`, and below [`SLOTS`].
+    pub(crate) last: u16,
+    pub(crate) primary: RedisEndpoint,
 }
 
-/// Builds an endpoint. An empty or unknown host means the host of `source`.
-fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpoint {
-    match (host, source) {
-        ("" | "?", RedisEndpoint::Tcp(host, _) | RedisEndpoint::Tls(host, _)) => {
-            RedisEndpoint::Tcp(host.clone(), port)
+impl SlotRange {
+    /// Parses one row of `CLUSTER SLOTS`, which is `[FIRST, LAST, [HOST, PORT, …], REPLICAS…]`.
+    fn parse(source: &RedisEndpoint, row: Value) -> Option<Self> {
+        let mut row = elements(row)?;
+        let first: u16 = from_redis_value(row.next()?).ok()?;
+        let last: u16 = from_redis_value(row.next()?).ok()?;
+        if first > last || last >= SLOTS {
+            return None;
         }
-        _ => RedisEndpoint::Tcp(host.to_owned(), port),
+
+        let mut address = elements(row.next()?)?;
+        let host: Option<String> = from_redis_value(address.next()?).ok()?;
+        let port: u16 = from_redis_value(address.next()?).ok()?;
+        let primary = resolve_endpoint(source, &host.unwrap_or_default(), port);
+
+        Some(Self {
+            first,
+            last,
+            primary,
+        })
     }
+
+    fn slot_count(&self) -> usize {
+        usize::from(self.last - self.first) + 1
+    }
+}
+
+/// Returns the elements of an array, or `None` for any other reply.
+fn elements(reply: Value) -> Option<impl Iterator<Item = Value>> {
+    let Value::Array(values) = reply else {
+        return None;
+    };
+    Some(values.into_iter())
+}
+
+/// Builds the endpoint of a node that `source` has named. An empty or unknown host means the host
+/// of `source`.
+fn resolve_endpoint(source: &RedisEndpoint, host: &str, port: u16) -> RedisEndpoint {
+    let is_unspecified = matches!(host, "" | "?");
+    if is_unspecified
+        && let RedisEndpoint::Tcp(source_host, _) | RedisEndpoint::Tls(source_host, _) = source
+    {
+        return RedisEndpoint::Tcp(source_host.clone(), port);
+    }
+    RedisEndpoint::Tcp(host.to_owned(), port)
 }
 
 /// Returns whether the error shows that the server is not in cluster mode.
 pub(crate) fn is_cluster_disabled(error: &RedisError) -> bool {
-    error.code() == Some("ERR")
-        && error
-            .detail()
-            .is_some_and(|text| text.contains("cluster support disabled"))
+    let detail = error.detail().unwrap_or_default();
+    error.code() == Some("ERR") && detail.contains("cluster support disabled")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Parses RESP whose lines end with `\n` instead of `\r\n`.
     fn value(text: &str) -> Value {
         redis::parse_redis_value(text.replace('\n', "\r\n").as_bytes()).unwrap()
     }
@@ -178,10 +244,18 @@ mod tests {
         RedisEndpoint::Tcp(host.to_owned(), port)
     }
 
+    fn range(first: u16, last: u16, primary: RedisEndpoint) -> SlotRange {
+        SlotRange {
+            first,
+            last,
+            primary,
+        }
+    }
+
+    /// Returns a reply to `CLUSTER INFO`.
     fn info(epoch: u64, state: &str) -> Value {
-        Value::BulkString(
-            format!("cluster_state:{state}\r\ncluster_current_epoch:{epoch}\r\n").into_bytes(),
-        )
+        let text = format!("cluster_state:{state}\r\ncluster_current_epoch:{epoch}\r\n");
+        Value::BulkString(text.into_bytes())
     }
 
     #[test]
@@ -191,6 +265,7 @@ mod tests {
         assert_eq!(slot(""), 0);
         assert_eq!(slot("foo"), 12182);
         assert_eq!(slot("a"), 15495);
+
         assert_eq!(slot("oncegate:{a}:x"), slot("a"));
         assert_eq!(slot("{a}{b}"), slot("a"));
         for untagged in ["{}a", "a}b{", "{a"] {
@@ -200,74 +275,74 @@ mod tests {
 
     #[test]
     fn cluster_view_is_parsed() {
-        let rows = "*2\n*4\n:0\n:99\n*3\n$3\n::1\n:7000\n$2\nid\n*3\n$1\nr\n:1\n$1\nx\n*3\n:100\n\
-             :16383\n*4\n$0\n\n:7001\n$2\nid\n*0\n";
-        let view = ClusterView::parse(&tcp("seed", 7009), value(rows), info(7, "ok")).unwrap();
-        let ranges = vec![(0, 99, tcp("::1", 7000)), (100, 16383, tcp("seed", 7001))];
-        assert_eq!(
-            view,
-            ClusterView {
-                epoch: 7,
-                healthy: true,
-                ranges
-            }
+        let rows = concat!(
+            "*2\n",
+            // Slots 0 to 99 have the primary [::1]:7000, and a replica.
+            "*4\n:0\n:99\n",
+            "*3\n$3\n::1\n:7000\n$2\nid\n",
+            "*3\n$1\nr\n:1\n$1\nx\n",
+            // The other slots have a primary on port 7001, with an empty host.
+            "*3\n:100\n:16383\n",
+            "*4\n$0\n\n:7001\n$2\nid\n*0\n",
         );
+
+        let view = ClusterView::parse(&tcp("seed", 7009), value(rows), info(7, "ok")).unwrap();
+
+        let expected = ClusterView {
+            epoch: 7,
+            healthy: true,
+            ranges: vec![
+                range(0, 99, tcp("::1", 7000)),
+                range(100, 16383, tcp("seed", 7001)),
+            ],
+        };
+        assert_eq!(view, expected);
         assert_eq!(view.served_slots(), 16_384);
-        for rows in [
-            "*1\n*2\n:0\n:99\n",
-            "*1\n*3\n:5\n:4\n*2\n$1\na\n:1\n",
-            "*1\n*3\n:0\n:16384\n*2\n$1\na\n:1\n",
-            "+OK\n",
-            "*1\n:1\n",
+    }
+
+    #[test]
+    fn malformed_cluster_view_is_rejected() {
+        for (problem, rows) in [
+            ("no primary", "*1\n*2\n:0\n:99\n"),
+            ("reversed range", "*1\n*3\n:5\n:4\n*2\n$1\na\n:1\n"),
+            ("slot too high", "*1\n*3\n:0\n:16384\n*2\n$1\na\n:1\n"),
+            ("reply is not an array", "+OK\n"),
+            ("row is not an array", "*1\n:1\n"),
         ] {
-            assert_eq!(
-                ClusterView::parse(&tcp("seed", 1), value(rows), info(7, "ok")),
-                None,
-                "{rows}"
-            );
+            let view = ClusterView::parse(&tcp("seed", 1), value(rows), info(7, "ok"));
+            assert_eq!(view, None, "{problem}");
         }
     }
 
     #[test]
     fn epoch_outranks_slot_coverage() {
-        let view = |epoch, healthy, to| ClusterView {
+        let healthy = |epoch, last_slot| ClusterView {
             epoch,
-            healthy,
-            ranges: vec![(0, to, tcp("a", 1))],
+            healthy: true,
+            ranges: vec![range(0, last_slot, tcp("a", 1))],
         };
-        assert_eq!(
-            view(1, true, 16383).better(view(2, false, 9)),
-            view(2, false, 9)
-        );
-        assert_eq!(
-            view(2, false, 16383).better(view(2, true, 9)),
-            view(2, true, 9)
-        );
-        assert_eq!(
-            view(2, true, 9).better(view(2, true, 99)),
-            view(2, true, 99)
-        );
-        assert_eq!(
-            view(2, true, 99).better(view(1, true, 16383)),
-            view(2, true, 99)
-        );
+        let failed = |epoch, last_slot| ClusterView {
+            healthy: false,
+            ..healthy(epoch, last_slot)
+        };
+
+        assert_eq!(healthy(1, 16383).better(failed(2, 9)), failed(2, 9));
+        assert_eq!(failed(2, 16383).better(healthy(2, 9)), healthy(2, 9));
+        assert_eq!(healthy(2, 9).better(healthy(2, 99)), healthy(2, 99));
+        assert_eq!(healthy(2, 99).better(healthy(1, 16383)), healthy(2, 99));
     }
 
     #[test]
     fn redirects_are_parsed() {
-        for (line, redirect) in [
-            (
-                "-MOVED 3999 10.0.0.1:7000",
-                Some(Redirect::Moved(3999, tcp("10.0.0.1", 7000))),
-            ),
-            (
-                "-MOVED 3999 ::1:7000",
-                Some(Redirect::Moved(3999, tcp("::1", 7000))),
-            ),
-            (
-                "-MOVED 3999 :7000",
-                Some(Redirect::Moved(3999, tcp("seed", 7000))),
-            ),
+        let moved_to = |host| Redirect::Moved {
+            slot: 3999,
+            owner: tcp(host, 7000),
+        };
+
+        for (line, expected) in [
+            ("-MOVED 3999 10.0.0.1:7000", Some(moved_to("10.0.0.1"))),
+            ("-MOVED 3999 ::1:7000", Some(moved_to("::1"))),
+            ("-MOVED 3999 :7000", Some(moved_to("seed"))),
             ("-ASK 1 ?:7000", Some(Redirect::Ask(tcp("seed", 7000)))),
             ("-TRYAGAIN Multiple keys", Some(Redirect::TryAgain)),
             ("-CLUSTERDOWN The cluster is down", Some(Redirect::TryAgain)),
@@ -282,7 +357,7 @@ mod tests {
             let Value::ServerError(error) = value(&format!("{line}\n")) else {
                 panic!("{line}")
             };
-            assert_eq!(Redirect::parse(&tcp("seed", 1), &error), redirect, "{line}");
+            assert_eq!(Redirect::parse(&tcp("seed", 1), &error), expected, "{line}");
         }
     }
 }

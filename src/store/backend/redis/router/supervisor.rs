@@ -1,5 +1,9 @@
-//! Keeps one Redis node connected, with heartbeats, periodic preflight checks and jittered
-//! reconnect backoff. A *preflight check* verifies the server's role, settings and permissions.
+//! Keeps one Redis node connected.
+//!
+//! A [`Supervisor`] task connects, sends heartbeats, and reconnects with a jittered backoff. It
+//! also runs the [preflight checks](preflight), which verify the server's role, settings and
+//! permissions: after connecting, periodically, and after a rejected command. It publishes a
+//! [`ConnectionState`], which operations read through their handle, the [`SupervisedNode`].
 //!
 //! Operations wait for the first reconnect attempt, up to their own deadline. Once that attempt has
 //! failed, they fail immediately until the node is back.
@@ -17,7 +21,6 @@ use tokio::{
     sync::watch,
     time::{Instant, MissedTickBehavior, interval, sleep, timeout, timeout_at},
 };
-
 use tokio_util::task::AbortOnDropHandle;
 
 use super::sentinel::Sentinels;
@@ -38,9 +41,14 @@ use crate::{
 
 /// The first reconnect delay, which doubles after each failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+
+/// The longest reconnect delay for a standalone server.
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
-/// A lower cap for Sentinel and Cluster, where a replica may be promoted at any time.
+
+/// The longest delay for Sentinel and Cluster, where a replica may be promoted at any time.
 const MAX_FAILOVER_BACKOFF: Duration = Duration::from_millis(250);
+
+/// One heartbeat in this many runs the preflight checks instead of a ping.
 const HEARTBEATS_PER_PREFLIGHT: u32 = 10;
 
 /// A handle to a node that reconnects automatically. Dropping it stops the supervisor and closes
@@ -57,6 +65,7 @@ pub(crate) struct SupervisedNode {
 
 #[derive(Clone, Debug)]
 enum ConnectionState {
+    /// The node is connected and has passed the preflight checks.
     Up(Arc<NodeConnections>),
     /// Redis rejected a command because of permissions or its role. Claims wait until both are
     /// verified again, because a request could otherwise execute and then fail to store its
@@ -64,6 +73,7 @@ enum ConnectionState {
     Rechecking(Arc<NodeConnections>, Rejections),
     /// The first connection attempt after startup or a disconnect is in progress.
     Reconnecting,
+    /// The last connection attempt failed, or the node has become unusable.
     Down(NodeError),
 }
 
@@ -82,6 +92,7 @@ impl SupervisedNode {
         let recheck_requested = Arc::new(AtomicBool::new(false));
         let state = Arc::new(watch::Sender::new(ConnectionState::Reconnecting));
         let description = target.describe();
+
         let supervisor = Supervisor {
             target,
             options,
@@ -92,6 +103,7 @@ impl SupervisedNode {
             current: None,
         };
         let task = AbortOnDropHandle::new(tokio::spawn(supervisor.run()));
+
         Self {
             description,
             state,
@@ -104,16 +116,19 @@ impl SupervisedNode {
     /// Waits for the current connection attempt. Fails only if the node is misconfigured.
     pub(super) async fn wait_for_connect(&self) -> Result<(), String> {
         let mut watcher = self.state.subscribe();
-        // The channel cannot close while `self` exists.
-        match watcher
-            .wait_for(|state| !matches!(state, ConnectionState::Reconnecting))
-            .await
-            .as_deref()
-        {
-            Ok(ConnectionState::Down(NodeError::Unusable(text))) => {
+        let Ok(state) = watcher.wait_for(|state| !state.is_connecting()).await else {
+            // The channel cannot close while `self` exists.
+            return Ok(());
+        };
+
+        match &*state {
+            ConnectionState::Down(NodeError::Unusable(text)) => {
                 Err(format!("{} cannot be used: {text}", self.description))
             }
-            Ok(_) | Err(_) => Ok(()),
+            ConnectionState::Down(NodeError::Unreachable(_) | NodeError::NotReady(_))
+            | ConnectionState::Up(_)
+            | ConnectionState::Rechecking(..)
+            | ConnectionState::Reconnecting => Ok(()),
         }
     }
 
@@ -135,15 +150,12 @@ impl SupervisedNode {
     /// Returns the connections, waiting until `deadline` if a reconnect is in progress.
     pub(crate) async fn get(&self, deadline: Instant) -> Result<Arc<NodeConnections>, StoreError> {
         let state = self
-            .wait_for_state(deadline, |state| {
-                !matches!(state, ConnectionState::Reconnecting)
-            })
+            .wait_while(deadline, ConnectionState::is_connecting)
             .await;
         if let ConnectionState::Rechecking(conns, _) = state {
-            Ok(conns)
-        } else {
-            state.into_connections()
+            return Ok(conns);
         }
+        state.into_verified_connections()
     }
 
     /// Like [`get`](Self::get), but also waits for any pending check of the node's role and
@@ -152,40 +164,48 @@ impl SupervisedNode {
         &self,
         deadline: Instant,
     ) -> Result<Arc<NodeConnections>, StoreError> {
-        let is_ready = |state: &ConnectionState| {
-            !matches!(
-                state,
-                ConnectionState::Reconnecting | ConnectionState::Rechecking(..)
-            )
-        };
-        self.wait_for_state(deadline, is_ready)
-            .await
-            .into_connections()
+        let state = self
+            .wait_while(deadline, ConnectionState::is_being_verified)
+            .await;
+        state.into_verified_connections()
     }
 
-    /// Returns the state once it satisfies `predicate` or the deadline passes.
-    async fn wait_for_state(
+    /// Returns the state once it no longer satisfies `is_pending`, or when the deadline passes.
+    async fn wait_while(
         &self,
         deadline: Instant,
-        predicate: impl FnMut(&ConnectionState) -> bool,
+        is_pending: fn(&ConnectionState) -> bool,
     ) -> ConnectionState {
         let mut watcher = self.state.subscribe();
         // On a timeout, the current state determines the caller's error.
-        let _ = timeout_at(deadline, watcher.wait_for(predicate)).await;
+        let _ = timeout_at(deadline, watcher.wait_for(|state| !is_pending(state))).await;
         self.state.borrow().clone()
     }
 
     /// Schedules a preflight check after a rejected command. Permission and role errors trigger it
     /// immediately and block claims until it passes. Other errors defer it to the next heartbeat.
     pub(crate) fn report_rejection(&self, message: &str) {
-        if !errors::needs_immediate_recheck(message) {
-            // Only the first rejection per heartbeat takes the logging lock.
-            let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
-            if !was_requested && errors::is_write_blocked(message) && self.write_error_log.allow() {
-                tracing::error!("the store is rejecting new keys: {message}");
-            }
+        if errors::needs_immediate_recheck(message) {
+            self.recheck_now(message);
+        } else {
+            self.recheck_at_next_heartbeat(message);
+        }
+    }
+
+    fn recheck_at_next_heartbeat(&self, message: &str) {
+        let was_requested = self.recheck_requested.swap(true, Ordering::Relaxed);
+        // Only the first rejection per heartbeat takes the logging lock.
+        if was_requested {
             return;
         }
+
+        if errors::is_write_blocked(message) && self.write_error_log.allow() {
+            tracing::error!("the store is rejecting new keys: {message}");
+        }
+    }
+
+    fn recheck_now(&self, message: &str) {
+        // The closure returns whether it changed the state, which wakes the supervisor.
         self.state.send_if_modified(|state| {
             match state {
                 ConnectionState::Up(conns) => {
@@ -205,71 +225,99 @@ impl SupervisedNode {
 }
 
 impl ConnectionState {
-    fn into_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
+    fn is_connecting(&self) -> bool {
         match self {
-            ConnectionState::Up(conns) => Ok(conns),
-            ConnectionState::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
-            ConnectionState::Down(error) => Err(error.into()),
-            // Only a failed attempt shows that the node is unreachable.
-            ConnectionState::Reconnecting => {
-                Err(StoreError::Refused("reconnecting to Redis".into()))
-            }
+            Self::Reconnecting => true,
+            Self::Up(_) | Self::Rechecking(..) | Self::Down(_) => false,
         }
     }
 
+    /// Returns whether the result of a preflight check is awaited.
+    fn is_being_verified(&self) -> bool {
+        match self {
+            Self::Reconnecting | Self::Rechecking(..) => true,
+            Self::Up(_) | Self::Down(_) => false,
+        }
+    }
+
+    fn into_verified_connections(self) -> Result<Arc<NodeConnections>, StoreError> {
+        match self {
+            Self::Up(conns) => Ok(conns),
+            Self::Rechecking(_, rejections) => Err(StoreError::Refused(rejections.text)),
+            Self::Down(error) => Err(error.into()),
+            // Only a failed attempt shows that the node is unreachable.
+            Self::Reconnecting => Err(StoreError::Refused("reconnecting to Redis".into())),
+        }
+    }
+
+    /// Returns how many rejected commands are waiting for a preflight check.
     fn rejection_count(&self) -> u64 {
         match self {
-            ConnectionState::Rechecking(_, rejections) => rejections.count,
-            ConnectionState::Up(_) | ConnectionState::Reconnecting | ConnectionState::Down(_) => 0,
+            Self::Rechecking(_, rejections) => rejections.count,
+            Self::Up(_) | Self::Reconnecting | Self::Down(_) => 0,
         }
     }
 }
 
+/// The task behind a [`SupervisedNode`].
 struct Supervisor {
     target: Target,
     options: ConnectOptions,
     state: Arc<watch::Sender<ConnectionState>>,
     recheck_requested: Arc<AtomicBool>,
     error_log: LogLimiter<60, NodeError>,
-    /// Each warning is logged only once.
+    /// The warnings that have been logged, so that each is logged only once.
     logged_warnings: Vec<SettingWarning>,
     /// The endpoint of the latest connection attempt.
     current: Option<RedisEndpoint>,
 }
 
+/// How the supervisor tests a connected node.
+enum Check {
+    Ping,
+    Preflight,
+}
+
 impl Supervisor {
     async fn run(mut self) {
+        loop {
+            let (conns, mut drivers) = self.connect_with_backoff().await;
+            self.log_recovery();
+            let conns = Arc::new(conns);
+            self.state
+                .send_replace(ConnectionState::Up(Arc::clone(&conns)));
+
+            let failure = self.wait_for_failure(&conns, &mut drivers).await;
+            self.log_failure(&failure);
+            let next_state = match failure {
+                NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
+                NodeError::Unusable(_) => ConnectionState::Down(failure),
+            };
+            self.state.send_replace(next_state);
+
+            // This resets the connections, which fails all pending commands.
+            drop(drivers);
+        }
+    }
+
+    /// Repeats [`connect`](Self::connect) until it succeeds.
+    async fn connect_with_backoff(&mut self) -> (NodeConnections, Drivers) {
         let max_backoff = match self.options.kind {
             TopologyKind::Standalone => MAX_BACKOFF,
             TopologyKind::Sentinel | TopologyKind::Cluster => MAX_FAILOVER_BACKOFF,
         };
+
+        let mut delay = INITIAL_BACKOFF;
         loop {
-            let mut delay = INITIAL_BACKOFF;
-            let (conns, mut drivers) = loop {
-                match self.connect().await {
-                    Ok(established) => break established,
-                    Err(failure) => {
-                        self.log_failure(&failure);
-                        self.state.send_replace(ConnectionState::Down(failure));
-                    }
-                }
-                sleep(jittered(delay)).await;
-                delay = (delay * 2).min(max_backoff);
+            let failure = match self.connect().await {
+                Ok(established) => return established,
+                Err(failure) => failure,
             };
-            if self.error_log.reset().is_some() {
-                tracing::info!(redis = %self.describe(), "the store is available again");
-            }
-            let conns = Arc::new(conns);
-            self.state
-                .send_replace(ConnectionState::Up(Arc::clone(&conns)));
-            let failure = self.wait_for_failure(&conns, &mut drivers).await;
             self.log_failure(&failure);
-            self.state.send_replace(match failure {
-                NodeError::Unreachable(_) | NodeError::NotReady(_) => ConnectionState::Reconnecting,
-                NodeError::Unusable(_) => ConnectionState::Down(failure),
-            });
-            // Dropping `drivers`, the I/O tasks, resets the connections, which fails all pending
-            // commands.
+            self.state.send_replace(ConnectionState::Down(failure));
+
+            sleep(jittered(delay)).await;
+            delay = (delay * 2).min(max_backoff);
         }
     }
 
@@ -277,60 +325,72 @@ impl Supervisor {
     async fn connect(&mut self) -> Result<(NodeConnections, Drivers), NodeError> {
         let endpoint = self.target.endpoint(self.options.timeout).await?;
         self.current = Some(endpoint.clone());
+
         let (conns, drivers) = match NodeConnections::connect(&endpoint, &self.options).await {
             Ok(established) => established,
-            Err(error) => {
-                // Redis sends its reason, such as `maxclients`, before it drops a connection.
-                // Reconnect to read it.
-                let rejection = if error.is_connection_dropped() && !error.is_connection_refusal() {
-                    connect::read_rejection(&endpoint, &self.options).await
-                } else {
-                    None
-                };
-                return Err(self.classify_connect_error(&rejection.unwrap_or(error)));
-            }
+            Err(error) => return Err(self.explain_connect_error(&endpoint, error).await),
         };
+
         self.run_preflight(&conns).await?;
         Ok((conns, drivers))
     }
 
-    /// Classifies a connection error and appends its likely causes.
-    fn classify_connect_error(&self, error: &RedisError) -> NodeError {
-        let dropped = error.is_connection_dropped() && !error.is_connection_refusal();
-        let hint = match (&self.options.tls, error.is_timeout(), dropped) {
-            (Some(_), true, _) => " (TLS is enabled: check that this is the TLS port)",
-            (Some(_), _, true) => " (Redis may have reached maxclients)",
-            (None, _, true) => {
-                " (Redis may have reached maxclients, or may require TLS: use rediss:// or \
-                 store.tls)"
-            }
-            (Some(_) | None, _, _) => "",
-        };
-        match preflight::classify_error(error, &self.options) {
-            NodeError::Unreachable(text) => NodeError::Unreachable(text + hint),
+    /// Finds the cause of a connection error, and classifies it.
+    async fn explain_connect_error(
+        &self,
+        endpoint: &RedisEndpoint,
+        mut error: RedisError,
+    ) -> NodeError {
+        // Redis sends its reason, such as `maxclients`, before it drops a connection. Reading that
+        // takes another connection.
+        if was_dropped(&error)
+            && let Some(rejection) = connect::read_rejection(endpoint, &self.options).await
+        {
+            error = rejection;
+        }
+
+        match preflight::classify_error(&error, &self.options) {
+            NodeError::Unreachable(text) => NodeError::Unreachable(text + self.hint_for(&error)),
             failure @ (NodeError::NotReady(_) | NodeError::Unusable(_)) => failure,
+        }
+    }
+
+    /// Returns the likely causes of a connection error as a suffix for its message, which may be
+    /// empty.
+    fn hint_for(&self, error: &RedisError) -> &'static str {
+        let uses_tls = self.options.tls.is_some();
+
+        if uses_tls && error.is_timeout() {
+            " (TLS is enabled: check that this is the TLS port)"
+        } else if uses_tls && was_dropped(error) {
+            " (Redis may have reached maxclients)"
+        } else if was_dropped(error) {
+            " (Redis may have reached maxclients, or may require TLS: use rediss:// or store.tls)"
+        } else {
+            ""
         }
     }
 
     /// Checks the server's settings and permissions, and logs the risky settings.
     async fn run_preflight(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
-        let checked = timeout(
-            self.options.timeout,
-            preflight::check_server(conns, &self.options),
-        )
-        .await;
-        let warnings = checked.map_err(|_| timed_out())??;
-        // Allow extra time, because this includes a replica wait that may time out.
-        let checked = timeout(
-            self.options.timeout * 5,
-            preflight::check_commands(conns, &self.options),
-        )
-        .await;
-        let no_reply =
-            |_| NodeError::NotReady("Redis replies to INFO, but not to writes".to_owned());
-        // `Some` if Redis temporarily rejects writes. The node stays up, because replays still
-        // work.
-        conns.set_write_error(checked.map_err(no_reply)??);
+        let check_server = preflight::check_server(conns, &self.options);
+        let warnings = match timeout(self.options.timeout, check_server).await {
+            Ok(checked) => checked?,
+            Err(_) => return Err(timed_out()),
+        };
+
+        // This check gets extra time, because it includes a replica wait that may time out.
+        let check_commands = preflight::check_commands(conns, &self.options);
+        let write_error = match timeout(self.options.timeout * 5, check_commands).await {
+            Ok(checked) => checked?,
+            Err(_) => {
+                let text = "Redis replies to INFO, but not to writes";
+                return Err(NodeError::NotReady(text.to_owned()));
+            }
+        };
+        // The node stays up while Redis temporarily rejects writes, because replays still work.
+        conns.set_write_error(write_error);
+
         for warning in warnings {
             if !self.logged_warnings.contains(&warning) {
                 self.logged_warnings.push(warning);
@@ -351,63 +411,102 @@ impl Supervisor {
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The first tick is immediate.
         heartbeat.tick().await;
+
         let mut changes = self.state.subscribe();
         // A rejection may have been reported before this subscription.
         changes.mark_changed();
-        let (mut missed, mut beats) = (0, 0);
+
+        let mut heartbeat_count = 0;
+        let mut missed = 0;
         loop {
-            let mut needs_preflight = tokio::select! {
+            let check = tokio::select! {
                 failure = self.target.wait_for_change(self.current.as_ref()) => return failure,
-                _ = drivers.join_next() => return NodeError::Unreachable("the connection was closed".to_owned()),
-                // Recheck immediately after a rejection. Other state changes come from this task.
-                _ = changes.changed() => match changes.borrow_and_update().rejection_count() {
-                    0 => continue,
-                    _ => true,
-                },
+                _ = drivers.join_next() => {
+                    return NodeError::Unreachable("the connection was closed".to_owned());
+                }
+                _ = changes.changed() => {
+                    // Only a rejection needs a check. This task made any other change itself.
+                    let rejection_count = changes.borrow_and_update().rejection_count();
+                    if rejection_count == 0 {
+                        continue;
+                    }
+                    Check::Preflight
+                }
                 _ = heartbeat.tick() => {
-                    beats += 1;
-                    let requested = self.recheck_requested.swap(false, Ordering::Relaxed);
-                    let rechecking = self.state.borrow().rejection_count() > 0;
-                    requested || rechecking || beats % HEARTBEATS_PER_PREFLIGHT == 0 || conns.write_error().is_some()
+                    heartbeat_count += 1;
+                    self.start_heartbeat(heartbeat_count, conns)
                 }
             };
-            let mut alive = true;
-            if !needs_preflight {
-                match timeout(self.options.timeout, conns.ping()).await {
-                    Ok(Ok(())) => {}
-                    Ok(Err(
-                        StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_),
-                    )) => needs_preflight = true,
-                    Ok(Err(_)) | Err(_) => alive = false,
-                }
+
+            let result = match check {
+                Check::Ping => self.ping(conns).await,
+                Check::Preflight => self.recheck(conns).await,
+            };
+            match result {
+                Ok(()) => missed = 0,
+                Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => missed += 1,
+                Err(failure @ NodeError::Unusable(_)) => return failure,
             }
-            if needs_preflight {
-                let rejections_before = self.state.borrow().rejection_count();
-                match self.run_preflight(conns).await {
-                    Ok(()) => self.finish_recheck(rejections_before),
-                    Err(failure @ NodeError::Unusable(_)) => return failure,
-                    Err(NodeError::Unreachable(_) | NodeError::NotReady(_)) => alive = false,
-                }
-            }
-            missed = if alive { 0 } else { missed + 1 };
             if missed >= MAX_MISSED_HEARTBEATS {
                 return timed_out();
             }
         }
     }
 
-    /// Sets the state back to `Up`, unless Redis rejected more commands during the preflight check.
-    fn finish_recheck(&self, rejections_before: u64) {
+    /// Chooses the check for the heartbeat with this number, and clears `recheck_requested`.
+    fn start_heartbeat(&self, number: u32, conns: &NodeConnections) -> Check {
+        let was_requested = self.recheck_requested.swap(false, Ordering::Relaxed);
+        let has_rejections = self.state.borrow().rejection_count() > 0;
+        let is_due = number.is_multiple_of(HEARTBEATS_PER_PREFLIGHT);
+        let rejects_writes = conns.write_error().is_some();
+
+        if was_requested || has_rejections || is_due || rejects_writes {
+            Check::Preflight
+        } else {
+            Check::Ping
+        }
+    }
+
+    /// Pings the node. If it refuses the ping, the preflight checks determine why.
+    async fn ping(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
+        let error = match timeout(self.options.timeout, conns.ping()).await {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(error)) => error,
+            Err(_) => return Err(timed_out()),
+        };
+
+        match error {
+            StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_) => {
+                self.recheck(conns).await
+            }
+            StoreError::Unreachable(_)
+            | StoreError::UnsafeClaim(_)
+            | StoreError::Busy
+            | StoreError::Indeterminate(_)
+            | StoreError::NotLoaded(_)
+            | StoreError::Corrupt(_) => Err(NodeError::Unreachable(error.to_string())),
+        }
+    }
+
+    /// Repeats the preflight checks. If they pass, the state returns to `Up`, unless Redis has
+    /// rejected more commands in the meantime.
+    async fn recheck(&mut self, conns: &NodeConnections) -> Result<(), NodeError> {
+        let rejections_before = self.state.borrow().rejection_count();
+        self.run_preflight(conns).await?;
+
+        // The closure returns whether it changed the state, which wakes the waiting claims.
         self.state.send_if_modified(|state| {
-            let ConnectionState::Rechecking(conns, rejections) = state else {
+            let ConnectionState::Rechecking(rechecked, rejections) = state else {
                 return false;
             };
-            let has_passed = rejections.count == rejections_before;
-            if has_passed {
-                *state = ConnectionState::Up(Arc::clone(conns));
+            if rejections.count != rejections_before {
+                return false;
             }
-            has_passed
+
+            *state = ConnectionState::Up(Arc::clone(rechecked));
+            true
         });
+        Ok(())
     }
 
     /// Logs a failure, repeating an unchanged one at most once per minute.
@@ -415,6 +514,7 @@ impl Supervisor {
         if !self.error_log.allow_for(failure.clone()) {
             return;
         }
+
         let redis = self.describe();
         match failure {
             NodeError::Unreachable(text) | NodeError::NotReady(text) => {
@@ -424,13 +524,25 @@ impl Supervisor {
         }
     }
 
+    fn log_recovery(&self) {
+        let logged_failure = self.error_log.reset();
+        if logged_failure.is_some() {
+            tracing::info!(redis = %self.describe(), "the store is available again");
+        }
+    }
+
     /// Returns the node's address for logs, without credentials.
     fn describe(&self) -> String {
-        self.current.as_ref().map_or_else(
-            || self.target.describe(),
-            |endpoint| format!("Redis at {endpoint}"),
-        )
+        match &self.current {
+            Some(endpoint) => format!("Redis at {endpoint}"),
+            None => self.target.describe(),
+        }
     }
+}
+
+/// Returns whether the server accepted the connection and then closed it.
+fn was_dropped(error: &RedisError) -> bool {
+    error.is_connection_dropped() && !error.is_connection_refusal()
 }
 
 fn timed_out() -> NodeError {
@@ -439,8 +551,12 @@ fn timed_out() -> NodeError {
 
 /// Returns 50-100% of `delay` at random, so that instances do not reconnect simultaneously.
 fn jittered(delay: Duration) -> Duration {
+    const STEPS: u32 = 256;
+
     // A failure here only removes the jitter.
-    delay / 2 + delay * (getrandom::u32().unwrap_or_default() % 256) / 512
+    let step = getrandom::u32().unwrap_or_default() % STEPS;
+    let jitter = delay * step / (2 * STEPS);
+    delay / 2 + jitter
 }
 
 /// The source of a node's address.
@@ -465,13 +581,12 @@ impl Target {
     /// Waits until the primary differs from `current`, and returns the reason to reconnect. Never
     /// completes for a fixed address, or if `current` is `None`.
     async fn wait_for_change(&self, current: Option<&RedisEndpoint>) -> NodeError {
-        match (self, current) {
-            (Self::Sentinels(sentinels), Some(current)) => {
-                let primary = sentinels.wait_for_new_primary(current).await;
-                NodeError::Unreachable(format!("the Sentinels report a new primary: {primary}"))
-            }
-            (Self::Fixed(_) | Self::Sentinels(_), _) => std::future::pending().await,
-        }
+        let (Self::Sentinels(sentinels), Some(current)) = (self, current) else {
+            return std::future::pending().await;
+        };
+
+        let primary = sentinels.wait_for_new_primary(current).await;
+        NodeError::Unreachable(format!("the Sentinels report a new primary: {primary}"))
     }
 
     /// Returns a description for messages, without resolving the address.
