@@ -15,26 +15,17 @@ pub(crate) enum Comparison {
 }
 
 /// A larger increase fails the check. A larger decrease prints a reminder to update the baseline.
-const TOLERANCE_PERCENT: u64 = 10;
+const TOLERANCE_PERCENT: u64 = 3;
 
 const FILE_HEADER: &str = "\
 # User-space instructions per request (x86-64, Cargo profile `profiling`). Valgrind does not emulate the SHA extensions,
-# so hashing is overstated. benches/count fails if a count rises by more than 10%.
+# so hashing is overstated. benches/count fails if a count rises by more than 3%.
 # Update this file with `benches/count --write`, in a separate commit that explains the change.
 ";
 
 impl InstructionCounts {
     pub(crate) fn insert(&mut self, name: &str, instructions: u64) {
         self.0.insert(name.to_owned(), instructions);
-    }
-
-    /// Returns whether `current` is close enough to the baseline that it need not be measured
-    /// again.
-    pub(crate) fn is_close_to(&self, name: &str, current: u64) -> bool {
-        self.0.get(name).is_some_and(|&before| {
-            current * 100 <= before * (100 + TOLERANCE_PERCENT / 2)
-                && current * 100 >= before * (100 - TOLERANCE_PERCENT)
-        })
     }
 
     pub(crate) fn extend(&mut self, other: &Self) {

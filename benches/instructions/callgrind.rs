@@ -1,10 +1,10 @@
-//! Runs the proxy under Callgrind and returns its total instruction count, from startup to exit.
+//! Runs the proxy under Callgrind, and counts its instructions for each batch of requests.
 
 use std::{
     env, fs,
-    io::{BufRead, BufReader},
-    path::Path,
-    process::{Child, Command, Stdio},
+    io::{BufRead, BufReader, Write},
+    path::{Path, PathBuf},
+    process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     thread,
     time::{Duration, Instant},
 };
@@ -14,7 +14,7 @@ use crate::{
     client::Client,
     idle::IdleWaiter,
     upstream::Upstream,
-    workload::{Store, Workload},
+    workload::{BATCH_REQUESTS, BATCHES, Store, Workload},
 };
 
 /// The paths shared by all runs.
@@ -28,39 +28,36 @@ pub(crate) struct Runner<'a> {
 /// Generous, because Valgrind slows the proxy about fifty times.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// What Callgrind counted during one batch.
+struct BatchProfile {
+    path: PathBuf,
+    instructions: u64,
+}
+
 impl Runner<'_> {
-    pub(crate) fn count(&self, workload: Workload, requests: u32) -> Result<u64> {
+    /// Returns the instructions per request in a typical batch of `workload`.
+    pub(crate) fn count(&self, workload: Workload) -> Result<u64> {
         let upstream = Upstream::start()?;
-        let file = self.directory.join("oncegate.toml");
+        let config_file = self.directory.join("oncegate.toml");
         let configuration = self.configuration(workload.store, &upstream) + &workload.routes();
-        fs::write(&file, configuration)?;
-        let profile = match self.profiles {
-            Some(directory) => directory.join(format!(
-                "{}.{requests}.callgrind",
-                workload.name().replace([' ', ','], "-")
-            )),
-            None => self.directory.join("callgrind"),
-        };
-        let mut proxy = Command::new("valgrind")
-            .args(["--tool=callgrind", "--quiet"])
-            .arg(format!("--callgrind-out-file={}", profile.display()))
-            .arg(env::current_exe()?)
-            .arg("proxy")
-            .arg(&file)
-            // Environment variables could change the count.
-            .env_clear()
-            .env("PATH", env::var_os("PATH").unwrap_or_default())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .map_err(|error| format!("cannot start valgrind: {error}"))?;
-        let workload_result = run_workload(&mut proxy, workload, &upstream, requests);
-        // Closing stdin stops the proxy.
-        drop(proxy.stdin.take());
+        fs::write(&config_file, configuration)?;
+
+        let output = tempfile::tempdir_in(self.directory)?;
+        let profile_prefix = output.path().join("callgrind");
+        let mut proxy = start_proxy(&config_file, &profile_prefix)?;
+
+        // This closes the proxy's stdin when it returns, which stops the proxy.
+        let workload_result = run_workload(&mut proxy, workload, &upstream);
         let exit_result = wait_for_exit(&mut proxy);
         workload_result?;
         exit_result?;
-        total_instructions(&fs::read_to_string(&profile)?)
+
+        let batch = typical_batch(&profile_prefix)?;
+        if let Some(directory) = self.profiles {
+            let name = workload.name().replace(", ", "-").replace(' ', "-");
+            fs::copy(&batch.path, directory.join(format!("{name}.callgrind")))?;
+        }
+        Ok(batch.instructions / u64::from(BATCH_REQUESTS))
     }
 
     fn configuration(&self, store: Store, upstream: &Upstream) -> String {
@@ -80,35 +77,92 @@ impl Runner<'_> {
     }
 }
 
-fn run_workload(
-    proxy: &mut Child,
-    workload: Workload,
-    upstream: &Upstream,
-    requests: u32,
-) -> Result<()> {
-    let mut line = String::new();
-    BufReader::new(
-        proxy
-            .stdout
-            .take()
-            .ok_or("the proxy process has no stdout")?,
-    )
-    .read_line(&mut line)?;
-    let (address, admin) = line
+fn start_proxy(config_file: &Path, profile_prefix: &Path) -> Result<Child> {
+    let proxy = Command::new("valgrind")
+        .args(["--tool=callgrind", "--quiet"])
+        .arg("--dump-before=*start_new_profile*")
+        .arg(format!("--callgrind-out-file={}", profile_prefix.display()))
+        .arg(env::current_exe()?)
+        .arg("proxy")
+        .arg(config_file)
+        // Environment variables could change the count.
+        .env_clear()
+        .env("PATH", env::var_os("PATH").unwrap_or_default())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .map_err(|error| format!("cannot start valgrind: {error}"))?;
+    Ok(proxy)
+}
+
+fn run_workload(proxy: &mut Child, workload: Workload, upstream: &Upstream) -> Result<()> {
+    let stdin = proxy.stdin.take().ok_or("the proxy has no stdin")?;
+    let stdout = proxy.stdout.take().ok_or("the proxy has no stdout")?;
+    let mut stdout = BufReader::new(stdout);
+
+    let mut addresses = String::new();
+    stdout.read_line(&mut addresses)?;
+    let (address, admin_address) = addresses
         .trim_end()
         .split_once(' ')
         .ok_or("the proxy failed to start")?;
+    wait_until_ready(admin_address)?;
+
+    let idle_waiter = IdleWaiter(proxy.id());
+    upstream.set_idle_waiter(idle_waiter);
+    let mut profiler = Profiler {
+        stdin,
+        stdout,
+        idle_waiter,
+    };
+    workload.run(address, idle_waiter, upstream, &mut profiler)
+}
+
+/// Tells the measured process where one batch ends and the next begins.
+pub(crate) struct Profiler {
+    stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
+    idle_waiter: IdleWaiter,
+}
+
+impl Profiler {
+    pub(crate) fn start_new_profile(&mut self) -> Result<()> {
+        self.idle_waiter.wait();
+        self.stdin.write_all(b"\n")?;
+
+        let mut acknowledgement = String::new();
+        self.stdout.read_line(&mut acknowledgement)?;
+        Ok(())
+    }
+}
+
+/// The first instance on an empty Redis takes ten seconds to become ready.
+fn wait_until_ready(admin_address: &str) -> Result<()> {
     let deadline = Instant::now() + TIMEOUT;
-    // The first instance on an empty Redis takes ten seconds to become ready.
-    while !Client::connect(admin, None)?.is_ok("/readyz")? {
+    while !Client::connect(admin_address, None)?.is_ok("/readyz")? {
         if Instant::now() > deadline {
             return Err("timed out waiting for the proxy to become ready".into());
         }
         thread::sleep(Duration::from_millis(100));
     }
-    let idle_waiter = IdleWaiter(proxy.id());
-    upstream.set_idle_waiter(idle_waiter);
-    workload.run(address, idle_waiter, upstream, requests)
+    Ok(())
+}
+
+/// Returns the batch at the lower quartile. Periodic work only adds instructions, and on a busy
+/// machine it reaches half of the batches.
+fn typical_batch(profile_prefix: &Path) -> Result<BatchProfile> {
+    // Callgrind numbers its profiles from 1, and the first one covers the startup.
+    const FIRST_BATCH: u32 = 2;
+
+    let mut batches = Vec::new();
+    for number in FIRST_BATCH..FIRST_BATCH + BATCHES {
+        let path = profile_prefix.with_extension(number.to_string());
+        let instructions = total_instructions(&fs::read_to_string(&path)?)?;
+        batches.push(BatchProfile { path, instructions });
+    }
+
+    batches.sort_by_key(|batch| batch.instructions);
+    Ok(batches.swap_remove(batches.len() / 4))
 }
 
 fn wait_for_exit(proxy: &mut Child) -> Result<()> {

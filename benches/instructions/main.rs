@@ -2,9 +2,9 @@
 //! `benches/count`.
 //!
 //! The proxy runs on one thread under Callgrind and receives each request only when it is idle, so
-//! scheduling does not affect the count. Periodic work, such as the monitoring of Redis, does add
-//! to it when a busy machine prolongs a run. Subtracting a run of N requests from a run of 3N
-//! removes the cost of startup and shutdown.
+//! scheduling does not affect the count. Requests are counted in small batches, and the result is
+//! that of a typical batch. This leaves out startup, and periodic work such as the monitoring of
+//! Redis.
 
 mod baseline;
 mod callgrind;
@@ -36,12 +36,6 @@ const BASELINE_PATH: &str = concat!(
     env!("CARGO_MANIFEST_DIR"),
     "/benches/instructions/baseline.txt"
 );
-
-const SHORT_RUN_REQUESTS: u32 = 150;
-
-/// How often to measure a workload that differs from the baseline, and every workload with
-/// `--write`.
-const MAX_ATTEMPTS: usize = 3;
 
 fn main() -> ExitCode {
     match run(env::args()
@@ -103,21 +97,9 @@ fn run(arguments: Vec<String>) -> Result<ExitCode> {
         if !is_selected(&name) {
             continue;
         }
-        let (mut short, mut long, mut per_request) = (u64::MAX, u64::MAX, 0);
-        for _ in 0..MAX_ATTEMPTS {
-            // Periodic background work only adds instructions, so the minimum is the best estimate.
-            short = short.min(runner.count(workload, SHORT_RUN_REQUESTS)?);
-            long = long.min(runner.count(workload, 3 * SHORT_RUN_REQUESTS)?);
-            per_request = long.saturating_sub(short) / u64::from(2 * SHORT_RUN_REQUESTS);
-            eprintln!("{name:28} {per_request:>9}");
-            if !write
-                && baseline
-                    .as_ref()
-                    .is_ok_and(|baseline| baseline.is_close_to(&name, per_request))
-            {
-                break;
-            }
-        }
+
+        let per_request = runner.count(workload)?;
+        eprintln!("{name:28} {per_request:>9}");
         measured.insert(&name, per_request);
     }
     if write {

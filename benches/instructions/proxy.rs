@@ -1,8 +1,11 @@
-//! The measured process: oncegate on a single-threaded runtime. It prints its addresses to stdout
-//! and exits when stdin closes.
+//! The measured process: oncegate on a single-threaded runtime.
+//!
+//! It first prints its addresses to stdout. For each line on stdin, it then starts a new profile
+//! and prints an empty line. It exits when stdin closes.
 
 use std::{
-    io::{self, Read, Write},
+    hint::black_box,
+    io::{self, Write},
     path::Path,
     thread,
     time::Duration,
@@ -31,8 +34,10 @@ pub(crate) fn run(file: &Path) -> Result<()> {
         io::stdout().flush()?;
         let (stop_sender, stop_receiver) = oneshot::channel();
         thread::spawn(move || {
-            // The parent never writes to stdin, so this blocks until the pipe closes.
-            drop(io::stdin().read_to_end(&mut Vec::new()));
+            for _ in io::stdin().lines().map_while(io::Result::ok) {
+                start_new_profile();
+                println!();
+            }
             let _ = stop_sender.send(());
         });
         drop(stop_receiver.await);
@@ -41,4 +46,10 @@ pub(crate) fn run(file: &Path) -> Result<()> {
     })?;
     drop(runtime);
     Ok(())
+}
+
+/// Does nothing itself. Callgrind writes out its counts and resets them whenever this is called.
+#[inline(never)]
+fn start_new_profile() {
+    black_box("start_new_profile");
 }

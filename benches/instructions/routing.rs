@@ -9,8 +9,6 @@ const MANY_ROUTES: usize = 30;
 /// The most that [`MANY_ROUTES`] may cost, relative to one route.
 const MAX_RATIO: f64 = 2.0;
 
-/// Each request takes millions of instructions, so a few are enough.
-const SHORT_RUN_REQUESTS: u32 = 60;
 const BODY_BYTES: usize = 65_000;
 
 /// The path of the routes.
@@ -76,14 +74,8 @@ impl Format {
 
 /// Measures one route and many, prints the result, and returns whether the ratio is acceptable.
 pub(crate) fn compare(runner: &Runner<'_>, format: Format) -> Result<bool> {
-    let per_request = |routes| -> Result<u64> {
-        let workload = Workload::routed(format, routes);
-        let short = runner.count(workload, SHORT_RUN_REQUESTS)?;
-        let long = runner.count(workload, 2 * SHORT_RUN_REQUESTS)?;
-        Ok(long.saturating_sub(short) / u64::from(SHORT_RUN_REQUESTS))
-    };
-    let one = per_request(1)?;
-    let many = per_request(MANY_ROUTES)?;
+    let one = runner.count(Workload::routed(format, 1))?;
+    let many = runner.count(Workload::routed(format, MANY_ROUTES))?;
 
     let ratio = many as f64 / one as f64;
     let is_acceptable = ratio <= MAX_RATIO;

@@ -2,7 +2,10 @@
 
 use std::{fmt::Write as _, thread, time::Duration};
 
-use crate::{Result, client::Client, idle::IdleWaiter, routing::Format, upstream::Upstream};
+use crate::{
+    Result, callgrind::Profiler, client::Client, idle::IdleWaiter, routing::Format,
+    upstream::Upstream,
+};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Store {
@@ -29,6 +32,10 @@ pub(crate) struct Workload {
     pub(crate) store: Store,
     kind: RequestKind,
 }
+
+/// A batch is much shorter than a second, so most batches contain no periodic work.
+pub(crate) const BATCH_REQUESTS: u32 = 10;
+pub(crate) const BATCHES: u32 = 31;
 
 /// A 100-byte payment request.
 const BODY: &str = r#"{"amount":1999,"currency":"EUR","reference":"order-000000000001","note":"one hundred bytes of json"}"#;
@@ -91,14 +98,14 @@ impl Workload {
         format!("{kind}, {store}")
     }
 
-    /// Sends `requests` requests sequentially and checks how many reach the upstream, and that they
+    /// Sends the batches, one request at a time, and checks how many reach the upstream, and that they
     /// share connections.
     pub(crate) fn run(
         self,
         address: &str,
         idle_waiter: IdleWaiter,
         upstream: &Upstream,
-        requests: u32,
+        profiler: &mut Profiler,
     ) -> Result<()> {
         let mut client = Client::connect(address, Some(idle_waiter))?;
         let mut other = Client::connect(address, Some(idle_waiter))?;
@@ -118,7 +125,10 @@ impl Workload {
                 upstream.wait_for(before + 1);
             }
         }
+
         let after_setup = upstream.request_count();
+        let requests = BATCHES * BATCH_REQUESTS;
+        profiler.start_new_profile()?;
         for number in 1..=requests {
             match self.kind {
                 RequestKind::Unprotected => {
@@ -137,7 +147,12 @@ impl Workload {
                     client.expect(&format.request(), 200, None)?
                 }
             }
+
+            if number.is_multiple_of(BATCH_REQUESTS) {
+                profiler.start_new_profile()?;
+            }
         }
+
         let expected = match self.kind {
             RequestKind::Unprotected | RequestKind::FirstExecution | RequestKind::Routed { .. } => {
                 requests
