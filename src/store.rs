@@ -143,9 +143,11 @@ impl Store {
                 }
                 return self.verify_claim(*token, swapped);
             }
-            Err(refusal @ (StoreError::Suspended(_) | StoreError::Refused(_)))
-                if expect == Expect::Absent =>
-            {
+            Err(
+                refusal @ (StoreError::Suspended(_)
+                | StoreError::Refused(_)
+                | StoreError::ReadOnly(_)),
+            ) if expect == Expect::Absent => {
                 Box::pin(self.read_instead_of_claim(id, *token, refusal)).await
             }
             Err(error) => Err(error),

@@ -16,6 +16,10 @@ pub enum StoreError {
     /// The store replied with an error, to the operation or to the login.
     #[error("the store rejected the operation: {0}")]
     Refused(String),
+    /// PostgreSQL rejected a write because the database is read-only (SQLSTATE 25006). This is a
+    /// refusal like [`Self::Refused`], except that it does not end by itself.
+    #[error("the store rejected the operation: {0}")]
+    ReadOnly(String),
     /// Writes are disabled until the process restarts.
     #[error("the store is no longer writable: {0}")]
     Frozen(String),
@@ -59,6 +63,7 @@ impl StoreError {
         match self {
             Self::Unreachable(_) => StoreFailure::Unreachable,
             Self::Refused(_)
+            | Self::ReadOnly(_)
             | Self::Frozen(_)
             | Self::Suspended(_)
             | Self::Busy
@@ -74,7 +79,9 @@ impl StoreError {
     pub(super) fn kind(&self) -> StoreErrorKind {
         match self {
             Self::Unreachable(_) => StoreErrorKind::NotSent,
-            Self::Refused(_) | Self::NotLoaded(LoadError::Disappeared) => StoreErrorKind::Refused,
+            Self::Refused(_) | Self::ReadOnly(_) | Self::NotLoaded(LoadError::Disappeared) => {
+                StoreErrorKind::Refused
+            }
             Self::Frozen(_) => StoreErrorKind::Frozen,
             Self::Suspended(_) | Self::UnsafeClaim(_) => StoreErrorKind::Suspended,
             Self::Busy => StoreErrorKind::Busy,
@@ -90,7 +97,11 @@ impl StoreError {
     pub(super) fn for_existing_record(self) -> Self {
         if matches!(
             self,
-            Self::Unreachable(_) | Self::Refused(_) | Self::Frozen(_) | Self::Busy
+            Self::Unreachable(_)
+                | Self::Refused(_)
+                | Self::ReadOnly(_)
+                | Self::Frozen(_)
+                | Self::Busy
         ) {
             Self::Indeterminate(self.into())
         } else {

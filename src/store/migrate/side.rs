@@ -18,10 +18,6 @@ use crate::{
     telemetry::log::with_sources,
 };
 
-/// Part of PostgreSQL's error 25006, which shows that an operator has made the database read-only.
-/// Any other refusal may end by itself, as when a replica returns, and is therefore a failure.
-const READ_ONLY_DATABASE: &str = "read-only transaction";
-
 /// Which of the two stores is meant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::Display)]
 #[strum(serialize_all = "lowercase")]
@@ -116,9 +112,10 @@ impl Side {
         let expected = self.settings.as_deref();
         let stored = match self.backend.swap_settings(expected, Some(&new)).await {
             Ok(stored) => stored,
-            Err(StoreError::Refused(cause)) if cause.contains(READ_ONLY_DATABASE) => {
+            Err(StoreError::ReadOnly(cause)) => {
                 return Err(MigrateError::ReadOnly(self.role, cause));
             }
+            // Any other refusal may end by itself, as when a replica returns, so it is a failure.
             Err(error) => return Err(self.failed(error)),
         };
 

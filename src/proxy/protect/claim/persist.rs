@@ -86,7 +86,12 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 return log_late_outcome(claim, &write, stored.as_ref());
             }
             // A store that is too full or too busy for a response may still accept a renewal.
-            Err(error @ (StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Busy)) => {
+            Err(
+                error @ (StoreError::Refused(_)
+                | StoreError::ReadOnly(_)
+                | StoreError::Suspended(_)
+                | StoreError::Busy),
+            ) => {
                 let now = Instant::now();
                 if now >= next_renewal
                     && store.swap(&claim.id, expect, &claim.renew()).await.is_ok()

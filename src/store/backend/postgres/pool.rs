@@ -159,7 +159,10 @@ impl Pool {
         self.log_failure(message);
         match class {
             _ if state == SqlState::DISK_FULL => StoreError::Suspended(SuspendReason::Full),
-            // Read-only, a missing schema, object or privilege, or no memory.
+            _ if state == SqlState::READ_ONLY_SQL_TRANSACTION => {
+                StoreError::ReadOnly(message.to_owned())
+            }
+            // An invalid transaction state, a missing schema, object or privilege, or no memory.
             Some("25" | "3F" | "42" | "53") => StoreError::Refused(message.to_owned()),
             // This includes class 08, with which a pooler reports a lost server connection.
             Some(_) | None => StoreError::Indeterminate(message.into()),

@@ -476,9 +476,10 @@ impl Supervisor {
         };
 
         match error {
-            StoreError::Refused(_) | StoreError::Suspended(_) | StoreError::Frozen(_) => {
-                self.recheck(conns).await
-            }
+            StoreError::Refused(_)
+            | StoreError::ReadOnly(_)
+            | StoreError::Suspended(_)
+            | StoreError::Frozen(_) => self.recheck(conns).await,
             StoreError::Unreachable(_)
             | StoreError::UnsafeClaim(_)
             | StoreError::Busy
