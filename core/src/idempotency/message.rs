@@ -9,22 +9,26 @@
 //! not depend on it. [`Fields`] reads several values in the time of one. The parser of each format
 //! takes a list of locations, and a single lookup passes a list of one.
 
+mod body;
 mod by_name;
 pub mod fields;
 mod form;
 mod json;
 pub(super) mod multipart;
+mod pointer;
 pub mod request;
 pub mod xml;
 
 use std::str::FromStr;
 
 use http::{HeaderMap, HeaderName, header};
-use serde_json::value::RawValue;
 
+pub(super) use self::body::parameter;
+pub use self::{body::Body, pointer::JsonPointer};
 use self::{
+    body::{extends_ascii, whole_text},
     fields::Fields,
-    request::{RequestHead, has_content_encoding, split_unquoted, trim_ows, unquote},
+    request::{RequestHead, has_content_encoding, split_unquoted, trim_ows},
     xml::XmlPath,
 };
 
@@ -259,89 +263,6 @@ impl<'a> Message<'a> {
     }
 }
 
-/// An uncompressed body and its `Content-Type`.
-pub struct Body<'a> {
-    /// The body without a UTF-8 byte order mark.
-    pub(super) content: &'a [u8],
-    pub(super) has_byte_order_mark: bool,
-    /// In lowercase. Empty if the header is absent.
-    pub(super) media_type: Vec<u8>,
-    pub(super) parameters: &'a [&'a [u8]],
-}
-
-impl<'a> Body<'a> {
-    /// Parses the content as JSON. `serde_json::Value` is unsuitable, because it rounds large
-    /// integers and hides duplicate members.
-    pub(super) fn json(&self) -> Result<&'a RawValue, ExtractError> {
-        if self.resembles_json() && is_nested_too_deeply(self.content) {
-            return Err(ExtractError::TooLarge);
-        }
-        serde_json::from_slice(self.content).map_err(|_| {
-            let is_json = self.resembles_json()
-                || (self.media_type.ends_with(b"json") && !self.resembles_xml());
-            if is_json {
-                ExtractError::Malformed
-            } else {
-                ExtractError::OtherFormat
-            }
-        })
-    }
-
-    /// Returns whether a lenient parser could read the content as a JSON object or array. Such
-    /// parsers accept comments.
-    pub(super) fn resembles_json(&self) -> bool {
-        matches!(self.first_byte(), Some(b'{' | b'[' | b'/'))
-    }
-
-    /// Returns whether the content starts like an XML document.
-    pub(super) fn resembles_xml(&self) -> bool {
-        self.first_byte() == Some(b'<')
-    }
-
-    /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers
-    /// detect.
-    fn first_byte(&self) -> Option<u8> {
-        let is_padding =
-            |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
-        self.content.iter().copied().find(|&byte| !is_padding(byte))
-    }
-}
-
-/// Returns the unquoted value of one of the `parameters` of a header.
-pub(super) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
-    let values = parameters.iter().filter_map(|parameter| {
-        let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
-        let (found, value) = (halves.next()?, halves.next()?);
-        found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
-    });
-    let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else {
-        return Ok(None);
-    };
-    unquote(value)
-        .and_then(|value| String::from_utf8(value).ok())
-        .map(Some)
-        .ok_or(ExtractError::Malformed)
-}
-
-/// Returns whether `charset` is known to encode ASCII characters as ASCII does.
-fn extends_ascii(charset: &str) -> bool {
-    const PREFIXES: [&str; 11] = [
-        "utf-8",
-        "utf8",
-        "us-ascii",
-        "ascii",
-        "iso-8859-",
-        "latin",
-        "windows-",
-        "shift_jis",
-        "euc-",
-        "gb",
-        "big5",
-    ];
-    let charset = charset.to_ascii_lowercase();
-    PREFIXES.iter().any(|&prefix| charset.starts_with(prefix))
-}
-
 /// Returns the only item. Several items are ambiguous, because applications may use the first, the
 /// last or all of them.
 fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, ExtractError> {
@@ -368,139 +289,10 @@ fn text(bytes: &[u8]) -> Result<String, ExtractError> {
     String::from_utf8(bounded(bytes)?.to_vec()).map_err(|_| ExtractError::NotText)
 }
 
-/// Returns the content without surrounding whitespace, or `None` if nothing else is left.
-fn whole_text(body: &Body<'_>) -> Result<Option<String>, ExtractError> {
-    // UTF-16 text can also be valid UTF-8, and would then differ from every configured value.
-    let charset = parameter(body.parameters, "charset")?;
-    if charset.is_some_and(|charset| !extends_ascii(&charset)) {
-        return Err(ExtractError::Encoded);
-    }
-
-    let trimmed = body.content.trim_ascii();
-    if trimmed.is_empty() {
-        return Ok(None);
-    }
-    text(trimmed).map(Some)
-}
-
 /// Returns the result of a parser that was given one location.
 fn only<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
     let first = results.into_iter().next();
     first.unwrap_or(Err(ExtractError::Malformed))
-}
-
-/// A JSON Pointer (RFC 6901).
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct JsonPointer {
-    text: String,
-    segments: Vec<String>,
-}
-
-impl JsonPointer {
-    /// Parses `text`. The empty pointer selects the whole document.
-    ///
-    /// # Errors
-    /// Fails if `text` does not start with `/` or has an invalid `~` escape.
-    pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
-        let mut segments = text
-            .split('/')
-            .map(|name| name.replace("~1", "/").replace("~0", "~"));
-        let has_valid_escapes = text
-            .split('~')
-            .skip(1)
-            .all(|rest| rest.starts_with(['0', '1']));
-        // Consume the text before the first `/`, which must be empty and is not a segment.
-        let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
-        is_valid
-            .then(|| Self {
-                text: text.to_owned(),
-                segments: segments.collect(),
-            })
-            .ok_or(ParseSourceError::Pointer)
-    }
-
-    /// Returns the pointer as configured.
-    pub fn as_str(&self) -> &str {
-        &self.text
-    }
-
-    /// Returns the unescaped member names or array indices, from the root.
-    pub(super) fn segments(&self) -> &[String] {
-        &self.segments
-    }
-
-    /// Returns the value that the pointer selects in `value`.
-    pub fn select<'a>(&self, value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
-        descend(value, &self.segments)
-    }
-
-    /// Returns the value that would contain the selected one, and the pointer's last segment.
-    pub(super) fn select_parent<'a>(
-        &self,
-        value: &'a RawValue,
-    ) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
-        let Some((name, parents)) = self.segments.split_last() else {
-            return Ok(None);
-        };
-        Ok(descend(value, parents)?.map(|parent| (parent, name.as_str())))
-    }
-
-    /// Returns the string or integer that the pointer selects in `document`. `null` counts as
-    /// absent.
-    pub fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
-        let Some(value) = self.select(document)?.map(RawValue::get) else {
-            return Ok(None);
-        };
-        bounded(value.as_bytes())?;
-        if value
-            .trim_start_matches('-')
-            .bytes()
-            .all(|byte| byte.is_ascii_digit())
-        {
-            return Ok(Some(value.to_owned()));
-        }
-        serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
-    }
-
-    /// Returns the string that the pointer selects in `document`, or the number or boolean as it is
-    /// written.
-    pub fn scalar(&self, document: &RawValue) -> Option<String> {
-        scalar(self.select(document).ok()??)
-    }
-}
-
-fn descend<'a>(
-    value: &'a RawValue,
-    segments: &[String],
-) -> Result<Option<&'a RawValue>, ExtractError> {
-    let target = only(json::select_all(value, &[segments]))?;
-    Ok(target.value())
-}
-
-fn scalar(value: &RawValue) -> Option<String> {
-    match value.get().as_bytes().first()? {
-        b'"' => serde_json::from_str(value.get()).ok(),
-        b'{' | b'[' | b'n' => None,
-        _ => Some(value.get().to_owned()),
-    }
-}
-
-/// Returns whether `json` has more than about a million levels. serde_json needs one byte for each.
-fn is_nested_too_deeply(json: &[u8]) -> bool {
-    const MAX_DEPTH: usize = 1 << 20;
-    let (mut depth, mut is_string, mut is_escaped) = (0_usize, false, false);
-    json.len() > MAX_DEPTH
-        && json.iter().any(|byte| {
-            match byte {
-                _ if is_escaped => is_escaped = false,
-                b'\\' => is_escaped = true,
-                b'"' => is_string = !is_string,
-                b'[' | b'{' if !is_string => depth += 1,
-                b']' | b'}' if !is_string => depth = depth.saturating_sub(1),
-                _ => {}
-            }
-            depth > MAX_DEPTH
-        })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use super::{
     Body, ExtractError, FieldSource, Message, bounded, form,
     json::{self, Target},
-    scalar,
+    pointer::scalar,
     xml::{self, Selection},
 };
 

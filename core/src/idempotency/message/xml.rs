@@ -6,27 +6,20 @@
 //! references to its entities are refused too.
 
 mod doctype;
+mod encoding;
+mod events;
 mod select;
 
-use std::{borrow::Cow, ops::Range};
+use std::ops::Range;
 
-use quick_xml::{
-    Reader, XmlVersion,
-    escape::unescape,
-    events::{BytesStart, Event},
-};
-
+pub use self::encoding::decode;
 pub(super) use self::select::{Selection, select_all};
 use super::{
     Body,
-    ExtractError::{self, Ambiguous, Encoded, Malformed, OtherFormat, TooLarge},
-    ParseSourceError, only, parameter,
+    ExtractError::{self, Ambiguous},
+    ParseSourceError, only,
 };
 
-/// The limit for one tag, and for the parser's copy of the names of all open elements.
-const MAX_MARKUP_BYTES: usize = 1 << 20;
-/// The largest document that is converted from ISO-8859-1, which copies it.
-const MAX_CONVERTED_BYTES: usize = 4 << 20;
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
@@ -91,94 +84,6 @@ impl XmlPath {
     }
 }
 
-/// Calls `visit` with each event of `document` and its position. An empty element is a start and an
-/// end. Adds the well-formedness checks that quick-xml leaves to its caller.
-fn for_each_event(
-    document: &str,
-    mut visit: impl FnMut(&Event<'_>, Range<usize>) -> Result<(), ExtractError>,
-) -> Result<(), ExtractError> {
-    let mut reader = Reader::from_str(document);
-    reader.config_mut().check_comments = true;
-    reader.config_mut().expand_empty_elements = true;
-    // `open_bytes` is the memory for the names of the open elements, and therefore 0 outside the
-    // root.
-    let (mut start, mut open_bytes, mut has_root) = (0, 0, false);
-    let mut has_doctype = false;
-    loop {
-        // The parser copies names, so it must not see more of a tag than the limit.
-        let rest = &document.as_bytes()[start..];
-        let is_cut =
-            rest.len() > MAX_MARKUP_BYTES && rest.starts_with(b"<") && !rest.starts_with(b"<!");
-        let input = if is_cut {
-            &rest[..MAX_MARKUP_BYTES]
-        } else {
-            rest
-        };
-        *reader.get_mut() = input;
-        let event = reader.read_event().map_err(|_| Malformed)?;
-        let range = start..start + input.len() - reader.get_ref().len();
-        let source = document.get(range.clone()).ok_or(Malformed)?;
-        let is_valid = match &event {
-            Event::Start(tag) | Event::Empty(tag) => {
-                let is_second_root = has_root && open_bytes == 0;
-                (open_bytes, has_root) =
-                    (open_bytes + tag.name().0.len() + size_of::<usize>(), true);
-                !is_second_root && is_valid_tag(tag)
-            }
-            Event::End(tag) => {
-                open_bytes -= tag.name().0.len() + size_of::<usize>();
-                true
-            }
-            Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if open_bytes == 0 => {
-                source.trim_matches(WHITESPACE).is_empty()
-            }
-            Event::Text(_) => !source.contains("]]>"),
-            Event::GeneralRef(_) => {
-                source.len() < 100 && unescape(source).is_ok_and(|text| is_text(&text))
-            }
-            Event::Decl(declaration) => {
-                start == 0 && declaration.version().is_ok_and(|version| version == "1.0")
-            }
-            Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
-            Event::DocType(_) => {
-                doctype::check(source)?;
-                let is_misplaced = has_root || has_doctype;
-                has_doctype = true;
-                !is_misplaced
-            }
-            Event::Eof => {
-                return if has_root && open_bytes == 0 {
-                    Ok(())
-                } else {
-                    Err(Malformed)
-                };
-            }
-        };
-        if !is_valid || !is_text(source) {
-            return Err(Malformed);
-        }
-        if open_bytes > MAX_MARKUP_BYTES {
-            return Err(TooLarge);
-        }
-        start = range.end;
-        visit(&event, range)?;
-    }
-}
-
-fn is_valid_tag(tag: &BytesStart<'_>) -> bool {
-    let is_name = |name: &str| name.splitn(2, ':').all(is_local_name);
-    is_name(tag.name().0)
-        && !tag.contains('<')
-        && tag.attributes().all(|attribute| {
-            attribute.is_ok_and(|attribute| {
-                is_name(attribute.key.0)
-                    && attribute
-                        .normalized_value(XmlVersion::Implicit1_0)
-                        .is_ok_and(|value| is_text(&value))
-            })
-        })
-}
-
 /// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
 /// character is accepted.
 fn is_local_name(name: &str) -> bool {
@@ -186,55 +91,6 @@ fn is_local_name(name: &str) -> bool {
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"-._".contains(&byte))
-}
-
-/// Returns whether `text` is free of the control characters that XML 1.0 §2.2 forbids.
-fn is_text(text: &str) -> bool {
-    text.bytes()
-        .all(|byte| byte >= b' ' || matches!(byte, b'\t' | b'\r' | b'\n'))
-}
-
-/// Returns the text of an XML `body`. The byte order mark, the `charset` parameter and the XML
-/// declaration can each name its encoding, and parsers disagree about their precedence, so they
-/// must not lead to different texts.
-pub fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
-    if !body.resembles_xml() {
-        return Err(
-            if body.media_type.ends_with(b"xml") && !body.resembles_json() {
-                Malformed
-            } else {
-                OtherFormat
-            },
-        );
-    }
-    let declared =
-        match Reader::from_reader(&body.content[..body.content.len().min(1024)]).read_event() {
-            Ok(Event::Decl(declaration)) => declaration
-                .encoding()
-                .transpose()
-                .map_err(|_| Malformed)?
-                .map(String::from),
-            Err(_) if body.content.starts_with(b"<?xml") => return Err(Malformed),
-            Ok(_) | Err(_) => None,
-        };
-    let (mut is_utf8, mut is_latin1) = (body.has_byte_order_mark, false);
-    for label in declared
-        .into_iter()
-        .chain(parameter(body.parameters, "charset")?)
-    {
-        match label.to_ascii_lowercase().as_str() {
-            "utf-8" | "utf8" => is_utf8 = true,
-            "iso-8859-1" | "latin1" => is_latin1 = true,
-            "us-ascii" if body.content.is_ascii() => {}
-            _ => return Err(Encoded),
-        }
-    }
-    match str::from_utf8(body.content) {
-        Ok(text) if !is_latin1 || text.is_ascii() => Ok(Cow::Borrowed(text)),
-        as_utf8 if !is_latin1 || (is_utf8 && as_utf8.is_ok()) => Err(Encoded),
-        _ if body.content.len() > MAX_CONVERTED_BYTES => Err(TooLarge),
-        _ => Ok(body.content.iter().copied().map(char::from).collect()),
-    }
 }
 
 /// Returns the text of `body` without the nodes at the `ignored` paths. Fails if any of them cannot
@@ -277,9 +133,11 @@ mod tests {
     use http::{HeaderMap, header};
     use proptest::prelude::*;
 
-    use super::*;
+    use super::{encoding::MAX_CONVERTED_BYTES, *};
     use crate::idempotency::message::{
-        ExtractError::{DependsOnDtd, InternalSubset, NotText},
+        ExtractError::{
+            DependsOnDtd, Encoded, InternalSubset, Malformed, NotText, OtherFormat, TooLarge,
+        },
         FieldSource, MAX_VALUE_BYTES, Message,
     };
 

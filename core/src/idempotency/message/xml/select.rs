@@ -11,7 +11,7 @@ use quick_xml::{
     events::{BytesStart, Event},
 };
 
-use super::{Node, WHITESPACE, XmlPath, for_each_event};
+use super::{Node, WHITESPACE, XmlPath, events::for_each_event};
 use crate::idempotency::message::{
     ExtractError::{self, Ambiguous, DependsOnDtd, Malformed, NotText, TooLarge},
     MAX_VALUE_BYTES,
