@@ -6,8 +6,8 @@
 //! header.
 //!
 //! Anyone can send a body, so a lookup takes time in proportion to its length, and memory that does
-//! not depend on it. [`Fields`] reads several values in the time of one. The parser of each format
-//! takes a list of locations, and a single lookup passes a list of one.
+//! not depend on it. The parser of each format takes a list of locations, so that [`Fields`] can
+//! read several values in one pass. [`FieldSource::extract`] passes a list of one.
 
 mod body;
 mod by_name;
@@ -26,7 +26,6 @@ use http::{HeaderMap, HeaderName, header};
 pub(super) use self::body::parameter;
 pub use self::{body::Body, pointer::JsonPointer};
 use self::{
-    body::{extends_ascii, whole_text},
     fields::Fields,
     request::{RequestHead, has_content_encoding, split_unquoted, trim_ows},
     xml::XmlPath,
@@ -34,6 +33,8 @@ use self::{
 
 /// The longest value, in bytes before decoding.
 pub(super) const MAX_VALUE_BYTES: usize = 1 << 20;
+
+const UTF8_BYTE_ORDER_MARK: &[u8] = b"\xEF\xBB\xBF";
 
 /// The location of a value in a message. `FromStr` and `Display` use the configuration syntax.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, derive_more::Display)]
@@ -68,26 +69,37 @@ impl FieldSource {
     /// cannot be parsed.
     pub fn extract(&self, message: &Message<'_>) -> Result<Option<String>, ExtractError> {
         match self {
-            Self::Header(name) => at_most_one(message.headers.get_all(name).iter())?
-                .map(|value| text(trim_ows(value.as_bytes())))
-                .transpose(),
-            Self::Query(name) => only(form::url_encoded(message.query.as_bytes(), &[name])),
-            Self::Json(pointer) => message.read_body(|body| pointer.text(body.json()?)),
-            Self::Xml(path) => message.read_body(|body| {
-                path.select(&xml::decode(body)?)?
-                    .map(|node| node.value)
-                    .transpose()
+            Self::Header(name) => {
+                let value = at_most_one(message.headers.get_all(name).iter())?;
+                let trimmed = value.map(|value| trim_ows(value.as_bytes()));
+                trimmed.map(to_text).transpose()
+            }
+            Self::Query(name) => {
+                let values = form::url_encoded(message.query.as_bytes(), &[name]);
+                only_result(values)
+            }
+            Self::Json(pointer) => message.read_body(|body| {
+                let document = body.json()?;
+                pointer.text(document)
             }),
-            Self::Form(name) => message.read_body(|body| only(form::find_all(body, &[name])?)),
-            Self::Body => message.read_body(whole_text),
+            Self::Xml(path) => message.read_body(|body| {
+                let document = xml::decode(body)?;
+                let node = path.select(&document)?;
+                node.map(|node| node.value).transpose()
+            }),
+            Self::Form(name) => message.read_body(|body| {
+                let values = form::find_all(body, &[name])?;
+                only_result(values)
+            }),
+            Self::Body => message.read_body(|body| body.trimmed_text()),
         }
     }
 
-    /// Like [`extract`](Self::extract), but a JSON value can be any number or a boolean, and an
-    /// error is `None`.
+    /// Like [`extract`](Self::extract), but also accepts any JSON number or boolean, and returns
+    /// `None` instead of an error.
     pub fn scalar(&self, message: &Message<'_>) -> Option<String> {
         let fields = Fields::read(message, [self]);
-        fields.get(self).scalar.clone().ok()?
+        fields.get(self).scalar.clone().ok().flatten()
     }
 
     /// Returns the part after the colon in the configuration.
@@ -143,37 +155,29 @@ impl FromStr for FieldSource {
     type Err = ParseSourceError;
 
     fn from_str(text: &str) -> Result<Self, ParseSourceError> {
-        let field_name = |name: &str| {
-            let is_valid =
-                !name.is_empty() && name.trim() == name && !name.contains(char::is_control);
-            is_valid
-                .then(|| name.to_owned())
-                .ok_or(ParseSourceError::FieldName)
-        };
         match text.split_once(':') {
-            Some(("header", name)) => name
-                .parse()
-                .map(Self::Header)
-                .map_err(|_| ParseSourceError::HeaderName),
+            Some(("header", name)) => {
+                let name = name.parse().map_err(|_| ParseSourceError::HeaderName)?;
+                Ok(Self::Header(name))
+            }
+            // The empty pointer is valid, but it selects the whole document instead of a field.
             Some(("json", "")) => Err(ParseSourceError::Pointer),
             Some(("json", pointer)) => JsonPointer::parse(pointer).map(Self::Json),
             Some(("xml", path)) => XmlPath::parse(path).map(Self::Xml),
-            Some(("form", name)) => field_name(name).map(Self::Form),
-            Some(("query", name)) => field_name(name).map(Self::Query),
+            Some(("form", name)) => parse_field_name(name).map(Self::Form),
+            Some(("query", name)) => parse_field_name(name).map(Self::Query),
             Some(_) | None => Err(ParseSourceError::UnknownKind),
         }
     }
 }
 
-/// The parts of a request or response that can contain a value.
-#[derive(Clone, Copy)]
-pub struct Message<'a> {
-    /// The headers.
-    pub headers: &'a HeaderMap,
-    /// The query as sent, without the `?`. Empty for a response.
-    pub query: &'a str,
-    /// The complete body, without transfer coding.
-    pub body: &'a [u8],
+/// Parses the name of a form field or query parameter.
+fn parse_field_name(name: &str) -> Result<String, ParseSourceError> {
+    let is_padded = name.trim() != name;
+    if name.is_empty() || is_padded || name.contains(char::is_control) {
+        return Err(ParseSourceError::FieldName);
+    }
+    Ok(name.to_owned())
 }
 
 /// The reason a value cannot be read. The messages never include data from the HTTP message.
@@ -216,6 +220,17 @@ pub enum ExtractError {
     TooLarge,
 }
 
+/// The parts of a request or response that can contain a value.
+#[derive(Clone, Copy)]
+pub struct Message<'a> {
+    /// The headers.
+    pub headers: &'a HeaderMap,
+    /// The query as sent, without the `?`. Empty for a response.
+    pub query: &'a str,
+    /// The complete body, without transfer coding.
+    pub body: &'a [u8],
+}
+
 impl<'a> Message<'a> {
     /// Returns the view of a request.
     pub fn request(head: &RequestHead<'a>, body: &'a [u8]) -> Self {
@@ -226,7 +241,11 @@ impl<'a> Message<'a> {
         }
     }
 
-    /// Calls `find` with the body, unless the body is empty or cannot be parsed in any format.
+    /// Searches the body with `find`. An empty body yields `None` without a search.
+    ///
+    /// # Errors
+    /// Fails if the body is compressed, if its `Content-Type` is malformed, or if `find` fails.
+    /// Also fails if `find` returns `None` for a body whose charset could hide the value.
     pub(super) fn read_body<T>(
         &self,
         find: impl FnOnce(&Body<'_>) -> Result<Option<T>, ExtractError>,
@@ -237,29 +256,35 @@ impl<'a> Message<'a> {
         if has_content_encoding(self.headers) {
             return Err(ExtractError::Encoded);
         }
-        let content_type = at_most_one(self.headers.get_all(header::CONTENT_TYPE).iter())
-            .map_err(|_| ExtractError::Malformed)?;
-        let content_type = content_type
-            .map(|value| value.as_bytes())
-            .unwrap_or_default();
+
+        let content_type = self.content_type()?;
         let pieces = split_unquoted(content_type, b';').ok_or(ExtractError::Malformed)?;
         let (media_type, parameters) = pieces.split_first().ok_or(ExtractError::Malformed)?;
-        let content = self.body.strip_prefix(b"\xEF\xBB\xBF").unwrap_or(self.body);
-        let has_byte_order_mark = content.len() < self.body.len();
+
+        let after_mark = self.body.strip_prefix(UTF8_BYTE_ORDER_MARK);
         let body = Body {
-            content,
-            has_byte_order_mark,
+            content: after_mark.unwrap_or(self.body),
+            has_byte_order_mark: after_mark.is_some(),
             media_type: media_type.to_ascii_lowercase(),
             parameters,
         };
+
         let value = find(&body)?;
-        // In a charset such as UTF-16 or EBCDIC, the name may be present with a different encoding.
-        if value.is_none()
-            && parameter(parameters, "charset")?.is_some_and(|charset| !extends_ascii(&charset))
-        {
-            return Err(ExtractError::Encoded);
+        if value.is_none() {
+            // In a charset such as UTF-16 or EBCDIC, the name may be present as other bytes.
+            body.check_charset()?;
         }
         Ok(value)
+    }
+
+    /// Returns the value of `Content-Type`, which is empty if the header is absent.
+    fn content_type(&self) -> Result<&'a [u8], ExtractError> {
+        let values = self.headers.get_all(header::CONTENT_TYPE);
+        match at_most_one(values.iter()) {
+            Ok(Some(value)) => Ok(value.as_bytes()),
+            Ok(None) => Ok(b""),
+            Err(_) => Err(ExtractError::Malformed),
+        }
     }
 }
 
@@ -269,28 +294,28 @@ fn at_most_one<T>(mut items: impl Iterator<Item = T>) -> Result<Option<T>, Extra
     let Some(first) = items.next() else {
         return Ok(None);
     };
-    if items.next().is_some() {
-        Err(ExtractError::Ambiguous)
-    } else {
-        Ok(Some(first))
+    match items.next() {
+        Some(_) => Err(ExtractError::Ambiguous),
+        None => Ok(Some(first)),
     }
 }
 
-/// Returns `value` if it is short enough to be copied.
-fn bounded(value: &[u8]) -> Result<&[u8], ExtractError> {
+/// Fails if `value` is too long to be copied.
+fn check_length(value: &[u8]) -> Result<(), ExtractError> {
     if value.len() > MAX_VALUE_BYTES {
-        Err(ExtractError::TooLarge)
-    } else {
-        Ok(value)
+        return Err(ExtractError::TooLarge);
     }
+    Ok(())
 }
 
-fn text(bytes: &[u8]) -> Result<String, ExtractError> {
-    String::from_utf8(bounded(bytes)?.to_vec()).map_err(|_| ExtractError::NotText)
+/// Copies `value` into a string. Fails if it is too long or is not UTF-8.
+fn to_text(value: &[u8]) -> Result<String, ExtractError> {
+    check_length(value)?;
+    String::from_utf8(value.to_vec()).map_err(|_| ExtractError::NotText)
 }
 
 /// Returns the result of a parser that was given one location.
-fn only<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
+fn only_result<T>(results: Vec<Result<T, ExtractError>>) -> Result<T, ExtractError> {
     let first = results.into_iter().next();
     first.unwrap_or(Err(ExtractError::Malformed))
 }
@@ -306,24 +331,32 @@ mod tests {
     const FORM: &str = "application/x-www-form-urlencoded";
     const MULTIPART: &str = "multipart/form-data; boundary=\"*b=\"";
 
+    /// The closing delimiter of a [`MULTIPART`] body.
+    const CLOSE: &str = "--*b=--";
+
     type Extracted = Result<Option<String>, ExtractError>;
 
+    /// Reads `source` from `body`. An empty `content_type` omits the header.
     fn extract(source: &str, content_type: &str, body: impl AsRef<[u8]>) -> Extracted {
         let mut headers = HeaderMap::new();
         if !content_type.is_empty() {
             headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
         }
-        source.parse::<FieldSource>().unwrap().extract(&Message {
+        let message = Message {
             headers: &headers,
             query: "",
             body: body.as_ref(),
-        })
+        };
+
+        let source: FieldSource = source.parse().unwrap();
+        source.extract(&message)
     }
 
     fn found(value: &str) -> Extracted {
         Ok(Some(value.to_owned()))
     }
 
+    /// Returns one part of a [`MULTIPART`] body, whose `Content-Disposition` has `parameters`.
     fn part(parameters: &str, value: &str) -> String {
         format!("--*b=\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
     }
@@ -340,6 +373,7 @@ mod tests {
         ] {
             assert_eq!(text.parse::<FieldSource>().unwrap().to_string(), text);
         }
+
         for text in [
             "",
             "id",
@@ -374,11 +408,8 @@ mod tests {
             (r#""\ud800""#, Err(NotText)),
             ("01", Err(Malformed)),
         ] {
-            assert_eq!(
-                extract("json:/k", JSON, format!(" {{ \"k\" : {value} }}\n")),
-                expected,
-                "{value}"
-            );
+            let body = format!(" {{ \"k\" : {value} }}\n");
+            assert_eq!(extract("json:/k", JSON, body), expected, "{value}");
         }
     }
 
@@ -408,73 +439,55 @@ mod tests {
 
     #[test]
     fn deep_nesting_does_not_overflow_the_stack() {
-        let body = format!(
-            "{{\"x\":{}{},\"k\":1}}",
-            "[".repeat(100_000),
-            "]".repeat(100_000)
-        );
+        let nested = "[".repeat(100_000) + &"]".repeat(100_000);
+        let body = format!(r#"{{"x":{nested},"k":1}}"#);
+
         assert_eq!(extract("json:/k", JSON, body), found("1"));
     }
 
     #[test]
     fn only_the_value_and_the_depth_are_limited() {
-        let (long, brackets) = ("x".repeat(MAX_VALUE_BYTES + 1), "[".repeat((1 << 20) + 1));
-        for (source, content_type, body, expected) in [
-            (
-                "json:/k",
-                JSON,
-                format!(r#"{{"{long}":"\"{brackets}","k":1}}"#),
-                found("1"),
-            ),
-            (
-                "json:/k",
-                JSON,
-                format!(r#"{{"k":"{long}"}}"#),
-                Err(TooLarge),
-            ),
-            ("json:/k", JSON, brackets.clone(), Err(TooLarge)),
-            ("form:k", FORM, format!("{long}={long}&k=1"), found("1")),
-            ("form:k", FORM, format!("k={long}"), Err(TooLarge)),
-            (
-                "form:k",
-                MULTIPART,
-                format!("{}--*b=--", part("name=k", &long)),
-                Err(TooLarge),
-            ),
-        ] {
-            assert_eq!(extract(source, content_type, &body), expected, "{body:.20}");
-        }
+        let long = "x".repeat(MAX_VALUE_BYTES + 1);
+        let brackets = "[".repeat(body::MAX_JSON_DEPTH + 1);
+
+        let long_other_member = format!(r#"{{"{long}":"\"{brackets}","k":1}}"#);
+        assert_eq!(extract("json:/k", JSON, long_other_member), found("1"));
+        let long_member = format!(r#"{{"k":"{long}"}}"#);
+        assert_eq!(extract("json:/k", JSON, long_member), Err(TooLarge));
+        assert_eq!(extract("json:/k", JSON, brackets), Err(TooLarge));
+
+        let long_other_field = format!("{long}={long}&k=1");
+        assert_eq!(extract("form:k", FORM, long_other_field), found("1"));
+        let long_field = format!("k={long}");
+        assert_eq!(extract("form:k", FORM, long_field), Err(TooLarge));
+        let long_part = part("name=k", &long) + CLOSE;
+        assert_eq!(extract("form:k", MULTIPART, long_part), Err(TooLarge));
     }
 
     #[test]
     fn content_type_does_not_hide_json() {
-        let utf16: Vec<u8> = "\u{feff}{\"k\":1}"
+        let with_mark = "\u{feff}{\"k\":1}";
+        let with_comment = "/**/{\"k\":1}";
+        let utf16: Vec<u8> = with_mark
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect();
+
         for content_type in [JSON, FORM, MULTIPART, "text/plain", ""] {
-            assert_eq!(
-                extract("json:/k", content_type, "\u{feff}{\"k\":1}"),
-                found("1")
-            );
-            assert_eq!(
-                extract("json:/k", content_type, "/**/{\"k\":1}"),
-                Err(Malformed)
-            );
-            assert_eq!(extract("json:/k", content_type, &utf16), Err(Malformed));
+            let read = |body: &[u8]| extract("json:/k", content_type, body);
+            assert_eq!(read(with_mark.as_bytes()), found("1"));
+            assert_eq!(read(with_comment.as_bytes()), Err(Malformed));
+            assert_eq!(read(&utf16), Err(Malformed));
         }
-        assert_eq!(
-            extract(
-                "json:/k",
-                "application/json; charset=utf-7",
-                r#"{"+AGs-":1}"#
-            ),
-            Err(Encoded)
-        );
+
+        // `+AGs-` is `k` in UTF-7.
+        let utf7 = "application/json; charset=utf-7";
+        assert_eq!(extract("json:/k", utf7, r#"{"+AGs-":1}"#), Err(Encoded));
     }
 
     #[test]
     fn forms_and_queries_are_decoded() {
+        let in_query = FieldSource::Query("k".to_owned());
         for (text, expected) in [
             ("a=1&%6B=x+%2B%C3%A9&a=2", found("x +é")),
             ("k", found("")),
@@ -483,50 +496,52 @@ mod tests {
             ("k=%FF", Err(NotText)),
         ] {
             assert_eq!(extract("form:k", FORM, text), expected, "{text}");
+
             let message = Message {
                 headers: &HeaderMap::new(),
                 query: text,
                 body: b"",
             };
-            assert_eq!(
-                FieldSource::Query("k".to_owned()).extract(&message),
-                expected,
-                "{text}"
-            );
+            assert_eq!(in_query.extract(&message), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn form_is_recognized_by_its_content() {
         assert_eq!(extract("form:k", "text/plain", "k=1"), found("1"));
-        assert_eq!(
-            extract("form:k", JSON, r#"{"url":"/?a=1&k=2&"}"#),
-            Err(OtherFormat)
-        );
+
+        let json_with_url = r#"{"url":"/?a=1&k=2&"}"#;
+        assert_eq!(extract("form:k", JSON, json_with_url), Err(OtherFormat));
     }
 
     #[test]
     fn multipart_fields_cannot_be_hidden_or_repeated() {
-        let (key, file) = (
-            part("name=\"k\"", "1"),
-            part("name=f; filename=\"k\"", &"x".repeat(100_000)),
-        );
+        let key = part("name=\"k\"", "1");
+        let file = part("name=f; filename=\"k\"", &"x".repeat(100_000));
+        let file_with_bare_line_feed = format!("{}\n", file.trim_end());
+        let key_with_decoy = part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1");
+
         let cases = [
-            (format!("{file}{key}--*b=--\r\n"), found("1")),
-            (format!("preamble\r\n{key}{file}--*b=--"), found("1")),
-            (format!("{file}--*b=--\r\n"), Ok(None)),
-            (format!("{key}{key}--*b=--\r\n"), Err(Ambiguous)),
+            (format!("{file}{key}{CLOSE}\r\n"), found("1")),
+            (format!("preamble\r\n{key}{file}{CLOSE}"), found("1")),
+            (format!("{key_with_decoy}{CLOSE}\n"), found("1")),
+            (format!("{file}{CLOSE}\r\n"), Ok(None)),
+            (format!("{key}{key}{CLOSE}\r\n"), Err(Ambiguous)),
             (key.clone(), Err(Malformed)),
-            (format!("{}\n{key}--*b=--", file.trim_end()), Err(Malformed)),
-            (format!("{file}--*b=--\r\n{key}--*b=--"), Err(Malformed)),
             (
-                format!(
-                    "{}--*b=--\n",
-                    part("filename=\"a; name=f\"; NAME = k\r\nX: y", "1")
-                ),
-                found("1"),
+                format!("{file_with_bare_line_feed}{key}{CLOSE}"),
+                Err(Malformed),
             ),
+            (format!("{file}{CLOSE}\r\n{key}{CLOSE}"), Err(Malformed)),
         ];
         for (index, (body, expected)) in cases.into_iter().enumerate() {
             assert_eq!(extract("form:k", MULTIPART, body), expected, "case {index}");
         }
-        for hidden in [
+    }
+
+    #[test]
+    fn part_whose_name_parsers_could_disagree_about_is_malformed() {
+        for parameters in [
             "name*=utf-8''k",
             "name=f; name*=utf-8''k",
             "name=f; name=k",
@@ -534,33 +549,34 @@ mod tests {
             "name=f\nContent-Disposition: form-data; name=k",
             "name=f\r\ncontent-disposition: form-data; name=k",
         ] {
-            assert_eq!(
-                extract("form:k", MULTIPART, part(hidden, "1") + "--*b=--"),
-                Err(Malformed),
-                "{hidden}"
-            );
+            let body = part(parameters, "1") + CLOSE;
+            let extracted = extract("form:k", MULTIPART, body);
+            assert_eq!(extracted, Err(Malformed), "{parameters}");
         }
-        assert_eq!(
-            extract(
-                "form:k",
-                &format!("{MULTIPART}; Boundary=c"),
-                format!("{key}--*b=--")
-            ),
-            Err(Malformed)
-        );
+    }
+
+    #[test]
+    fn repeated_boundary_parameter_is_malformed() {
+        let content_type = format!("{MULTIPART}; Boundary=c");
+        let body = part("name=\"k\"", "1") + CLOSE;
+
+        assert_eq!(extract("form:k", &content_type, body), Err(Malformed));
     }
 
     proptest! {
         #[test]
-        fn damaged_bodies_do_not_panic(edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
-            let multipart = format!("{}--*b=--", part("name=\"k\"", "1"));
-            for (source, body) in [("form:k", multipart.as_str()), ("json:/k/0", r#"{"k":["\u00e9"]}"#)] {
-                let mut body = body.as_bytes().to_vec();
-                for (index, byte) in &edits {
-                    let at = index.index(body.len());
-                    body[at] = *byte;
+        fn damaged_bodies_do_not_panic(
+            edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+        ) {
+            let multipart = part("name=\"k\"", "1") + CLOSE;
+            let json = r#"{"k":["\u00e9"]}"#.to_owned();
+
+            for (source, body) in [("form:k", multipart), ("json:/k/0", json)] {
+                let mut damaged = body.into_bytes();
+                for (position, byte) in &edits {
+                    *position.get_mut(&mut damaged) = *byte;
                 }
-                let _ = extract(source, MULTIPART, body);
+                let _ = extract(source, MULTIPART, damaged);
             }
         }
     }

@@ -5,75 +5,120 @@ use serde_json::value::RawValue;
 use super::{
     ExtractError, at_most_one,
     request::{trim_ows, unquote},
-    text,
+    to_text,
 };
+
+/// The deepest nesting of a JSON body. serde_json needs one byte of memory for each level.
+pub(super) const MAX_JSON_DEPTH: usize = 1 << 20;
 
 /// An uncompressed body and its `Content-Type`.
 pub struct Body<'a> {
     /// The body without a UTF-8 byte order mark.
     pub(crate) content: &'a [u8],
+    /// Whether a UTF-8 byte order mark preceded `content`.
     pub(crate) has_byte_order_mark: bool,
-    /// In lowercase. Empty if the header is absent.
+    /// The media type in lowercase, such as `text/xml`. It is empty if the header is absent.
     pub(crate) media_type: Vec<u8>,
+    /// The parameters of the media type as sent, such as `charset="utf-8"`. See [`parameter`].
     pub(crate) parameters: &'a [&'a [u8]],
 }
 
 impl<'a> Body<'a> {
-    /// Parses the content as JSON. `serde_json::Value` is unsuitable, because it rounds large
-    /// integers and hides duplicate members.
+    /// Parses the content as JSON, whatever the media type is. `serde_json::Value` is unsuitable as
+    /// the result, because it rounds large integers and hides duplicate members.
+    ///
+    /// # Errors
+    /// Fails with `Malformed` if the content is invalid but seems to be meant as JSON, with
+    /// `OtherFormat` if it does not, and with `TooLarge` if it is nested too deeply.
     pub(crate) fn json(&self) -> Result<&'a RawValue, ExtractError> {
         if self.resembles_json() && is_nested_too_deeply(self.content) {
             return Err(ExtractError::TooLarge);
         }
-        serde_json::from_slice(self.content).map_err(|_| {
-            let is_json = self.resembles_json()
-                || (self.media_type.ends_with(b"json") && !self.resembles_xml());
-            if is_json {
-                ExtractError::Malformed
-            } else {
-                ExtractError::OtherFormat
-            }
-        })
+
+        match serde_json::from_slice(self.content) {
+            Ok(document) => Ok(document),
+            Err(_) if self.is_meant_as_json() => Err(ExtractError::Malformed),
+            Err(_) => Err(ExtractError::OtherFormat),
+        }
+    }
+
+    /// Returns the content without surrounding whitespace, or `None` if nothing else is left.
+    pub(super) fn trimmed_text(&self) -> Result<Option<String>, ExtractError> {
+        // UTF-16 text can also be valid UTF-8, and would then differ from every configured value.
+        self.check_charset()?;
+
+        let trimmed = self.content.trim_ascii();
+        if trimmed.is_empty() {
+            return Ok(None);
+        }
+        to_text(trimmed).map(Some)
+    }
+
+    /// Fails if the `charset` parameter is malformed, or names a charset in which ASCII characters
+    /// may be other bytes.
+    pub(super) fn check_charset(&self) -> Result<(), ExtractError> {
+        match parameter(self.parameters, "charset")? {
+            Some(charset) if !extends_ascii(&charset) => Err(ExtractError::Encoded),
+            Some(_) | None => Ok(()),
+        }
+    }
+
+    /// Returns whether the content resembles JSON, or has a JSON media type and does not resemble
+    /// XML.
+    fn is_meant_as_json(&self) -> bool {
+        self.resembles_json() || (self.media_type.ends_with(b"json") && !self.resembles_xml())
     }
 
     /// Returns whether a lenient parser could read the content as a JSON object or array. Such
-    /// parsers accept comments.
+    /// parsers accept comments, which start with `/`.
     pub(crate) fn resembles_json(&self) -> bool {
-        matches!(self.first_byte(), Some(b'{' | b'[' | b'/'))
+        matches!(self.first_significant_byte(), Some(b'{' | b'[' | b'/'))
     }
 
     /// Returns whether the content starts like an XML document.
     pub(crate) fn resembles_xml(&self) -> bool {
-        self.first_byte() == Some(b'<')
+        self.first_significant_byte() == Some(b'<')
     }
 
-    /// Returns the first byte that is not whitespace, even in UTF-16 or UTF-32, which many parsers
-    /// detect.
-    fn first_byte(&self) -> Option<u8> {
+    /// Returns the first byte that is not whitespace. Many parsers detect UTF-16 and UTF-32, so
+    /// this also skips the zero bytes and the byte order marks of those encodings.
+    fn first_significant_byte(&self) -> Option<u8> {
         let is_padding =
             |byte: u8| byte.is_ascii_whitespace() || matches!(byte, 0x00 | 0xFE | 0xFF);
         self.content.iter().copied().find(|&byte| !is_padding(byte))
     }
 }
 
-/// Returns the unquoted value of one of the `parameters` of a header.
+/// Returns the unquoted value of the parameter `name`, or `None` if it is absent. Each of a
+/// header's `parameters` has the form `NAME=VALUE` (RFC 9110 §5.6.6).
+///
+/// # Errors
+/// Fails if the parameter is repeated, has malformed quotes or is not UTF-8.
 pub(crate) fn parameter(parameters: &[&[u8]], name: &str) -> Result<Option<String>, ExtractError> {
-    let values = parameters.iter().filter_map(|parameter| {
-        let mut halves = parameter.splitn(2, |&byte| byte == b'=').map(trim_ows);
-        let (found, value) = (halves.next()?, halves.next()?);
-        found.eq_ignore_ascii_case(name.as_bytes()).then_some(value)
-    });
+    let values = parameters
+        .iter()
+        .filter_map(|parameter| value_if_named(parameter, name));
     let Some(value) = at_most_one(values).map_err(|_| ExtractError::Malformed)? else {
         return Ok(None);
     };
-    unquote(value)
-        .and_then(|value| String::from_utf8(value).ok())
-        .map(Some)
-        .ok_or(ExtractError::Malformed)
+
+    let unquoted = unquote(value).ok_or(ExtractError::Malformed)?;
+    let text = String::from_utf8(unquoted).map_err(|_| ExtractError::Malformed)?;
+    Ok(Some(text))
+}
+
+/// Returns the value of `parameter` as sent, or `None` if it has no value or another name.
+fn value_if_named<'a>(parameter: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let equals_sign = parameter.iter().position(|&byte| byte == b'=')?;
+    let own_name = trim_ows(&parameter[..equals_sign]);
+    if !own_name.eq_ignore_ascii_case(name.as_bytes()) {
+        return None;
+    }
+    Some(trim_ows(&parameter[equals_sign + 1..]))
 }
 
 /// Returns whether `charset` is known to encode ASCII characters as ASCII does.
-pub(super) fn extends_ascii(charset: &str) -> bool {
+fn extends_ascii(charset: &str) -> bool {
     const PREFIXES: [&str; 11] = [
         "utf-8",
         "utf8",
@@ -87,39 +132,33 @@ pub(super) fn extends_ascii(charset: &str) -> bool {
         "gb",
         "big5",
     ];
+
     let charset = charset.to_ascii_lowercase();
     PREFIXES.iter().any(|&prefix| charset.starts_with(prefix))
 }
 
-/// Returns the content without surrounding whitespace, or `None` if nothing else is left.
-pub(super) fn whole_text(body: &Body<'_>) -> Result<Option<String>, ExtractError> {
-    // UTF-16 text can also be valid UTF-8, and would then differ from every configured value.
-    let charset = parameter(body.parameters, "charset")?;
-    if charset.is_some_and(|charset| !extends_ascii(&charset)) {
-        return Err(ExtractError::Encoded);
-    }
-
-    let trimmed = body.content.trim_ascii();
-    if trimmed.is_empty() {
-        return Ok(None);
-    }
-    text(trimmed).map(Some)
-}
-
-/// Returns whether `json` has more than about a million levels. serde_json needs one byte for each.
+/// Returns whether `json` has more than [`MAX_JSON_DEPTH`] levels of arrays and objects.
 fn is_nested_too_deeply(json: &[u8]) -> bool {
-    const MAX_DEPTH: usize = 1 << 20;
-    let (mut depth, mut is_string, mut is_escaped) = (0_usize, false, false);
-    json.len() > MAX_DEPTH
-        && json.iter().any(|byte| {
-            match byte {
-                _ if is_escaped => is_escaped = false,
-                b'\\' => is_escaped = true,
-                b'"' => is_string = !is_string,
-                b'[' | b'{' if !is_string => depth += 1,
-                b']' | b'}' if !is_string => depth = depth.saturating_sub(1),
-                _ => {}
-            }
-            depth > MAX_DEPTH
-        })
+    // Each level takes at least one byte.
+    if json.len() <= MAX_JSON_DEPTH {
+        return false;
+    }
+
+    let mut depth = 0_usize;
+    let mut is_in_string = false;
+    let mut is_escaped = false;
+    for byte in json {
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' => is_escaped = true,
+            b'"' => is_in_string = !is_in_string,
+            b'[' | b'{' if !is_in_string => depth += 1,
+            b']' | b'}' if !is_in_string => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        if depth > MAX_JSON_DEPTH {
+            return true;
+        }
+    }
+    false
 }

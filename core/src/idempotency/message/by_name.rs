@@ -11,6 +11,7 @@ pub(super) struct ByName<'n, T> {
 }
 
 impl<'n, T: Clone> ByName<'n, T> {
+    /// Starts a pass that wants the values of `names`.
     pub(super) fn new(names: &[&'n str]) -> Self {
         let found = names.iter().map(|&name| (name, Ok(None))).collect();
         Self { found }

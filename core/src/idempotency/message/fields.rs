@@ -1,14 +1,17 @@
 //! Reads the fields that conditions test, with one search of the query and of each body format.
+//!
+//! A *condition* is an entry of a setting such as `when` or `outcome.release_if`. It tests whether
+//! a field is present, or what value it has, and a [`Reading`] answers both questions.
 
 use std::collections::{HashMap, HashSet};
 
 use serde_json::value::RawValue;
 
 use super::{
-    Body, ExtractError, FieldSource, Message, bounded, form,
+    Body, ExtractError, FieldSource, Message, check_length, form,
     json::{self, Target},
     pointer::scalar,
-    xml::{self, Selection},
+    xml::{self, Selection, XmlPath},
 };
 
 /// What a condition can learn about one field of a message.
@@ -57,7 +60,7 @@ impl Reading {
         let text = if value.get().starts_with(['{', '[']) {
             Ok(None)
         } else {
-            bounded(value.get().as_bytes()).map(|_| scalar(value))
+            check_length(value.get().as_bytes()).map(|()| scalar(value))
         };
         Self::new(Ok(is_set(value)), text)
     }
@@ -68,12 +71,14 @@ impl Reading {
             Err(error) => return Self::unreadable(error),
         };
 
-        match (selection.node, selection.may_have_default) {
-            (Some(node), false) => Self::new(Ok(true), node.value.map(Some)),
-            (None, false) => Self::ABSENT,
-            // The attribute has a prefix, and the DTD could add one without.
-            (Some(_), true) => Self::new(Ok(true), Err(ExtractError::DependsOnDtd)),
-            (None, true) => Self::unreadable(ExtractError::DependsOnDtd),
+        match selection.node {
+            // The attribute was found only with a prefix, and the DTD could add one without.
+            Some(_) if selection.may_have_default => {
+                Self::new(Ok(true), Err(ExtractError::DependsOnDtd))
+            }
+            Some(node) => Self::new(Ok(true), node.value.map(Some)),
+            None if selection.may_have_default => Self::unreadable(ExtractError::DependsOnDtd),
+            None => Self::ABSENT,
         }
     }
 
@@ -138,22 +143,10 @@ impl<'f> Fields<'f> {
             }
         }
 
-        readings.extend(in_query.read(|names| {
-            let values = form::url_encoded(message.query.as_bytes(), names);
-            values.into_iter().map(Reading::from_text).collect()
-        }));
-        readings.extend(in_form.read_body(message, |body, names| {
-            let values = form::find_all(body, names)?;
-            Ok(values.into_iter().map(Reading::from_text).collect())
-        }));
-        readings.extend(in_json.read_body(message, |body, pointers| {
-            let targets = json::select_all(body.json()?, pointers);
-            Ok(targets.into_iter().map(Reading::from_json).collect())
-        }));
-        readings.extend(in_xml.read_body(message, |body, paths| {
-            let selections = xml::select_all(&xml::decode(body)?, paths)?;
-            Ok(selections.into_iter().map(Reading::from_xml).collect())
-        }));
+        readings.extend(in_query.read(|names| read_query(message.query, names)));
+        readings.extend(in_form.read_body(message, read_form));
+        readings.extend(in_json.read_body(message, read_json));
+        readings.extend(in_xml.read_body(message, read_xml));
         Self { readings }
     }
 
@@ -163,6 +156,28 @@ impl<'f> Fields<'f> {
         static NOT_READ: Reading = Reading::unreadable(ExtractError::Malformed);
         self.readings.get(field).unwrap_or(&NOT_READ)
     }
+}
+
+fn read_query(query: &str, names: &[&str]) -> Vec<Reading> {
+    let values = form::url_encoded(query.as_bytes(), names);
+    values.into_iter().map(Reading::from_text).collect()
+}
+
+fn read_form(body: &Body<'_>, names: &[&str]) -> Result<Vec<Reading>, ExtractError> {
+    let values = form::find_all(body, names)?;
+    Ok(values.into_iter().map(Reading::from_text).collect())
+}
+
+fn read_json(body: &Body<'_>, pointers: &[&[String]]) -> Result<Vec<Reading>, ExtractError> {
+    let document = body.json()?;
+    let targets = json::select_all(document, pointers);
+    Ok(targets.into_iter().map(Reading::from_json).collect())
+}
+
+fn read_xml(body: &Body<'_>, paths: &[&XmlPath]) -> Result<Vec<Reading>, ExtractError> {
+    let document = xml::decode(body)?;
+    let selections = xml::select_all(&document, paths)?;
+    Ok(selections.into_iter().map(Reading::from_xml).collect())
 }
 
 /// The fields of one format. `L` is the location of a field, as that format's parser takes it.
@@ -202,21 +217,24 @@ impl<'f, L> Group<'f, L> {
         parse: impl FnOnce(&Body<'_>, &[L]) -> Result<Vec<Reading>, ExtractError>,
     ) -> Vec<(&'f FieldSource, Reading)> {
         self.read(|locations| {
-            let parsed = message.read_body(|body| parse(body, locations).map(Some));
-            let mut readings = match parsed {
-                Ok(Some(readings)) => readings,
-                Ok(None) => return vec![Reading::ABSENT; locations.len()],
-                Err(error) => return vec![Reading::unreadable(error); locations.len()],
-            };
+            let parsed = message.read_body(|body| {
+                let mut readings = parse(body, locations)?;
 
-            // A search that finds nothing fails if the charset could hide a field.
-            let found_nothing = message.read_body(|_| Ok(None::<()>));
-            if let Err(error) = found_nothing {
-                for reading in &mut readings {
-                    reading.doubt_absence(error);
+                // In a charset such as UTF-16, a field may be present although it was not found.
+                if let Err(error) = body.check_charset() {
+                    for reading in &mut readings {
+                        reading.doubt_absence(error);
+                    }
                 }
+                Ok(Some(readings))
+            });
+
+            match parsed {
+                Ok(Some(readings)) => readings,
+                // The body is empty.
+                Ok(None) => vec![Reading::ABSENT; locations.len()],
+                Err(error) => vec![Reading::unreadable(error); locations.len()],
             }
-            readings
         })
     }
 }
@@ -228,7 +246,7 @@ mod tests {
 
     use super::*;
 
-    /// Few names, so that paths and documents often share or repeat them.
+    /// There are few names, so that paths and documents often share or repeat them.
     const NAMES: &[&str] = &["a", "b", "long-name"];
 
     const FORM: &str = "application/x-www-form-urlencoded";
@@ -317,7 +335,8 @@ mod tests {
             let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)]);
             let body = &body.as_bytes()[..body.len().saturating_sub(missing_bytes)];
             let message = Message { headers: &headers, query: &query, body };
-            let fields: Vec<FieldSource> = fields.iter().map(|text| text.parse().unwrap()).collect();
+            let fields: Vec<FieldSource> =
+                fields.iter().map(|text| text.parse().unwrap()).collect();
 
             let together = Fields::read(&message, &fields);
 

@@ -3,12 +3,15 @@
 use http::{HeaderName, header};
 
 use super::{
-    Body, ExtractError, bounded, by_name::ByName, multipart, parameter, request::split_unquoted,
-    text,
+    Body, ExtractError, by_name::ByName, check_length, multipart, parameter,
+    request::split_unquoted, to_text,
 };
 
-/// The longest multipart boundary, in bytes. RFC 2046 allows 70, but some clients send more.
-const MAX_BOUNDARY: usize = 256;
+/// The longest multipart boundary. RFC 2046 allows 70 bytes, but some clients send more.
+const MAX_BOUNDARY_BYTES: usize = 256;
+
+/// The limit for the headers of one part of a multipart form.
+const MAX_PART_HEAD_BYTES: usize = 16 << 10;
 
 /// The decoded value of one field, or `None` if it is absent.
 type Value = Result<Option<String>, ExtractError>;
@@ -23,14 +26,20 @@ pub(super) fn find_all(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, Ex
     }
 
     if body.media_type.starts_with(b"multipart/") {
-        let boundary = parameter(body.parameters, "boundary")?
-            .filter(|boundary| (1..=MAX_BOUNDARY).contains(&boundary.len()))
-            .ok_or(ExtractError::Malformed)?;
+        let boundary = parameter(body.parameters, "boundary")?.unwrap_or_default();
+        if boundary.is_empty() || boundary.len() > MAX_BOUNDARY_BYTES {
+            return Err(ExtractError::Malformed);
+        }
         return find_in_multipart(body.content, &boundary, names);
     }
 
-    // This may be a form with the wrong `Content-Type`. A URL inside another format must not be
-    // mistaken for one.
+    find_in_unlabelled(body, names)
+}
+
+/// Returns the value of each of `names` in a body that may be a URL-encoded form with the wrong
+/// `Content-Type`.
+fn find_in_unlabelled(body: &Body<'_>, names: &[&str]) -> Result<Vec<Value>, ExtractError> {
+    // A URL inside another format must not be mistaken for a form.
     let is_form_byte = |byte: &u8| byte.is_ascii_graphic() && *byte != b'<';
     if body.resembles_json() || !body.content.iter().all(is_form_byte) {
         return Err(ExtractError::OtherFormat);
@@ -70,7 +79,8 @@ pub(super) fn url_encoded(input: &[u8], names: &[&str]) -> Vec<Value> {
 
 /// Returns the value of a URL-encoded `field`, which is `NAME=VALUE` or `NAME`.
 fn decode_value(field: &[u8]) -> Result<String, ExtractError> {
-    let mut pairs = form_urlencoded::parse(bounded(field)?);
+    check_length(field)?;
+    let mut pairs = form_urlencoded::parse(field);
     let (_, value) = pairs.next().unwrap_or_default();
 
     // The decoder replaces invalid UTF-8, which would make different values equal.
@@ -80,6 +90,7 @@ fn decode_value(field: &[u8]) -> Result<String, ExtractError> {
     Ok(value.into_owned())
 }
 
+/// Returns the value of each of `names` in a `multipart/form-data` body.
 fn find_in_multipart(
     content: &[u8],
     boundary: &str,
@@ -91,8 +102,8 @@ fn find_in_multipart(
         if has_malformed_part {
             return;
         }
-        match form_field(part) {
-            Some((name, value)) => found.add(&name, value),
+        match parse_part(part) {
+            Some(field) => found.add(&field.name, field.value),
             None => has_malformed_part = true,
         }
     });
@@ -100,38 +111,66 @@ fn find_in_multipart(
         return Err(ExtractError::Malformed);
     }
 
-    let value_of = |name: &&str| found.get(name)?.map(text).transpose();
+    let value_of = |name: &&str| found.get(name)?.map(to_text).transpose();
     Ok(names.iter().map(value_of).collect())
 }
 
-/// Returns the name and value of a `multipart/form-data` part (RFC 7578 §4.2). Returns `None` if it
-/// has no name, or if another parser could find a different one: in a folded line, after a bare
-/// line ending, or in `name*=`.
-fn form_field(part: &[u8]) -> Option<(String, &[u8])> {
-    const MAX_HEAD_BYTES: usize = 16 << 10;
-    let end = part
+/// One part of a multipart form.
+struct Field<'a> {
+    name: String,
+    value: &'a [u8],
+}
+
+/// Parses a part of a multipart form (RFC 7578 §4.2). Returns `None` if it has no name, or if
+/// another parser could find a different one.
+fn parse_part(part: &[u8]) -> Option<Field<'_>> {
+    // The headers end with the CRLF of their last line, and an empty line follows them.
+    let last_line_ending = part
         .windows(4)
-        .take(MAX_HEAD_BYTES)
+        .take(MAX_PART_HEAD_BYTES)
         .position(|bytes| bytes == b"\r\n\r\n")?;
-    let mut disposition = None;
-    for line in part[..end + 2].split_inclusive(|&byte| byte == b'\n') {
-        let line = line
-            .strip_suffix(b"\r\n")
-            .filter(|line| !line.contains(&b'\r'))?;
-        let colon = line.iter().position(|&byte| byte == b':')?;
-        if HeaderName::from_bytes(&line[..colon]).ok()? == header::CONTENT_DISPOSITION
-            && disposition.replace(&line[colon + 1..]).is_some()
-        {
-            return None;
-        }
-    }
-    let parameters = split_unquoted(disposition?, b';')?;
-    if parameters.iter().any(|piece| {
-        piece
-            .get(..5)
-            .is_some_and(|start| start.eq_ignore_ascii_case(b"name*"))
-    }) {
+    let (head, after_head) = part.split_at(last_line_ending + b"\r\n".len());
+    let value = after_head.strip_prefix(b"\r\n")?;
+
+    let disposition = content_disposition(head)?;
+    let parameters = split_unquoted(disposition, b';')?;
+    if parameters.iter().copied().any(is_extended_name) {
         return None;
     }
-    Some((parameter(&parameters, "name").ok()??, &part[end + 4..]))
+
+    let name = parameter(&parameters, "name").ok().flatten()?;
+    Some(Field { name, value })
+}
+
+/// Returns the value of the only `Content-Disposition` among the header lines in `head`. Returns
+/// `None` if a line is folded or has a bare CR or LF, because either could hide another header.
+fn content_disposition(head: &[u8]) -> Option<&[u8]> {
+    let mut disposition = None;
+    for line in head.split_inclusive(|&byte| byte == b'\n') {
+        let line = line.strip_suffix(b"\r\n")?;
+        if line.contains(&b'\r') {
+            return None;
+        }
+
+        // A folded line starts with whitespace, so it has no valid name.
+        let colon = line.iter().position(|&byte| byte == b':')?;
+        let name = HeaderName::from_bytes(&line[..colon]).ok()?;
+        if name != header::CONTENT_DISPOSITION {
+            continue;
+        }
+
+        if disposition.is_some() {
+            return None;
+        }
+        disposition = Some(&line[colon + 1..]);
+    }
+    disposition
+}
+
+/// Returns whether `parameter` starts with `name*` (RFC 2231), which some parsers prefer to `name`.
+fn is_extended_name(parameter: &[u8]) -> bool {
+    const PREFIX: &[u8] = b"name*";
+
+    let start = parameter.get(..PREFIX.len());
+    start.is_some_and(|start| start.eq_ignore_ascii_case(PREFIX))
 }

@@ -34,10 +34,14 @@ impl<'a> Target<'a> {
 
 impl<'a> From<Option<&'a RawValue>> for Target<'a> {
     fn from(value: Option<&'a RawValue>) -> Self {
-        value.map_or(Self::Absent, Self::Value)
+        match value {
+            Some(value) => Self::Value(value),
+            None => Self::Absent,
+        }
     }
 }
 
+/// The result of following one pointer.
 type Selected<'a> = Result<Target<'a>, ExtractError>;
 
 /// Returns the target of each of `pointers`, which are lists of unescaped segments. A result does
@@ -63,17 +67,23 @@ struct Cursor<'p> {
 
 /// Follows `cursors` from `value`. The recursion is only as deep as the longest pointer.
 fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Selected<'a>]) {
+    // A cursor either ends at `value`, or goes on with the others that have the same next segment.
     let mut by_segment: BTreeMap<&str, Vec<Cursor<'_>>> = BTreeMap::new();
     for Cursor { index, segments } in cursors {
         match segments.split_first() {
             None => results[index] = Ok(Target::Value(value)),
-            Some((next, segments)) => {
-                let cursor = Cursor { index, segments };
+            Some((next, rest)) => {
+                let cursor = Cursor {
+                    index,
+                    segments: rest,
+                };
                 by_segment.entry(next).or_default().push(cursor);
             }
         }
     }
-    if by_segment.is_empty() || !value.get().starts_with(['{', '[']) {
+
+    let has_children = value.get().starts_with(['{', '[']);
+    if by_segment.is_empty() || !has_children {
         return;
     }
 
@@ -83,8 +93,8 @@ fn descend<'a>(value: &'a RawValue, cursors: Vec<Cursor<'_>>, results: &mut [Sel
         .unwrap_or_else(|_| vec![Err(ExtractError::Malformed); segments.len()]);
 
     for (cursors, child) in by_segment.into_values().zip(children) {
-        if let Ok(Target::Value(child)) = child {
-            descend(child, cursors, results);
+        if let Ok(Target::Value(child_value)) = child {
+            descend(child_value, cursors, results);
         } else {
             for cursor in cursors {
                 results[cursor.index] = child;
@@ -99,8 +109,8 @@ struct Children<'s>(&'s [&'s str]);
 impl<'de> Visitor<'de> for Children<'_> {
     type Value = Vec<Selected<'de>>;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object or array")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object or array")
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Self::Value, A::Error> {
@@ -126,7 +136,8 @@ impl<'de> Visitor<'de> for Children<'_> {
         let select = |segment: &&str| {
             // A lenient parser could read a name with an unpaired surrogate as this segment.
             let mut similar = undecodable_lengths.range(quoted_lengths(segment));
-            if similar.next().is_some() {
+            let may_be_confused = similar.next().is_some();
+            if may_be_confused {
                 return Err(ExtractError::Malformed);
             }
             found.get(segment).map(Target::from)
@@ -136,8 +147,8 @@ impl<'de> Visitor<'de> for Children<'_> {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
         let Self(segments) = self;
-        let wanted: BTreeSet<usize> = segments.iter().copied().filter_map(array_index).collect();
-        let mut wanted = wanted.into_iter();
+        let indices: BTreeSet<usize> = segments.iter().copied().filter_map(array_index).collect();
+        let mut wanted = indices.into_iter();
 
         let mut found = BTreeMap::new();
         let mut next_wanted = wanted.next();
@@ -178,5 +189,8 @@ fn decode_name(quoted: &RawValue) -> Option<Cow<'_, str>> {
 /// Parses an array index, which has no sign or leading zeros (RFC 6901 §4).
 fn array_index(segment: &str) -> Option<usize> {
     let index: usize = segment.parse().ok()?;
-    (index.to_string() == segment).then_some(index)
+    if index.to_string() != segment {
+        return None;
+    }
+    Some(index)
 }

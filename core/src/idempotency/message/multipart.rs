@@ -1,10 +1,15 @@
 //! Splits a multipart body (RFC 2046 §5.1.1) in constant memory, to read a field or to hash the
 //! body without its boundary, which most clients randomize on each attempt.
 //!
+//! The *delimiter* is `--` and the boundary. It precedes each part, and the *closing delimiter*,
+//! which ends in another `--`, follows the last.
+//!
 //! Parsing is strict, so that a body is refused if different parsers could split it differently:
 //! delimiter lines must end in CRLF, and the delimiter must not appear anywhere else.
 
 use memchr::memmem::{Finder, find};
+
+const CRLF: &[u8] = b"\r\n";
 
 /// The bytes of a multipart body that are outside its parts.
 pub(crate) struct Envelope<'a> {
@@ -23,31 +28,31 @@ pub(crate) fn split<'a>(
 ) -> Option<Envelope<'a>> {
     let delimiter = delimiter(boundary);
     let finder = Finder::new(&delimiter);
-    let mut preamble = None;
-    // Offset of the current section: first the preamble, then each part.
-    let mut start = 0;
-    loop {
-        let at = start + finder.find(body.get(start..)?)?;
-        if at > 0 {
-            // Each delimiter needs its own leading CRLF, separate from the CRLF that ends the
-            // previous delimiter.
-            let section = body.get(start..at)?.strip_suffix(b"\r\n")?;
-            if start == 0 {
-                preamble = Some(section);
-            } else {
-                visit(section);
-            }
-        }
-        let after = body.get(at + delimiter.len()..)?;
-        if after.starts_with(b"\r\n") {
-            start = at + delimiter.len() + 2;
-            continue;
-        }
-        let epilogue = after.strip_prefix(b"--")?;
-        let ends_line = matches!(epilogue, [] | [b'\n'] | [b'\r', b'\n', ..]);
-        return (ends_line && finder.find(epilogue).is_none())
-            .then_some(Envelope { preamble, epilogue });
+
+    let first_delimiter = finder.find(body)?;
+    let preamble = match first_delimiter {
+        0 => None,
+        _ => Some(body[..first_delimiter].strip_suffix(CRLF)?),
+    };
+
+    // A line ending after a delimiter starts a part.
+    let mut after_delimiter = &body[first_delimiter + delimiter.len()..];
+    while let Some(rest) = after_delimiter.strip_prefix(CRLF) {
+        let next_delimiter = finder.find(rest)?;
+
+        // The next delimiter needs its own leading CRLF, even if the part is empty.
+        let part = rest[..next_delimiter].strip_suffix(CRLF)?;
+        visit(part);
+        after_delimiter = &rest[next_delimiter + delimiter.len()..];
     }
+
+    // Any other delimiter must be the closing one, and nothing may follow it on its line.
+    let epilogue = after_delimiter.strip_prefix(b"--")?;
+    let ends_line = matches!(epilogue, [] | [b'\n'] | [b'\r', b'\n', ..]);
+    if !ends_line || finder.find(epilogue).is_some() {
+        return None;
+    }
+    Some(Envelope { preamble, epilogue })
 }
 
 /// Returns whether the delimiter for `boundary` occurs anywhere in `body`.
@@ -65,58 +70,70 @@ mod tests {
 
     use super::{contains_delimiter, split};
 
-    type Pieces = (Option<Vec<u8>>, Vec<Vec<u8>>, Vec<u8>);
-
-    fn pieces(body: &str, boundary: &str) -> Option<Pieces> {
-        let mut parts = Vec::new();
-        let parsed = split(body.as_bytes(), boundary.as_bytes(), |part| {
-            parts.push(part.to_vec())
-        })?;
-        Some((
-            parsed.preamble.map(<[u8]>::to_vec),
-            parts,
-            parsed.epilogue.to_vec(),
-        ))
+    /// Everything that [`split`] finds in a body. The default has no preamble, parts or epilogue.
+    #[derive(Debug, Default, PartialEq)]
+    struct Pieces<'a> {
+        preamble: Option<&'a str>,
+        parts: Vec<&'a str>,
+        epilogue: &'a str,
     }
 
-    fn parts(parts: &[&str]) -> Vec<Vec<u8>> {
-        parts.iter().map(|part| part.as_bytes().to_vec()).collect()
+    fn pieces<'a>(body: &'a str, boundary: &str) -> Option<Pieces<'a>> {
+        let text = |bytes| str::from_utf8(bytes).unwrap();
+
+        let mut parts = Vec::new();
+        let envelope = split(body.as_bytes(), boundary.as_bytes(), |part| {
+            parts.push(text(part));
+        })?;
+        Some(Pieces {
+            preamble: envelope.preamble.map(text),
+            parts,
+            epilogue: text(envelope.epilogue),
+        })
     }
 
     #[test]
     fn body_is_split_into_parts() {
-        let body = "--B\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n--B\r\n\
-             X: y\r\n\r\n\r\n2\r\n\r\n--B--\r\n";
-        let expected = parts(&[
-            "Content-Disposition: form-data; name=\"a\"\r\n\r\n1",
-            "X: y\r\n\r\n\r\n2\r\n",
-        ]);
-        assert_eq!(pieces(body, "B"), Some((None, expected, b"\r\n".to_vec())));
+        let first = "Content-Disposition: form-data; name=\"a\"\r\n\r\n1";
+        let second = "X: y\r\n\r\n\r\n2\r\n";
+        let body = format!("--B\r\n{first}\r\n--B\r\n{second}\r\n--B--\r\n");
+
+        let expected = Pieces {
+            preamble: None,
+            parts: vec![first, second],
+            epilogue: "\r\n",
+        };
+        assert_eq!(pieces(&body, "B"), Some(expected));
     }
 
     #[test]
     fn preamble_and_epilogue_are_preserved() {
-        assert_eq!(
-            pieces("--B\r\n\r\n1\r\n--B--", "B"),
-            Some((None, parts(&["\r\n1"]), Vec::new()))
-        );
-        assert_eq!(
-            pieces("\r\n--B\r\n\r\n1\r\n--B--", "B"),
-            Some((Some(Vec::new()), parts(&["\r\n1"]), Vec::new()))
-        );
-        assert_eq!(
-            pieces("hi\r\n--B\r\n\r\n1\r\n--B--\r\nbye", "B"),
-            Some((Some(b"hi".to_vec()), parts(&["\r\n1"]), b"\r\nbye".to_vec()))
-        );
+        for (body, preamble, epilogue) in [
+            ("--B\r\n\r\n1\r\n--B--", None, ""),
+            ("\r\n--B\r\n\r\n1\r\n--B--", Some(""), ""),
+            ("hi\r\n--B\r\n\r\n1\r\n--B--\r\nbye", Some("hi"), "\r\nbye"),
+        ] {
+            let expected = Pieces {
+                preamble,
+                parts: vec!["\r\n1"],
+                epilogue,
+            };
+            assert_eq!(pieces(body, "B"), Some(expected));
+        }
     }
 
     #[test]
     fn empty_parts_and_zero_parts_are_valid() {
+        let empty_parts = Pieces {
+            parts: vec!["", ""],
+            ..Pieces::default()
+        };
         assert_eq!(
             pieces("--B\r\n\r\n--B\r\n\r\n--B--", "B"),
-            Some((None, parts(&["", ""]), Vec::new()))
+            Some(empty_parts)
         );
-        assert_eq!(pieces("--B--", "B"), Some((None, Vec::new(), Vec::new())));
+
+        assert_eq!(pieces("--B--", "B"), Some(Pieces::default()));
     }
 
     #[test]
@@ -159,15 +176,17 @@ mod tests {
     #[test]
     fn boundary_may_contain_hyphens() {
         let body = "-----x\r\n\r\n1\r\n-----x--\r\n";
-        assert_eq!(
-            pieces(body, "---x"),
-            Some((None, parts(&["\r\n1"]), b"\r\n".to_vec()))
-        );
-        let _ = (
-            pieces("---\r\n\r\n---\r\n\r\n-----", "-"),
-            pieces("------", "--"),
-            pieces("-----", "-"),
-        );
+        let expected = Pieces {
+            preamble: None,
+            parts: vec!["\r\n1"],
+            epilogue: "\r\n",
+        };
+        assert_eq!(pieces(body, "---x"), Some(expected));
+
+        // Delimiters that overlap must not cause a panic.
+        let _ = pieces("---\r\n\r\n---\r\n\r\n-----", "-");
+        let _ = pieces("------", "--");
+        let _ = pieces("-----", "-");
     }
 
     #[test]
@@ -177,7 +196,8 @@ mod tests {
         assert!(!contains_delimiter(b"", b"B"));
     }
 
-    fn body(boundary: &str, parts: &[Vec<u8>]) -> Vec<u8> {
+    /// Returns a multipart body that has `parts`.
+    fn join(boundary: &str, parts: &[Vec<u8>]) -> Vec<u8> {
         let mut body = Vec::new();
         for part in parts {
             body.extend_from_slice(format!("--{boundary}\r\n").as_bytes());
@@ -188,24 +208,42 @@ mod tests {
         body
     }
 
+    /// Generates a part in which the bytes of delimiter lines are frequent.
+    fn part() -> impl Strategy<Value = Vec<u8>> {
+        let byte = prop_oneof![Just(b'-'), Just(b'\r'), Just(b'\n'), any::<u8>()];
+        prop::collection::vec(byte, 0..12)
+    }
+
     proptest! {
         #[test]
         fn parts_round_trip_with_any_boundary(
-            parts in prop::collection::vec(prop::collection::vec(prop_oneof![Just(b'-'), Just(b'\r'), Just(b'\n'), any::<u8>()], 0..12), 1..5),
+            parts in prop::collection::vec(part(), 1..5),
             boundary in "[a-zA-Z0-9]{20,40}",
         ) {
-            let body = body(&boundary, &parts);
+            let body = join(&boundary, &parts);
+
             let mut found = Vec::new();
-            let parsed = split(&body, boundary.as_bytes(), |part| found.push(part)).unwrap();
-            prop_assert_eq!(parsed.preamble, None);
+            let envelope = split(&body, boundary.as_bytes(), |part| found.push(part)).unwrap();
+
+            prop_assert_eq!(envelope.preamble, None);
             prop_assert_eq!(found, parts);
-            prop_assert_eq!(parsed.epilogue, b"\r\n");
+            prop_assert_eq!(envelope.epilogue, b"\r\n");
         }
 
         #[test]
-        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, boundary in prop::collection::vec(any::<u8>(), 1..4), almost in "(\r\n|--|b|B|-|\r|\n){0,20}", short in "[-bB]{1,3}") {
-            let _ = (split(&bytes, &boundary, |_| ()), contains_delimiter(&bytes, &boundary));
-            let _ = (split(almost.as_bytes(), short.as_bytes(), |_| ()), contains_delimiter(almost.as_bytes(), short.as_bytes()));
+        fn arbitrary_bytes_do_not_panic(
+            any_body: Vec<u8>,
+            any_boundary in prop::collection::vec(any::<u8>(), 1..4),
+            plausible_body in "(\r\n|--|b|B|-|\r|\n){0,20}",
+            plausible_boundary in "[-bB]{1,3}",
+        ) {
+            for (body, boundary) in [
+                (any_body.as_slice(), any_boundary.as_slice()),
+                (plausible_body.as_bytes(), plausible_boundary.as_bytes()),
+            ] {
+                let _ = split(body, boundary, |_| ());
+                let _ = contains_delimiter(body, boundary);
+            }
         }
     }
 }

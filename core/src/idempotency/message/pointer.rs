@@ -1,8 +1,8 @@
-//! The location of one value in a JSON document.
+//! The location of one value in a JSON document, such as `/data/items/0/id`.
 
 use serde_json::value::RawValue;
 
-use super::{ExtractError, ParseSourceError, bounded, json, only};
+use super::{ExtractError, ParseSourceError, check_length, json, only_result};
 
 /// A JSON Pointer (RFC 6901).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -17,21 +17,25 @@ impl JsonPointer {
     /// # Errors
     /// Fails if `text` does not start with `/` or has an invalid `~` escape.
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
-        let mut segments = text
-            .split('/')
-            .map(|name| name.replace("~1", "/").replace("~0", "~"));
-        let has_valid_escapes = text
-            .split('~')
-            .skip(1)
-            .all(|rest| rest.starts_with(['0', '1']));
-        // Consume the text before the first `/`, which must be empty and is not a segment.
-        let is_valid = has_valid_escapes && segments.next().is_some_and(|first| first.is_empty());
-        is_valid
-            .then(|| Self {
-                text: text.to_owned(),
-                segments: segments.collect(),
-            })
-            .ok_or(ParseSourceError::Pointer)
+        if !text.is_empty() && !text.starts_with('/') {
+            return Err(ParseSourceError::Pointer);
+        }
+
+        // The only escapes are `~0` for `~`, and `~1` for `/`.
+        let mut after_tildes = text.split('~').skip(1);
+        if !after_tildes.all(|rest| rest.starts_with(['0', '1'])) {
+            return Err(ParseSourceError::Pointer);
+        }
+
+        // Each segment follows a `/`.
+        let escaped_segments = text.split('/').skip(1);
+        let segments = escaped_segments
+            .map(|segment| segment.replace("~1", "/").replace("~0", "~"))
+            .collect();
+        Ok(Self {
+            text: text.to_owned(),
+            segments,
+        })
     }
 
     /// Returns the pointer as configured.
@@ -44,58 +48,75 @@ impl JsonPointer {
         &self.segments
     }
 
-    /// Returns the value that the pointer selects in `value`.
-    pub fn select<'a>(&self, value: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
-        descend(value, &self.segments)
+    /// Returns the value that the pointer selects in `document`, or `None` if there is none.
+    ///
+    /// # Errors
+    /// Fails if a member on the way is repeated, or could be confused with one whose name cannot be
+    /// decoded.
+    pub fn select<'a>(&self, document: &'a RawValue) -> Result<Option<&'a RawValue>, ExtractError> {
+        follow(document, &self.segments)
     }
 
     /// Returns the value that would contain the selected one, and the pointer's last segment.
     pub(crate) fn select_parent<'a>(
         &self,
-        value: &'a RawValue,
+        document: &'a RawValue,
     ) -> Result<Option<(&'a RawValue, &str)>, ExtractError> {
-        let Some((name, parents)) = self.segments.split_last() else {
+        let Some((last_segment, parent_segments)) = self.segments.split_last() else {
             return Ok(None);
         };
-        Ok(descend(value, parents)?.map(|parent| (parent, name.as_str())))
+
+        let parent = follow(document, parent_segments)?;
+        Ok(parent.map(|parent| (parent, last_segment.as_str())))
     }
 
     /// Returns the string or integer that the pointer selects in `document`. `null` counts as
     /// absent.
+    ///
+    /// # Errors
+    /// Fails like [`select`](Self::select), and if the value has another type or exceeds 1 MiB.
     pub fn text(&self, document: &RawValue) -> Result<Option<String>, ExtractError> {
-        let Some(value) = self.select(document)?.map(RawValue::get) else {
+        let Some(value) = self.select(document)? else {
             return Ok(None);
         };
-        bounded(value.as_bytes())?;
-        if value
-            .trim_start_matches('-')
-            .bytes()
-            .all(|byte| byte.is_ascii_digit())
-        {
-            return Ok(Some(value.to_owned()));
+        let json = value.get();
+        check_length(json.as_bytes())?;
+
+        // An integer is copied instead of parsed, because it may be too large for any number type.
+        let unsigned = json.trim_start_matches('-');
+        if unsigned.bytes().all(|byte| byte.is_ascii_digit()) {
+            return Ok(Some(json.to_owned()));
         }
-        serde_json::from_str::<Option<String>>(value).map_err(|_| ExtractError::NotText)
+
+        serde_json::from_str::<Option<String>>(json).map_err(|_| ExtractError::NotText)
     }
 
     /// Returns the string that the pointer selects in `document`, or the number or boolean as it is
-    /// written.
+    /// written. Returns `None` for any other value, and instead of an error.
     pub fn scalar(&self, document: &RawValue) -> Option<String> {
-        scalar(self.select(document).ok()??)
+        let value = self.select(document).ok().flatten()?;
+        scalar(value)
     }
 }
 
-fn descend<'a>(
-    value: &'a RawValue,
+/// Returns the value that `segments` lead to in `document`.
+fn follow<'a>(
+    document: &'a RawValue,
     segments: &[String],
 ) -> Result<Option<&'a RawValue>, ExtractError> {
-    let target = only(json::select_all(value, &[segments]))?;
+    let target = only_result(json::select_all(document, &[segments]))?;
     Ok(target.value())
 }
 
+/// Returns a string decoded, and a number or boolean as it is written. Returns `None` for an
+/// object, an array or `null`.
 pub(super) fn scalar(value: &RawValue) -> Option<String> {
-    match value.get().as_bytes().first()? {
-        b'"' => serde_json::from_str(value.get()).ok(),
-        b'{' | b'[' | b'n' => None,
-        _ => Some(value.get().to_owned()),
+    let json = value.get();
+    if json.starts_with('"') {
+        return serde_json::from_str(json).ok();
     }
+    if json.starts_with(['{', '[']) || json == "null" {
+        return None;
+    }
+    Some(json.to_owned())
 }

@@ -25,7 +25,10 @@ pub struct RequestHead<'a> {
 impl<'a> RequestHead<'a> {
     /// Returns the query without the `?`, or an empty string.
     pub fn query(&self) -> &'a str {
-        self.target.split_once('?').map_or("", |(_, query)| query)
+        match self.target.split_once('?') {
+            Some((_path, query)) => query,
+            None => "",
+        }
     }
 }
 
@@ -34,7 +37,7 @@ impl<'a> RequestHead<'a> {
 pub fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -> HeaderMap {
     let mut filtered = HeaderMap::with_capacity(headers.keys_len());
     for (name, value) in headers.iter().filter(|(name, _)| keep(name)) {
-        // Cannot fail, because the new map is no larger than the original.
+        // This cannot fail, because the new map is no larger than the original.
         let _ = filtered.try_append(name, value.clone());
     }
     filtered
@@ -42,16 +45,18 @@ pub fn filter_headers(headers: &HeaderMap, keep: impl Fn(&HeaderName) -> bool) -
 
 /// Removes the headers whose name satisfies `is_removed`, and keeps the order of the others.
 pub fn remove_headers(headers: &mut HeaderMap, is_removed: impl Fn(&HeaderName) -> bool) {
-    let Some((index, name)) = headers
+    let first_removed = headers
         .keys()
         .enumerate()
-        .find(|(_, name)| is_removed(name))
-    else {
+        .find(|(_, name)| is_removed(name));
+    let Some((index, name)) = first_removed else {
         return;
     };
+
     // `HeaderMap::remove` avoids a copy, but preserves the order of the other headers only if it
     // removes the last.
-    if index + 1 == headers.keys_len() {
+    let is_last = index + 1 == headers.keys_len();
+    if is_last {
         headers.remove(name.clone());
     } else {
         *headers = filter_headers(headers, |name| !is_removed(name));
@@ -81,36 +86,49 @@ pub fn trim_ows(mut value: &[u8]) -> &[u8] {
 /// if a quoted string is unterminated.
 pub fn split_unquoted(value: &[u8], separator: u8) -> Option<Vec<&[u8]>> {
     let mut pieces = Vec::new();
-    let (mut start, mut quoted, mut escaped) = (0, false, false);
+    let mut start = 0;
+    let mut is_quoted = false;
+    let mut is_escaped = false;
     for (index, &byte) in value.iter().enumerate() {
-        if escaped {
-            escaped = false;
-        } else if quoted {
-            quoted = byte != b'"';
-            escaped = byte == b'\\';
-        } else if byte == b'"' {
-            quoted = true;
-        } else if byte == separator {
-            pieces.push(trim_ows(value.get(start..index)?));
-            start = index + 1;
+        match byte {
+            _ if is_escaped => is_escaped = false,
+            b'\\' if is_quoted => is_escaped = true,
+            b'"' => is_quoted = !is_quoted,
+            _ if byte == separator && !is_quoted => {
+                pieces.push(trim_ows(value.get(start..index)?));
+                start = index + 1;
+            }
+            _ => {}
         }
     }
+    if is_quoted {
+        return None;
+    }
+
     pieces.push(trim_ows(value.get(start..)?));
-    (!quoted).then_some(pieces)
+    Some(pieces)
 }
 
 /// Unquotes a parameter value, if it is quoted. Returns `None` if the quoting is malformed.
 pub fn unquote(value: &[u8]) -> Option<Vec<u8>> {
-    let Some(inside) = value.strip_prefix(b"\"") else {
-        return (!value.contains(&b'"')).then(|| value.to_vec());
+    let Some(after_opening_quote) = value.strip_prefix(b"\"") else {
+        if value.contains(&b'"') {
+            return None;
+        }
+        return Some(value.to_vec());
     };
-    let mut bytes = inside.iter();
-    let mut text = Vec::with_capacity(inside.len());
+
+    let mut text = Vec::with_capacity(after_opening_quote.len());
+    let mut rest = after_opening_quote;
     loop {
-        match bytes.next()? {
-            b'"' => return bytes.as_slice().is_empty().then_some(text),
-            b'\\' => text.push(*bytes.next()?),
-            byte => text.push(*byte),
+        match rest {
+            [b'"'] => return Some(text),
+            // The closing quote is missing, or something follows it.
+            [] | [b'"', ..] => return None,
+            [b'\\', byte, after @ ..] | [byte, after @ ..] => {
+                text.push(*byte);
+                rest = after;
+            }
         }
     }
 }
@@ -131,6 +149,7 @@ pub fn normalize_authority(authority: &str) -> Cow<'_, str> {
         Some((host, "80" | "443" | "")) => host,
         Some(_) | None => authority,
     };
+
     if authority.bytes().any(|byte| byte.is_ascii_uppercase()) {
         Cow::Owned(authority.to_ascii_lowercase())
     } else {
@@ -218,18 +237,17 @@ mod tests {
 
     #[test]
     fn quoted_separator_is_ignored() {
-        let split = |text: &'static str| split_unquoted(text.as_bytes(), b';');
-        assert_eq!(split("a; b=c ;d"), Some(vec![&b"a"[..], b"b=c", b"d"]));
-        assert_eq!(
-            split(r#"a;b="x;y";c"#),
-            Some(vec![&b"a"[..], br#"b="x;y""#, b"c"])
-        );
-        assert_eq!(
-            split(r#"a;b="x\";y";c"#),
-            Some(vec![&b"a"[..], br#"b="x\";y""#, b"c"])
-        );
-        assert_eq!(split(""), Some(vec![&b""[..]]));
-        assert_eq!(split("a;"), Some(vec![&b"a"[..], b""]));
+        let cases: [(&str, &[&str]); 5] = [
+            ("a; b=c ;d", &["a", "b=c", "d"]),
+            (r#"a;b="x;y";c"#, &["a", r#"b="x;y""#, "c"]),
+            (r#"a;b="x\";y";c"#, &["a", r#"b="x\";y""#, "c"]),
+            ("", &[""]),
+            ("a;", &["a", ""]),
+        ];
+        for (value, pieces) in cases {
+            let expected = pieces.iter().map(|piece| piece.as_bytes()).collect();
+            assert_eq!(split_unquoted(value.as_bytes(), b';'), Some(expected));
+        }
     }
 
     #[test]
@@ -251,7 +269,9 @@ mod tests {
     proptest! {
         #[test]
         fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
-            let _ = (trim_ows(&bytes), split_unquoted(&bytes, b';'), unquote(&bytes));
+            let _ = trim_ows(&bytes);
+            let _ = split_unquoted(&bytes, b';');
+            let _ = unquote(&bytes);
         }
     }
 }

@@ -1,9 +1,12 @@
 //! Finds an element or attribute in an XML 1.0 document.
 //!
-//! The whole document is checked, but no tree is built. A DTD is never fetched. A document type
-//! declaration with an internal subset is refused, because its entities and default attributes
-//! could change any value. Any other is skipped. Its DTD can then affect only attributes, because
-//! references to its entities are refused too.
+//! The whole document is checked, but no tree is built.
+//!
+//! A document type declaration (`<!DOCTYPE …>`) can define entities and default attributes, which
+//! change the values that an application sees:
+//! - An *internal subset* has those definitions inside the declaration. Such a document is refused.
+//! - An external DTD is never fetched, and references to its entities are refused. It can therefore
+//!   affect only attributes, which [`ExtractError::DependsOnDtd`] reports.
 
 mod doctype;
 mod encoding;
@@ -17,9 +20,10 @@ pub(super) use self::select::{Selection, select_all};
 use super::{
     Body,
     ExtractError::{self, Ambiguous},
-    ParseSourceError, only,
+    ParseSourceError, only_result,
 };
 
+/// The characters that XML 1.0 §2.3 treats as whitespace.
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// The location of an element, such as `/Envelope/Body/Transfer`, or of an attribute, such as
@@ -28,7 +32,9 @@ const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct XmlPath {
     text: String,
+    /// The names of the elements, from the root.
     elements: Vec<String>,
+    /// The name of an attribute of the last element.
     attribute: Option<String>,
 }
 
@@ -36,8 +42,8 @@ pub struct XmlPath {
 pub(super) struct Node {
     /// The position of the element with its tags, or of the attribute with its name.
     pub(super) range: Range<usize>,
-    /// The unescaped and trimmed text. An error if the node is repeated, has child elements or is
-    /// too long.
+    /// The unescaped and trimmed text. It is an error if the node is repeated, has child elements
+    /// or is too long.
     pub(super) value: Result<String, ExtractError>,
 }
 
@@ -47,20 +53,21 @@ impl XmlPath {
     /// # Errors
     /// Fails unless `text` is an absolute path of names without prefixes.
     pub fn parse(text: &str) -> Result<Self, ParseSourceError> {
-        let (path, attribute) = text
-            .split_once("/@")
-            .map_or((text, None), |(path, name)| (path, Some(name)));
-        let elements = path
+        let (element_path, attribute) = match text.split_once("/@") {
+            Some((element_path, name)) => (element_path, Some(name.to_owned())),
+            None => (text, None),
+        };
+        let steps = element_path
             .strip_prefix('/')
-            .ok_or(ParseSourceError::XmlPath)?
-            .split('/');
-        if !elements.clone().chain(attribute).all(is_local_name) {
+            .ok_or(ParseSourceError::XmlPath)?;
+        let elements: Vec<String> = steps.split('/').map(str::to_owned).collect();
+
+        let has_valid_names = elements.iter().all(|name| is_local_name(name))
+            && attribute.as_deref().is_none_or(is_local_name);
+        if !has_valid_names {
             return Err(ParseSourceError::XmlPath);
         }
-        let (elements, attribute) = (
-            elements.map(str::to_owned).collect(),
-            attribute.map(str::to_owned),
-        );
+
         Ok(Self {
             text: text.to_owned(),
             elements,
@@ -79,32 +86,47 @@ impl XmlPath {
     /// Fails if the document is malformed or exceeds a limit, or if a step before the last is
     /// repeated.
     pub(super) fn select(&self, document: &str) -> Result<Option<Node>, ExtractError> {
-        let selection = only(select_all(document, &[self])?)?;
+        let selections = select_all(document, &[self])?;
+        let selection = only_result(selections)?;
         Ok(selection.node)
     }
 }
 
-/// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
-/// character is accepted.
-fn is_local_name(name: &str) -> bool {
-    name.starts_with(|c: char| !c.is_ascii_digit() && !matches!(c, '-' | '.'))
-        && name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"-._".contains(&byte))
-}
-
-/// Returns the text of `body` without the nodes at the `ignored` paths. Fails if any of them cannot
-/// be located.
+/// Returns the text of `body` without the nodes at the `ignored` paths. A path that is invalid or
+/// selects nothing has no effect.
+///
+/// # Errors
+/// Fails if the body cannot be read as XML, or if an ignored node or an element that contains it is
+/// repeated.
 pub fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractError> {
     let document = decode(body)?;
-    let paths: Vec<XmlPath> = ignored
+    let removed_ranges = locate(&document, ignored)?;
+
+    let mut kept = String::new();
+    if body.has_byte_order_mark {
+        kept.push('\u{feff}');
+    }
+
+    let mut position = 0;
+    for removed in removed_ranges {
+        // A node that is inside the previous one starts before `position`, so nothing is added.
+        kept += document.get(position..removed.start).unwrap_or_default();
+        position = position.max(removed.end);
+    }
+    kept += &document[position..];
+    Ok(kept)
+}
+
+/// Returns the positions of the nodes that `paths` select in `document`, ordered by their start.
+fn locate(document: &str, paths: &[String]) -> Result<Vec<Range<usize>>, ExtractError> {
+    let parsed: Vec<XmlPath> = paths
         .iter()
         .filter_map(|path| XmlPath::parse(path).ok())
         .collect();
-    let paths: Vec<&XmlPath> = paths.iter().collect();
+    let borrowed: Vec<&XmlPath> = parsed.iter().collect();
 
     let mut ranges = Vec::new();
-    for selection in select_all(&document, &paths)? {
+    for selection in select_all(document, &borrowed)? {
         let Some(node) = selection?.node else {
             continue;
         };
@@ -113,19 +135,24 @@ pub fn without(body: &Body<'_>, ignored: &[String]) -> Result<String, ExtractErr
         }
         ranges.push(node.range);
     }
-    ranges.sort_by_key(|range| range.start);
 
-    let mut kept = String::new();
-    if body.has_byte_order_mark {
-        kept.push('\u{feff}');
-    }
-    let mut position = 0;
-    for range in ranges {
-        // The range is reversed if this node is inside the previous one.
-        kept += document.get(position..range.start).unwrap_or_default();
-        position = position.max(range.end);
-    }
-    Ok(kept + &document[position..])
+    ranges.sort_by_key(|range| range.start);
+    Ok(ranges)
+}
+
+/// Returns whether `name` is a local name with an optional prefix, such as `soap:Body`.
+fn is_qualified_name(name: &str) -> bool {
+    name.splitn(2, ':').all(is_local_name)
+}
+
+/// Returns whether `name` has the form of an `NCName` (Namespaces in XML §3). Any non-ASCII
+/// character is accepted.
+fn is_local_name(name: &str) -> bool {
+    let may_be_first = |first: char| !first.is_ascii_digit() && !matches!(first, '-' | '.');
+    let is_name_byte =
+        |byte: u8| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"-._".contains(&byte);
+
+    name.starts_with(may_be_first) && name.bytes().all(is_name_byte)
 }
 
 #[cfg(test)]
@@ -141,35 +168,38 @@ mod tests {
         FieldSource, MAX_VALUE_BYTES, Message,
     };
 
-    fn read_as(
-        content_type: &str,
-        path: &str,
-        body: &[u8],
-    ) -> Result<Option<String>, ExtractError> {
+    type Extracted = Result<Option<String>, ExtractError>;
+
+    fn read_as(content_type: &str, path: &str, body: &[u8]) -> Extracted {
         let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, content_type.parse().unwrap())]);
-        FieldSource::Xml(XmlPath::parse(path).unwrap()).extract(&Message {
+        let message = Message {
             headers: &headers,
             query: "",
             body,
-        })
+        };
+
+        let source = FieldSource::Xml(XmlPath::parse(path).unwrap());
+        source.extract(&message)
     }
 
-    fn read(path: &str, body: &str) -> Result<Option<String>, ExtractError> {
+    fn read(path: &str, body: &str) -> Extracted {
         read_as("text/xml", path, body.as_bytes())
     }
 
-    fn found(value: &str) -> Result<Option<String>, ExtractError> {
+    fn found(value: &str) -> Extracted {
         Ok(Some(value.to_owned()))
     }
 
-    fn remove(ignored: &[&str], body: &[u8]) -> Result<Option<String>, ExtractError> {
+    /// Returns `body` without the nodes at the `ignored` paths.
+    fn remove(ignored: &[&str], body: &[u8]) -> Extracted {
         let ignored: Vec<String> = ignored.iter().map(ToString::to_string).collect();
-        Message {
+        let message = Message {
             headers: &HeaderMap::new(),
             query: "",
             body,
-        }
-        .read_body(|body| without(body, &ignored).map(Some))
+        };
+
+        message.read_body(|body| without(body, &ignored).map(Some))
     }
 
     #[test]
@@ -177,6 +207,7 @@ mod tests {
         for text in ["/a", "/a/b-c.d/_é1", "/a/@b"] {
             assert_eq!(XmlPath::parse(text).unwrap().as_str(), text);
         }
+
         for text in [
             "",
             "/",
@@ -253,16 +284,16 @@ mod tests {
             "<!-- -- --></r>",
             "<?xml version='1.0'?></r>",
         ] {
-            assert_eq!(
-                read("/r/k", &format!("<r><k>1</k>{rest}")),
-                Err(Malformed),
-                "{rest}"
-            );
+            let body = format!("<r><k>1</k>{rest}");
+            assert_eq!(read("/r/k", &body), Err(Malformed), "{rest}");
         }
-        assert_eq!(
-            read("/r", "<!DOCTYPE r [<!ENTITY e '1'>]><r>&e;</r>"),
-            Err(InternalSubset)
-        );
+
+        let with_entity = "<!DOCTYPE r [<!ENTITY e '1'>]><r>&e;</r>";
+        assert_eq!(read("/r", with_entity), Err(InternalSubset));
+    }
+
+    #[test]
+    fn content_type_matters_only_if_the_body_does_not_resemble_xml() {
         assert_eq!(read("/r", "r=1"), Err(Malformed));
         assert_eq!(read_as("text/plain", "/r", b"r=1"), Err(OtherFormat));
         assert_eq!(read_as("application/json", "/r", b"<r>1</r>"), found("1"));
@@ -300,62 +331,42 @@ mod tests {
         }
     }
 
+    /// Returns a document that declares `encoding`, and whose root `r` contains `text`.
+    fn declared(encoding: &str, text: &[u8]) -> Vec<u8> {
+        let start = format!("<?xml version='1.0' encoding='{encoding}'?><r>");
+        [start.as_bytes(), text, b"</r>"].concat()
+    }
+
     #[test]
     fn encoding_must_be_unambiguous() {
-        let declared = |encoding: &str, text: &[u8]| {
-            [
-                format!("<?xml version='1.0' encoding='{encoding}'?><r>").as_bytes(),
-                text,
-                b"</r>",
-            ]
-            .concat()
-        };
+        const XML: &str = "text/xml";
+        const XML_IN_LATIN1: &str = "text/xml; charset=iso-8859-1";
+        const XML_IN_UTF8: &str = "text/xml; charset=utf-8";
+        const XML_IN_UTF16: &str = "text/xml; charset=utf-16";
+
+        let latin1 = declared("ISO-8859-1", b"\xE9");
+        let long_latin1 = declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]);
+        let utf8_declared_as_latin1 = declared("ISO-8859-1", "é".as_bytes());
         let utf16: Vec<u8> = "\u{feff}<r>1</r>"
             .encode_utf16()
             .flat_map(u16::to_le_bytes)
             .collect();
+
         for (content_type, body, expected) in [
-            ("text/xml", "\u{feff}<r>é</r>".into(), found("é")),
-            ("text/xml", declared("ISO-8859-1", b"\xE9"), found("é")),
-            (
-                "text/xml",
-                declared("ISO-8859-1", "é".as_bytes()),
-                found("Ã©"),
-            ),
-            (
-                "text/xml; charset=iso-8859-1",
-                b"<r>\xE9</r>".to_vec(),
-                found("é"),
-            ),
-            (
-                "text/xml; charset=utf-8",
-                declared("ISO-8859-1", b"\xE9"),
-                found("é"),
-            ),
-            (
-                "text/xml; charset=utf-8",
-                declared("ISO-8859-1", "é".as_bytes()),
-                Err(Encoded),
-            ),
-            ("text/xml", b"<r>\xE9</r>".to_vec(), Err(Encoded)),
-            ("text/xml", declared("UTF-7", b"1"), Err(Encoded)),
-            (
-                "text/xml; charset=utf-16",
-                b"<r>1</r>".to_vec(),
-                Err(Encoded),
-            ),
+            (XML, "\u{feff}<r>é</r>".into(), found("é")),
+            (XML, latin1.clone(), found("é")),
+            (XML, utf8_declared_as_latin1.clone(), found("Ã©")),
+            (XML_IN_LATIN1, b"<r>\xE9</r>".to_vec(), found("é")),
+            (XML_IN_UTF8, latin1, found("é")),
+            (XML_IN_UTF8, utf8_declared_as_latin1, Err(Encoded)),
+            (XML, b"<r>\xE9</r>".to_vec(), Err(Encoded)),
+            (XML, declared("UTF-7", b"1"), Err(Encoded)),
+            (XML_IN_UTF16, b"<r>1</r>".to_vec(), Err(Encoded)),
             ("text/plain", utf16, Err(Encoded)),
-            (
-                "text/xml",
-                declared("ISO-8859-1", &vec![0xE9; MAX_CONVERTED_BYTES]),
-                Err(TooLarge),
-            ),
+            (XML, long_latin1, Err(TooLarge)),
         ] {
-            assert_eq!(
-                read_as(content_type, "/r", &body),
-                expected,
-                "{content_type}"
-            );
+            let extracted = read_as(content_type, "/r", &body);
+            assert_eq!(extracted, expected, "{content_type}");
         }
     }
 
@@ -363,6 +374,7 @@ mod tests {
     fn only_the_value_and_the_markup_are_limited() {
         let long = "x".repeat(MAX_VALUE_BYTES + 1);
         let nested = |depth: usize| format!("{}{}", "<x>".repeat(depth), "</x>".repeat(depth));
+
         for (content, expected) in [
             (
                 format!("<x>{long}<![CDATA[{long}]]></x><k>1</k><x/><!--{long}-->"),
@@ -377,11 +389,8 @@ mod tests {
             ),
             (format!("<{long}/>"), Err(Malformed)),
         ] {
-            assert_eq!(
-                read("/r/k", &format!("<r>{content}</r>")),
-                expected,
-                "{content:.20}"
-            );
+            let body = format!("<r>{content}</r>");
+            assert_eq!(read("/r/k", &body), expected, "{content:.20}");
         }
     }
 
@@ -396,19 +405,24 @@ mod tests {
             remove(&["/r/h/e", "/r/@b"], body),
             found("<r at = \"1\"> <s:h><n>1</n></s:h>&#32;<e /></r>")
         );
+
         assert_eq!(remove(&["/r/e"], b"<r><e/><e/></r>"), Err(Ambiguous));
         assert_eq!(remove(&[], b"<r>"), Err(Malformed));
     }
 
     proptest! {
         #[test]
-        fn damaged_documents_do_not_panic(edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4)) {
-            let mut body = Vec::from("<?xml version='1.0'?><r a='é&lt;' b=''><k>&#65;<![CDATA[é]]></k><e/></r>");
-            for (index, byte) in edits {
-                let at = index.index(body.len());
-                body[at] = byte;
+        fn damaged_documents_do_not_panic(
+            edits in prop::collection::vec(any::<(prop::sample::Index, u8)>(), 1..4),
+        ) {
+            let document =
+                "<?xml version='1.0'?><r a='é&lt;' b=''><k>&#65;<![CDATA[é]]></k><e/></r>";
+
+            let mut damaged = Vec::from(document);
+            for (position, byte) in edits {
+                *position.get_mut(&mut damaged) = byte;
             }
-            let _ = remove(&["/r/k", "/r/@a", "/r/@b", "/r/e"], &body);
+            let _ = remove(&["/r/k", "/r/@a", "/r/@b", "/r/e"], &damaged);
         }
     }
 }

@@ -1,9 +1,10 @@
 //! Checks the syntax of a document type declaration (XML 1.0 §2.8).
 //!
 //! The check is strict, so that no parser can find an internal subset or the end of the declaration
-//! in another place.
+//! in another place. Each `skip_` function returns `None` if the text does not have the expected
+//! form.
 
-use super::{ExtractError, WHITESPACE, is_local_name};
+use super::{ExtractError, WHITESPACE, is_qualified_name};
 
 /// Checks a `declaration`, from `<!DOCTYPE` to its closing `>`.
 ///
@@ -24,10 +25,14 @@ pub(super) fn check(declaration: &str) -> Result<(), ExtractError> {
 /// Returns what follows `<!DOCTYPE name`.
 fn skip_name(declaration: &str) -> Option<&str> {
     let text = skip_space(declaration.strip_prefix("<!DOCTYPE")?)?;
-    let end = text.find(|c| WHITESPACE.contains(&c) || c == '[' || c == '>')?;
+    let ends_name = |next: char| WHITESPACE.contains(&next) || next == '[' || next == '>';
+    let end = text.find(ends_name)?;
 
     let (name, rest) = text.split_at(end);
-    name.splitn(2, ':').all(is_local_name).then_some(rest)
+    if !is_qualified_name(name) {
+        return None;
+    }
+    Some(rest)
 }
 
 /// Returns what follows `SYSTEM "uri"` or `PUBLIC "id" "uri"`, or all of `text` if it has neither.
@@ -45,11 +50,15 @@ fn skip_external_id(text: &str) -> Option<&str> {
 /// Returns what follows whitespace and a quoted text.
 fn skip_literal(text: &str) -> Option<&str> {
     let text = skip_space(text)?;
-    let quote = text.chars().next().filter(|c| matches!(c, '"' | '\''))?;
-    let (literal, rest) = text[1..].split_once(quote)?;
+    let after_quote = text.strip_prefix(['"', '\''])?;
+    let quote = text.chars().next()?;
+    let (literal, rest) = after_quote.split_once(quote)?;
 
     // A URI does not need these, and a parser that ignores quotes would take them for markup.
-    (!literal.contains(['<', '>'])).then_some(rest)
+    if literal.contains(['<', '>']) {
+        return None;
+    }
+    Some(rest)
 }
 
 /// Returns what follows the whitespace that `text` must start with.

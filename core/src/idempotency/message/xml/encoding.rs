@@ -1,4 +1,8 @@
 //! Determines the character encoding of an XML body, and converts the body to text.
+//!
+//! The byte order mark, the `charset` parameter and the XML declaration can each name an encoding.
+//! Parsers disagree about their precedence, so a body is refused if they lead to different texts.
+//! Only UTF-8, ISO-8859-1 (Latin-1) and US-ASCII are supported.
 
 use std::borrow::Cow;
 
@@ -13,45 +17,81 @@ use crate::idempotency::message::{
 /// The largest document that is converted from ISO-8859-1, which copies it.
 pub(super) const MAX_CONVERTED_BYTES: usize = 4 << 20;
 
-/// Returns the text of an XML `body`. The byte order mark, the `charset` parameter and the XML
-/// declaration can each name its encoding, and parsers disagree about their precedence, so they
-/// must not lead to different texts.
+/// The XML declaration must end within this many bytes.
+const MAX_DECLARATION_BYTES: usize = 1024;
+
+/// Returns the text of an XML `body`.
+///
+/// # Errors
+/// Fails if the body does not start like XML, if its encoding is unsupported or ambiguous, or if it
+/// is too large to convert.
 pub fn decode<'a>(body: &Body<'a>) -> Result<Cow<'a, str>, ExtractError> {
     if !body.resembles_xml() {
-        return Err(
-            if body.media_type.ends_with(b"xml") && !body.resembles_json() {
-                Malformed
-            } else {
-                OtherFormat
-            },
-        );
+        let is_meant_as_xml = body.media_type.ends_with(b"xml") && !body.resembles_json();
+        return Err(if is_meant_as_xml {
+            Malformed
+        } else {
+            OtherFormat
+        });
     }
-    let declared =
-        match Reader::from_reader(&body.content[..body.content.len().min(1024)]).read_event() {
-            Ok(Event::Decl(declaration)) => declaration
-                .encoding()
-                .transpose()
-                .map_err(|_| Malformed)?
-                .map(String::from),
-            Err(_) if body.content.starts_with(b"<?xml") => return Err(Malformed),
-            Ok(_) | Err(_) => None,
-        };
-    let (mut is_utf8, mut is_latin1) = (body.has_byte_order_mark, false);
-    for label in declared
-        .into_iter()
-        .chain(parameter(body.parameters, "charset")?)
-    {
-        match label.to_ascii_lowercase().as_str() {
-            "utf-8" | "utf8" => is_utf8 = true,
-            "iso-8859-1" | "latin1" => is_latin1 = true,
-            "us-ascii" if body.content.is_ascii() => {}
-            _ => return Err(Encoded),
-        }
-    }
+
+    let named = NamedEncodings::of(body)?;
     match str::from_utf8(body.content) {
-        Ok(text) if !is_latin1 || text.is_ascii() => Ok(Cow::Borrowed(text)),
-        as_utf8 if !is_latin1 || (is_utf8 && as_utf8.is_ok()) => Err(Encoded),
-        _ if body.content.len() > MAX_CONVERTED_BYTES => Err(TooLarge),
-        _ => Ok(body.content.iter().copied().map(char::from).collect()),
+        // ASCII text is the same in both encodings.
+        Ok(text) if !named.latin1 || text.is_ascii() => Ok(Cow::Borrowed(text)),
+        // Both encodings are named and possible, and they give different texts.
+        Ok(_) if named.utf8 => Err(Encoded),
+        Ok(_) | Err(_) if named.latin1 => from_latin1(body.content).map(Cow::Owned),
+        Ok(_) | Err(_) => Err(Encoded),
     }
+}
+
+/// Which encodings a body claims to have. UTF-8 is the default if it names neither.
+struct NamedEncodings {
+    utf8: bool,
+    latin1: bool,
+}
+
+impl NamedEncodings {
+    /// Collects the encodings that `body` names. Fails if one is unsupported.
+    fn of(body: &Body<'_>) -> Result<Self, ExtractError> {
+        let declared = declared_encoding(body.content)?;
+        let charset = parameter(body.parameters, "charset")?;
+
+        let mut named = Self {
+            utf8: body.has_byte_order_mark,
+            latin1: false,
+        };
+        for label in [declared, charset].into_iter().flatten() {
+            match label.to_ascii_lowercase().as_str() {
+                "utf-8" | "utf8" => named.utf8 = true,
+                "iso-8859-1" | "latin1" => named.latin1 = true,
+                "us-ascii" if body.content.is_ascii() => {}
+                _ => return Err(Encoded),
+            }
+        }
+        Ok(named)
+    }
+}
+
+/// Returns the `encoding` of the `<?xml …?>` declaration, or `None` if `content` has none.
+fn declared_encoding(content: &[u8]) -> Result<Option<String>, ExtractError> {
+    let start = &content[..content.len().min(MAX_DECLARATION_BYTES)];
+
+    match Reader::from_reader(start).read_event() {
+        Ok(Event::Decl(declaration)) => {
+            let encoding = declaration.encoding().transpose().map_err(|_| Malformed)?;
+            Ok(encoding.map(String::from))
+        }
+        Err(_) if content.starts_with(b"<?xml") => Err(Malformed),
+        Ok(_) | Err(_) => Ok(None),
+    }
+}
+
+/// Converts ISO-8859-1, in which each byte is the Unicode character with the same number.
+fn from_latin1(content: &[u8]) -> Result<String, ExtractError> {
+    if content.len() > MAX_CONVERTED_BYTES {
+        return Err(TooLarge);
+    }
+    Ok(content.iter().copied().map(char::from).collect())
 }

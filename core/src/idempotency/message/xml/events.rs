@@ -1,21 +1,30 @@
 //! Parses an XML document into events, and checks that it is well-formed.
+//!
+//! quick-xml does the parsing, but leaves many of the checks of XML 1.0 to its caller. This module
+//! adds them, and bounds the memory that the parser uses.
 
 use std::ops::Range;
 
 use quick_xml::{
     Reader, XmlVersion,
     escape::unescape,
-    events::{BytesStart, Event},
+    events::{BytesStart, Event, attributes::Attribute},
 };
 
-use super::{WHITESPACE, doctype, is_local_name};
+use super::{WHITESPACE, doctype, is_qualified_name};
 use crate::idempotency::message::ExtractError::{self, Malformed, TooLarge};
 
 /// The limit for one tag, and for the parser's copy of the names of all open elements.
 const MAX_MARKUP_BYTES: usize = 1 << 20;
 
-/// Calls `visit` with each event of `document` and its position. An empty element is a start and an
-/// end. Adds the well-formedness checks that quick-xml leaves to its caller.
+/// A reference such as `&amp;` or `&#233;` must be shorter than this.
+const REFERENCE_BYTES_LIMIT: usize = 100;
+
+/// Calls `visit` with each event of `document` and the range of its bytes. An empty element, such
+/// as `<a/>`, is reported as a start and an end.
+///
+/// # Errors
+/// Fails if the document is malformed or exceeds a limit, or if `visit` fails.
 pub(super) fn for_each_event(
     document: &str,
     mut visit: impl FnMut(&Event<'_>, Range<usize>) -> Result<(), ExtractError>,
@@ -23,87 +32,131 @@ pub(super) fn for_each_event(
     let mut reader = Reader::from_str(document);
     reader.config_mut().check_comments = true;
     reader.config_mut().expand_empty_elements = true;
-    // `open_bytes` is the memory for the names of the open elements, and therefore 0 outside the
-    // root.
-    let (mut start, mut open_bytes, mut has_root) = (0, 0, false);
-    let mut has_doctype = false;
+
+    let mut checker = Checker::default();
+    let mut position = 0;
     loop {
-        // The parser copies names, so it must not see more of a tag than the limit.
-        let rest = &document.as_bytes()[start..];
-        let is_cut =
-            rest.len() > MAX_MARKUP_BYTES && rest.starts_with(b"<") && !rest.starts_with(b"<!");
-        let input = if is_cut {
-            &rest[..MAX_MARKUP_BYTES]
-        } else {
-            rest
-        };
+        let input = limit_next_tag(&document.as_bytes()[position..]);
         *reader.get_mut() = input;
         let event = reader.read_event().map_err(|_| Malformed)?;
-        let range = start..start + input.len() - reader.get_ref().len();
+
+        let consumed_bytes = input.len() - reader.get_ref().len();
+        let range = position..position + consumed_bytes;
         let source = document.get(range.clone()).ok_or(Malformed)?;
-        let is_valid = match &event {
-            Event::Start(tag) | Event::Empty(tag) => {
-                let is_second_root = has_root && open_bytes == 0;
-                (open_bytes, has_root) =
-                    (open_bytes + tag.name().0.len() + size_of::<usize>(), true);
-                !is_second_root && is_valid_tag(tag)
-            }
-            Event::End(tag) => {
-                open_bytes -= tag.name().0.len() + size_of::<usize>();
-                true
-            }
-            Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if open_bytes == 0 => {
-                source.trim_matches(WHITESPACE).is_empty()
-            }
-            Event::Text(_) => !source.contains("]]>"),
-            Event::GeneralRef(_) => {
-                source.len() < 100 && unescape(source).is_ok_and(|text| is_text(&text))
-            }
-            Event::Decl(declaration) => {
-                start == 0 && declaration.version().is_ok_and(|version| version == "1.0")
-            }
-            Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
-            Event::DocType(_) => {
-                doctype::check(source)?;
-                let is_misplaced = has_root || has_doctype;
-                has_doctype = true;
-                !is_misplaced
-            }
-            Event::Eof => {
-                return if has_root && open_bytes == 0 {
-                    Ok(())
-                } else {
-                    Err(Malformed)
-                };
-            }
-        };
-        if !is_valid || !is_text(source) {
-            return Err(Malformed);
+
+        checker.check(&event, source, position)?;
+        if let Event::Eof = event {
+            return Ok(());
         }
-        if open_bytes > MAX_MARKUP_BYTES {
-            return Err(TooLarge);
-        }
-        start = range.end;
+
+        position = range.end;
         visit(&event, range)?;
     }
 }
 
+/// Returns as much of the `unread` bytes as the parser may see for its next event. It copies the
+/// names of elements, so it must not see more of a tag than the limit.
+fn limit_next_tag(unread: &[u8]) -> &[u8] {
+    // `<!` starts a comment, a CDATA section or a DOCTYPE, which the parser does not copy.
+    let starts_with_tag = unread.starts_with(b"<") && !unread.starts_with(b"<!");
+    if starts_with_tag && unread.len() > MAX_MARKUP_BYTES {
+        &unread[..MAX_MARKUP_BYTES]
+    } else {
+        unread
+    }
+}
+
+/// Checks each event of a document against the events before it.
+#[derive(Default)]
+struct Checker {
+    /// The memory in which the parser keeps the names of the open elements.
+    open_name_bytes: usize,
+    /// Whether the root element has started.
+    has_root: bool,
+    has_doctype: bool,
+}
+
+impl Checker {
+    /// Checks the next `event`, which was parsed from the text `source` at the offset `position`.
+    fn check(
+        &mut self,
+        event: &Event<'_>,
+        source: &str,
+        position: usize,
+    ) -> Result<(), ExtractError> {
+        let is_outside_root = self.open_name_bytes == 0;
+
+        let is_valid = match event {
+            Event::Start(tag) | Event::Empty(tag) => {
+                let is_second_root = self.has_root && is_outside_root;
+                self.has_root = true;
+                self.open_name_bytes += memory_for_name(tag.name().0);
+                !is_second_root && is_valid_tag(tag)
+            }
+            // The parser has checked that this tag closes the innermost open element.
+            Event::End(tag) => {
+                self.open_name_bytes -= memory_for_name(tag.name().0);
+                true
+            }
+            Event::Text(_) | Event::CData(_) | Event::GeneralRef(_) if is_outside_root => {
+                source.trim_matches(WHITESPACE).is_empty()
+            }
+            Event::Text(_) => !source.contains("]]>"),
+            Event::GeneralRef(_) => is_valid_reference(source),
+            Event::Decl(declaration) => {
+                position == 0 && declaration.version().is_ok_and(|version| version == "1.0")
+            }
+            Event::CData(_) | Event::Comment(_) | Event::PI(_) => true,
+            Event::DocType(_) => {
+                doctype::check(source)?;
+                let is_misplaced = self.has_root || self.has_doctype;
+                self.has_doctype = true;
+                !is_misplaced
+            }
+            Event::Eof => self.has_root && is_outside_root,
+        };
+
+        if !is_valid || !has_legal_characters(source) {
+            return Err(Malformed);
+        }
+        if self.open_name_bytes > MAX_MARKUP_BYTES {
+            return Err(TooLarge);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the bytes that the parser needs for an open element: its name and an offset.
+fn memory_for_name(name: &str) -> usize {
+    name.len() + size_of::<usize>()
+}
+
 fn is_valid_tag(tag: &BytesStart<'_>) -> bool {
-    let is_name = |name: &str| name.splitn(2, ':').all(is_local_name);
-    is_name(tag.name().0)
-        && !tag.contains('<')
-        && tag.attributes().all(|attribute| {
-            attribute.is_ok_and(|attribute| {
-                is_name(attribute.key.0)
-                    && attribute
-                        .normalized_value(XmlVersion::Implicit1_0)
-                        .is_ok_and(|value| is_text(&value))
-            })
-        })
+    if !is_qualified_name(tag.name().0) || tag.contains('<') {
+        return false;
+    }
+
+    tag.attributes()
+        .all(|parsed| parsed.is_ok_and(|attribute| is_valid_attribute(&attribute)))
+}
+
+fn is_valid_attribute(attribute: &Attribute<'_>) -> bool {
+    if !is_qualified_name(attribute.key.0) {
+        return false;
+    }
+
+    let value = attribute.normalized_value(XmlVersion::Implicit1_0);
+    value.is_ok_and(|value| has_legal_characters(&value))
+}
+
+/// Returns whether `reference` names a predefined entity or a legal character.
+fn is_valid_reference(reference: &str) -> bool {
+    reference.len() < REFERENCE_BYTES_LIMIT
+        && unescape(reference).is_ok_and(|text| has_legal_characters(&text))
 }
 
 /// Returns whether `text` is free of the control characters that XML 1.0 §2.2 forbids.
-fn is_text(text: &str) -> bool {
+fn has_legal_characters(text: &str) -> bool {
     text.bytes()
         .all(|byte| byte >= b' ' || matches!(byte, b'\t' | b'\r' | b'\n'))
 }

@@ -20,6 +20,7 @@ use crate::idempotency::message::{
 /// What one path selects in a document.
 #[derive(Default)]
 pub(in crate::idempotency::message) struct Selection {
+    /// The node, or `None` if the document does not have it.
     pub(in crate::idempotency::message) node: Option<Node>,
     /// Whether the path names an attribute that the document's DTD could add to an element.
     pub(in crate::idempotency::message) may_have_default: bool,
@@ -57,6 +58,7 @@ struct Step<'p> {
     attributes: HashMap<&'p str, FoundAttribute>,
     /// The element, once it has been found. Its text is not trimmed.
     element: Option<Node>,
+    /// Whether the parent has several elements with this name.
     is_repeated: bool,
 }
 
@@ -80,6 +82,7 @@ struct Search<'d, 'p> {
 }
 
 impl<'d, 'p> Search<'d, 'p> {
+    /// Merges `paths` into a tree of steps.
     fn new(document: &'d str, paths: &[&'p XmlPath]) -> Self {
         let mut steps = vec![Step::default()];
         for &path in paths {
@@ -109,11 +112,13 @@ impl<'d, 'p> Search<'d, 'p> {
         }
     }
 
+    /// Handles the next `event`, which is at `range` in the document.
     fn visit(&mut self, event: &Event<'_>, range: Range<usize>) -> Result<(), ExtractError> {
         match event {
             Event::Start(_) if self.skipped_depth > 0 => self.skipped_depth += 1,
             Event::End(_) if self.skipped_depth > 0 => self.skipped_depth -= 1,
             _ if self.skipped_depth > 0 => {}
+
             Event::Start(tag) => self.enter(tag, range)?,
             Event::End(_) => self.leave(range.end),
             Event::Text(_) | Event::CData(_) if range.len() > MAX_VALUE_BYTES => {
@@ -122,8 +127,9 @@ impl<'d, 'p> Search<'d, 'p> {
             Event::Text(text) => self.append(Ok(text.xml10_content())),
             Event::CData(text) => self.append(Ok(text.xml10_content())),
             Event::GeneralRef(_) => {
-                let document = self.document;
-                self.append(unescape(&document[range]).map_err(|_| Malformed));
+                let reference = &self.document[range];
+                let text = unescape(reference).map_err(|_| Malformed);
+                self.append(text);
             }
             Event::DocType(_) => self.has_doctype = true,
             Event::Comment(_) | Event::PI(_) | Event::Decl(_) | Event::Empty(_) | Event::Eof => {}
@@ -161,6 +167,8 @@ impl<'d, 'p> Search<'d, 'p> {
         if wanted.is_empty() {
             return Ok(());
         }
+
+        // The parser reports no positions of attributes, but returns slices of the document.
         let offset = |part: &str| part.as_ptr().addr() - self.document.as_ptr().addr();
 
         for attribute in tag.attributes().flatten() {
@@ -179,7 +187,8 @@ impl<'d, 'p> Search<'d, 'p> {
             }
 
             // The range includes the space before the name, and the closing quote.
-            let range = offset(key.0) - 1..offset(&attribute.value) + attribute.value.len() + 1;
+            let start = offset(key.0) - 1;
+            let end = offset(&attribute.value) + attribute.value.len() + 1;
             let text = attribute
                 .normalized_value(XmlVersion::Implicit1_0)
                 .map_err(|_| Malformed)?;
@@ -191,7 +200,10 @@ impl<'d, 'p> Search<'d, 'p> {
             } else {
                 Ok(text.into_owned())
             };
-            found.node = Some(Node { range, value });
+            found.node = Some(Node {
+                range: start..end,
+                value,
+            });
         }
         Ok(())
     }
@@ -228,13 +240,14 @@ impl<'d, 'p> Search<'d, 'p> {
             if step.is_repeated {
                 return Err(Ambiguous);
             }
-            step = &self.steps[step.children[name.as_str()]];
+            let child = step.children[name.as_str()];
+            step = &self.steps[child];
         }
         let Some(element) = &step.element else {
             return Ok(Selection::default());
         };
 
-        let Some(name) = &path.attribute else {
+        let Some(attribute_name) = &path.attribute else {
             let mut node = trimmed(element);
             if step.is_repeated {
                 node.value = Err(Ambiguous);
@@ -248,7 +261,7 @@ impl<'d, 'p> Search<'d, 'p> {
         if step.is_repeated {
             return Err(Ambiguous);
         }
-        let found = &step.attributes[name.as_str()];
+        let found = &step.attributes[attribute_name.as_str()];
         Ok(Selection {
             node: found.node.as_ref().map(trimmed),
             may_have_default: self.has_doctype && !found.is_unprefixed,
