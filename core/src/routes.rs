@@ -1,8 +1,11 @@
 //! Selects the route for a request by method, host and path, and then by its [`when`] conditions.
 //!
-//! Among the routes that match all three, the most specific path template wins, and ties go to
-//! those with `when`, and then to the first in the file. The host pattern does not affect
-//! precedence. If no route matches, `[defaults]` applies.
+//! The routes that match the method, host and path are tried in this order:
+//! 1. A more specific [path template](PathTemplate) comes first.
+//! 2. Among equally specific templates, a route with `when` comes first.
+//! 3. The order in the file breaks any remaining tie. The host pattern has no effect on the order.
+//!
+//! The first route whose conditions hold is selected. If there is none, `[defaults]` applies.
 //!
 //! Paths are [canonicalized](canonical) for matching, so that an alternative spelling cannot bypass
 //! a route. The upstream still receives the path exactly as the client sent it.
@@ -17,11 +20,9 @@ mod path;
 mod reload;
 pub mod samples;
 mod template;
-#[cfg(test)]
-mod tests;
 mod when;
 
-use std::{cell::OnceCell, sync::Arc};
+use std::{cell::OnceCell, cmp::Ordering, sync::Arc};
 
 pub use host::HostPattern;
 use http::Method;
@@ -37,6 +38,11 @@ use crate::idempotency::{
     policy::{Mode, condition::Condition},
     protocol::decide,
 };
+
+/// The rejection of a path that cannot be part of a record ID. See [`path::is_ambiguous`].
+const AMBIGUOUS_PATH: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
+    "the path must not contain a dot segment or %2F",
+));
 
 /// One `[[route]]`, or the `[defaults]`.
 #[derive(Clone, Debug)]
@@ -60,7 +66,7 @@ pub struct Route {
 pub struct OwnFields {
     /// The entries of `reference`.
     pub references: Vec<String>,
-    /// `stamp`
+    /// The value of `stamp`.
     pub stamp: Option<String>,
 }
 
@@ -78,14 +84,6 @@ pub struct Matcher {
 }
 
 impl Matcher {
-    fn case(&self) -> Case {
-        if self.ignore_case {
-            Case::Ignored
-        } else {
-            Case::Sensitive
-        }
-    }
-
     /// Returns a matcher for every path on every host.
     pub fn any() -> Self {
         Self {
@@ -96,22 +94,45 @@ impl Matcher {
         }
     }
 
+    fn case(&self) -> Case {
+        if self.ignore_case {
+            Case::Ignored
+        } else {
+            Case::Sensitive
+        }
+    }
+
     /// Returns whether `self` matches every request that `other` does, with an equally specific
     /// template.
     fn covers(&self, other: &Self) -> bool {
-        let host = match (&self.host, &other.host) {
+        let covers_hosts = match (&self.host, &other.host) {
             (None, _) => true,
             (Some(_), None) => false,
             (Some(ours), Some(theirs)) => ours.covers(theirs),
         };
+
         // If `other` ignores case, `self` must too, or it would miss some of the paths that `other`
         // matches.
-        host && (self.ignore_case || !other.ignore_case)
-            && self.path.is_equivalent(&other.path, self.case())
-            && self
-                .when
-                .iter()
-                .all(|ours| other.when.iter().any(|theirs| theirs.implies(ours)))
+        let covers_case = self.ignore_case || !other.ignore_case;
+        let covers_paths = covers_case && self.path.is_equivalent(&other.path, self.case());
+
+        let is_implied = |ours| other.when.iter().any(|theirs| theirs.implies(ours));
+        let covers_conditions = self.when.iter().all(is_implied);
+
+        covers_hosts && covers_paths && covers_conditions
+    }
+
+    /// Returns whether one request could match both `self` and `other`.
+    fn overlaps(&self, other: &Self) -> bool {
+        let hosts_overlap = match (&self.host, &other.host) {
+            (Some(ours), Some(theirs)) => ours.covers(theirs) || theirs.covers(ours),
+            (None, _) | (_, None) => true,
+        };
+
+        let is_contradicted =
+            |ours: &Condition| other.when.iter().any(|theirs| ours.contradicts(theirs));
+
+        hosts_overlap && self.path.overlaps(&other.path) && !self.when.iter().any(is_contradicted)
     }
 }
 
@@ -119,7 +140,10 @@ impl Route {
     /// Returns the path template, or `None` for the defaults. Unlike a request path, it contains no
     /// client data.
     pub fn template(&self) -> Option<&str> {
-        (&*self.name.0 != RouteName::DEFAULTS).then(|| self.matcher.path.as_str())
+        if &*self.name.0 == RouteName::DEFAULTS {
+            return None;
+        }
+        Some(self.matcher.path.as_str())
     }
 
     /// Returns whether the route enforces idempotency for at least one method.
@@ -130,70 +154,88 @@ impl Route {
     /// Decides whether a request on this route is protected, like [`decide::admit`], and applies
     /// `key.per_path`.
     pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-        const AMBIGUOUS: Rejection = Rejection::RequestInvalid(InvalidRequest::Http(
-            "the path must not contain a dot segment or %2F",
-        ));
         let admission = decide::admit(&self.policy, head, body);
-        if !self.policy.key.per_path {
+        if self.policy.key.per_path {
+            self.apply_per_path(admission, head.target)
+        } else {
+            admission
+        }
+    }
+
+    /// Ties the key in `admission` to the path of `target`, or rejects an ambiguous path.
+    fn apply_per_path(&self, admission: Admission, target: &str) -> Admission {
+        // The route would not protect this request even if it had a key.
+        if let Admission::Passthrough(reason) = admission
+            && reason != PassthroughReason::NoKey
+        {
             return admission;
         }
+
+        // The upstream may give an ambiguous path to another handler, whose response would then be
+        // stored under the key of the canonical path. Such a path is rejected even if the request
+        // has no key.
+        if path::is_ambiguous(target) {
+            return match self.policy.mode {
+                Mode::Shadow => Admission::Shadow(Err(AMBIGUOUS_PATH)),
+                Mode::Enforce | Mode::Off => Admission::Reject(AMBIGUOUS_PATH),
+            };
+        }
+
         match admission {
-            Admission::Passthrough(reason) if reason != PassthroughReason::NoKey => {
-                Admission::Passthrough(reason)
-            }
-            // The upstream may give an ambiguous path to another handler, whose response would then
-            // be stored under the key of the canonical path. Such a path is rejected even if the
-            // request has no key.
-            _ if path::is_ambiguous(head.target) && self.policy.mode == Mode::Shadow => {
-                Admission::Shadow(Err(AMBIGUOUS))
-            }
-            _ if path::is_ambiguous(head.target) => Admission::Reject(AMBIGUOUS),
-            Admission::Protect(key) => Admission::Protect(self.key_on_path(key, head.target)),
-            Admission::Shadow(Ok(key)) => Admission::Shadow(Ok(self.key_on_path(key, head.target))),
-            admission @ (Admission::Passthrough(_)
+            Admission::Protect(key) => Admission::Protect(self.key_on_path(key, target)),
+            Admission::Shadow(Ok(key)) => Admission::Shadow(Ok(self.key_on_path(key, target))),
+            Admission::Passthrough(_)
             | Admission::Reject(_)
-            | Admission::Shadow(_)
-            | Admission::NeedsBody) => admission,
+            | Admission::Shadow(Err(_))
+            | Admission::NeedsBody => admission,
         }
     }
 
     /// Ties `key` to the canonical form of `path`, for a route with `key.per_path`.
     pub fn key_on_path(&self, key: IdempotencyKey, path: &str) -> IdempotencyKey {
-        let path = canonical(path);
-        key.on_path(if self.matcher.ignore_case {
-            path::fold_case(&path)
-        } else {
-            path.into_owned()
-        })
-    }
-
-    /// Returns whether this route is tried before `other`.
-    fn precedes(&self, other: &Self) -> bool {
-        let (ours, theirs) = (&self.matcher.path, &other.matcher.path);
-        let rank = |route: &Self| (route.matcher.when.is_empty(), route.index);
-        ours.is_more_specific_than(theirs)
-            || (rank(self) < rank(other) && !theirs.is_more_specific_than(ours))
+        let canonical_path = canonical(path);
+        let path_in_key = match self.matcher.case() {
+            Case::Sensitive => canonical_path.into_owned(),
+            Case::Ignored => path::fold_case(&canonical_path),
+        };
+        key.on_path(path_in_key)
     }
 
     /// Returns whether this route is selected for some requests that also match `other`.
     pub fn takes_requests_from(&self, other: &Self) -> bool {
-        let hosts = match (&self.matcher.host, &other.matcher.host) {
-            (Some(one), Some(other)) => one.covers(other) || other.covers(one),
-            (None, _) | (_, None) => true,
-        };
-        let (ours, theirs) = (&self.matcher, &other.matcher);
-        hosts
-            && ours.path.overlaps(&theirs.path)
-            && !ours
-                .when
-                .iter()
-                .any(|ours| theirs.when.iter().any(|theirs| ours.contradicts(theirs)))
-            && self
-                .policy
-                .methods
-                .iter()
-                .any(|method| other.policy.methods.contains(method))
+        self.matcher.overlaps(&other.matcher)
+            && self.shares_method_with(other)
             && self.precedes(other)
+    }
+
+    /// Returns whether this route is tried before `other`.
+    fn precedes(&self, other: &Self) -> bool {
+        self.compare_order(other).is_lt()
+    }
+
+    /// Compares routes by the order in which they are tried. The lesser is tried first.
+    fn compare_order(&self, other: &Self) -> Ordering {
+        let more_specific_first = other.matcher.path.compare_specificity(&self.matcher.path);
+        let conditional_first = other.is_conditional().cmp(&self.is_conditional());
+        let file_order = self.index.cmp(&other.index);
+
+        more_specific_first.then(conditional_first).then(file_order)
+    }
+
+    /// Returns whether the route has `when`.
+    fn is_conditional(&self) -> bool {
+        !self.matcher.when.is_empty()
+    }
+
+    fn shares_method_with(&self, other: &Self) -> bool {
+        let mut methods = self.policy.methods.iter();
+        methods.any(|method| other.policy.methods.contains(method))
+    }
+
+    /// Returns whether the route rejects a request with `method` that has no key.
+    fn requires_key(&self, method: &Method) -> bool {
+        let policy = &self.policy;
+        policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)
     }
 }
 
@@ -211,16 +253,56 @@ pub struct RouteTable {
 
 /// The result of [`RouteTable::admit`].
 #[derive(Debug)]
+#[must_use]
 pub struct Routed<'t> {
     /// The request's route. If its `when` is undecided, this is one of the routes that could match.
     pub route: &'t Arc<Route>,
     /// How to handle the request.
     pub admission: Admission,
-    /// Set if `when` needs the body. Admit the request again with its body, unless that has more
-    /// than this many bytes.
+    /// This is set if `when` needs the body. The caller then admits the request again with its
+    /// body, unless that has more than this many bytes.
     pub body_limit: Option<u64>,
     /// Why each route with `when` that was tried has not been selected.
     pub failed: Vec<FailedCondition<'t>>,
+}
+
+impl<'t> Routed<'t> {
+    /// Returns a result without failed conditions, which does not need the body for `when`.
+    fn new(route: &'t Arc<Route>, admission: Admission) -> Self {
+        Self {
+            route,
+            admission,
+            body_limit: None,
+            failed: Vec::new(),
+        }
+    }
+
+    /// Returns whether the request would be forwarded without protection.
+    fn is_unprotected(&self) -> bool {
+        match self.route.policy.mode {
+            Mode::Off | Mode::Shadow => true,
+            Mode::Enforce => matches!(self.admission, Admission::Passthrough(_)),
+        }
+    }
+}
+
+/// The routes that match the method, host and path of a request.
+struct Candidates<'t> {
+    /// The routes with `when` that precede `fallback`, in the order in which they are tried.
+    conditional: Vec<&'t Arc<Route>>,
+    /// The first route without `when`, or the defaults if there is none.
+    fallback: &'t Arc<Route>,
+}
+
+impl<'t> Candidates<'t> {
+    /// Returns all candidates, in the order in which they are tried.
+    fn iter(&self) -> impl Iterator<Item = &'t Arc<Route>> {
+        self.conditional.iter().copied().chain([self.fallback])
+    }
+
+    fn any_requires_key(&self, method: &Method) -> bool {
+        self.iter().any(|route| route.requires_key(method))
+    }
 }
 
 impl RouteTable {
@@ -242,116 +324,147 @@ impl RouteTable {
         self.all().all(|route| route.policy.mode == Mode::Off)
     }
 
+    /// Returns the route for a request and the decision to protect, reject or only forward the
+    /// request.
+    ///
+    /// Some upstreams treat `%2F` as a separator, and others as part of a segment. This function
+    /// first treats it as a separator. If the request is then unprotected, but the other
+    /// interpretation leads to a route that requires a key, that route is used. A client therefore
+    /// cannot use `%2F` to bypass `key.required`.
+    ///
+    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and
+    /// [`Routed::body_limit`].
+    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
+        let routed = self.admit_with_path(&canonical(head.target), head, body);
+
+        // A protected request keeps its route, because its record ID must not depend on another
+        // route's `key.required`.
+        if routed.is_unprotected()
+            && let Some(other_path) = path::canonical_with_encoded_slashes(head.target)
+        {
+            let alternative = self.admit_with_path(&other_path, head, body);
+            if alternative.route.requires_key(head.method) {
+                return alternative;
+            }
+        }
+        routed
+    }
+
+    /// Selects a route for one interpretation of the request's path, and admits the request on it.
+    fn admit_with_path(
+        &self,
+        canonical_path: &str,
+        head: &RequestHead<'_>,
+        body: Option<&[u8]>,
+    ) -> Routed<'_> {
+        let candidates = self.find_candidates(head.method, head.authority, canonical_path);
+        if !candidates.conditional.is_empty() {
+            return when::select(&candidates, head, body);
+        }
+
+        let route = candidates.fallback;
+        Routed::new(route, route.admit(head, body))
+    }
+
     /// Returns the routes that a request may get, in the order in which they are tried. All but the
     /// last have `when`. The last is the defaults (for any method) if no other route matches.
     ///
     /// `authority` may include a port or be empty. `path` is the path as sent; a query is ignored.
     ///
-    /// Some upstreams treat `%2F` as a separator and others as part of a segment. This function
-    /// first treats it as a separator. If no resulting route requires an idempotency key but one
-    /// for the other interpretation does, those are returned. A client therefore cannot use `%2F`
-    /// to bypass `key.required`.
+    /// `%2F` is treated as a separator, unless only the other interpretation leads to a route that
+    /// requires a key. Unlike in [`admit`](Self::admit), it does not matter whether the request
+    /// would be protected.
     pub fn candidates(&self, method: &Method, authority: &str, path: &str) -> Vec<&Route> {
-        let find = |path: &str| -> Vec<&Route> {
-            let (conditional, fallback) = self.find_canonical(method, authority, path);
-            conditional
-                .into_iter()
-                .chain([fallback])
-                .map(AsRef::as_ref)
-                .collect()
-        };
-        let any_requires_key =
-            |routes: &Vec<&Route>| routes.iter().any(|route| requires_key(route, method));
-        let routes = find(&canonical(path));
-        let alternates = path::canonical_with_encoded_slashes(path).map(|path| find(&path));
-        alternates
-            .filter(|others| any_requires_key(others) && !any_requires_key(&routes))
-            .unwrap_or(routes)
-    }
+        let mut candidates = self.find_candidates(method, authority, &canonical(path));
 
-    /// Returns the route for a request and the decision to protect, reject or only forward the
-    /// request.
-    ///
-    /// Unlike [`candidates`](Self::candidates), this treats `%2F` as part of a segment, instead of
-    /// as a separator, only if the request would otherwise be unprotected. The record ID of a
-    /// protected request must not depend on another route's `key.required`.
-    ///
-    /// `body` is `None` if the body has not been read yet. See [`Admission::NeedsBody`] and
-    /// [`Routed::body_limit`].
-    pub fn admit(&self, head: &RequestHead<'_>, body: Option<&[u8]>) -> Routed<'_> {
-        let admit_on = |path: &str| match self.find_canonical(head.method, head.authority, path) {
-            (conditional, route) if conditional.is_empty() => Routed {
-                route,
-                admission: route.admit(head, body),
-                body_limit: None,
-                failed: Vec::new(),
-            },
-            (conditional, fallback) => when::select(&conditional, fallback, head, body),
-        };
-        let routed = admit_on(&canonical(head.target));
-        if (routed.route.policy.mode != Mode::Enforce
-            || matches!(routed.admission, Admission::Passthrough(_)))
-            && let Some(other) =
-                path::canonical_with_encoded_slashes(head.target).map(|path| admit_on(&path))
-            && requires_key(other.route, head.method)
+        if !candidates.any_requires_key(method)
+            && let Some(other_path) = path::canonical_with_encoded_slashes(path)
         {
-            return other;
+            let alternative = self.find_candidates(method, authority, &other_path);
+            if alternative.any_requires_key(method) {
+                candidates = alternative;
+            }
         }
-        routed
+
+        candidates.iter().map(AsRef::as_ref).collect()
     }
 
-    /// Returns the matching routes with `when`, in the order in which they are tried, and the route
-    /// that follows them.
-    fn find_canonical(
+    /// Returns the routes that match `method`, `authority` and `canonical_path`.
+    fn find_candidates(
         &self,
         method: &Method,
         authority: &str,
-        path: &str,
-    ) -> (Vec<&Arc<Route>>, &Arc<Route>) {
-        let authority = if authority.is_empty() {
-            &self.authority
-        } else {
-            authority
-        };
-        // The path is case-folded only if a route needs that.
-        let (host, folded) = (host::from_authority(authority), OnceCell::new());
-        let matches = |matcher: &Matcher| {
-            let path = if matcher.ignore_case {
-                folded.get_or_init(|| path::fold_case(path)).as_str()
-            } else {
-                path
+        canonical_path: &str,
+    ) -> Candidates<'_> {
+        // Most routes need neither of these values, so they are computed on first use.
+        let folded_path = OnceCell::new();
+        let host = OnceCell::new();
+
+        let matches_path = |matcher: &Matcher| {
+            let path = match matcher.case() {
+                Case::Sensitive => canonical_path,
+                Case::Ignored => folded_path.get_or_init(|| path::fold_case(canonical_path)),
             };
             matcher.path.matches(path, matcher.case())
-                && matcher.host.as_ref().is_none_or(|own| own.matches(host))
         };
-        let (mut conditional, mut best) = (Vec::new(), None::<&Arc<Route>>);
+        let matches_host = |matcher: &Matcher| match &matcher.host {
+            Some(pattern) => pattern.matches(host.get_or_init(|| self.host_of(authority))),
+            None => true,
+        };
+
+        let mut conditional = Vec::new();
+        let mut fallback: Option<&Arc<Route>> = None;
         for route in &self.routes {
-            let better = || best.is_none_or(|best| route.precedes(best));
-            if route.policy.has_method(method) && better() && matches(&route.matcher) {
-                if route.matcher.when.is_empty() {
-                    best = Some(route)
-                } else {
-                    conditional.push(route)
-                }
+            let is_candidate = route.policy.has_method(method)
+                && fallback.is_none_or(|fallback| route.precedes(fallback))
+                && matches_path(&route.matcher)
+                && matches_host(&route.matcher);
+            if !is_candidate {
+                continue;
+            }
+
+            if route.is_conditional() {
+                conditional.push(route);
+            } else {
+                fallback = Some(route);
             }
         }
+
         if !conditional.is_empty() {
-            conditional.retain(|route| best.is_none_or(|best| route.precedes(best)));
-            conditional.sort_by(|one, other| other.precedes(one).cmp(&one.precedes(other)));
+            // The fallback may have been found after some of the routes that it precedes.
+            if let Some(fallback) = fallback {
+                conditional.retain(|route| route.precedes(fallback));
+            }
+            conditional.sort_by(|one, other| one.compare_order(other));
         }
-        (conditional, best.unwrap_or(&self.defaults))
+
+        Candidates {
+            conditional,
+            fallback: fallback.unwrap_or(&self.defaults),
+        }
+    }
+
+    /// Returns the host by which a request with `authority`, which may be empty, is routed.
+    fn host_of<'a>(&'a self, authority: &'a str) -> &'a str {
+        if authority.is_empty() {
+            host::from_authority(&self.authority)
+        } else {
+            host::from_authority(authority)
+        }
     }
 
     /// Rejects a request whose method override header would bypass `key.required`, whether or not
     /// the request is protected. An earlier rejection takes precedence. Call this with the final
     /// result of [`admit`](Self::admit).
     pub fn check_method_override(&self, head: &RequestHead<'_>, admission: Admission) -> Admission {
+        if let Admission::Reject(_) = admission {
+            return admission;
+        }
+
         let bypasses_key = |overridden| {
             self.override_bypasses_key(head.method, head.authority, head.target, &overridden)
         };
-        if !matches!(admission, Admission::Reject(_))
-            && overriding_methods(head.headers).any(bypasses_key)
-        {
+        if overriding_methods(head.headers).any(bypasses_key) {
             return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::MethodOverride));
         }
         admission
@@ -369,42 +482,44 @@ impl RouteTable {
         path: &str,
         overridden: &Method,
     ) -> bool {
-        let [actual, routes] =
-            [method, overridden].map(|method| self.candidates(method, authority, path));
-        let are_same = actual
-            .iter()
-            .map(|route| route.index)
-            .eq(routes.iter().map(|route| route.index));
-        routes.iter().any(|route| {
-            requires_key(route, overridden) && !(are_same && requires_key(route, method))
+        let actual_routes = self.candidates(method, authority, path);
+        let overridden_routes = self.candidates(overridden, authority, path);
+
+        let actual_indices = actual_routes.iter().map(|route| route.index);
+        let overridden_indices = overridden_routes.iter().map(|route| route.index);
+        let has_same_routes = actual_indices.eq(overridden_indices);
+
+        // A route is not bypassed if the actual method also leads to it and needs a key there.
+        overridden_routes.iter().any(|route| {
+            let is_required_anyway = has_same_routes && route.requires_key(method);
+            route.requires_key(overridden) && !is_required_anyway
         })
     }
 
     /// Returns the preceding routes that together match every request of `route`, or `None` if
     /// `route` can be selected. The list is empty if `route` has no methods.
     pub fn covering_routes(&self, route: &Route) -> Option<Vec<&Route>> {
-        let methods = &route.policy.methods;
-        let covers = |other: &&Route| {
-            other.precedes(route)
+        let mut covering: Vec<&Route> = Vec::new();
+        for other in &self.routes {
+            if other.precedes(route)
                 && other.matcher.covers(&route.matcher)
-                && other.policy.methods.iter().any(|one| methods.contains(one))
-        };
-        let others: Vec<&Route> = self
-            .routes
-            .iter()
-            .map(AsRef::as_ref)
-            .filter(covers)
-            .collect();
-        let is_covered = |method| {
-            others
+                && other.shares_method_with(route)
+            {
+                covering.push(other);
+            }
+        }
+
+        for method in &route.policy.methods {
+            let is_covered = covering
                 .iter()
-                .any(|other| other.policy.methods.contains(method))
-        };
-        methods.iter().all(is_covered).then_some(others)
+                .any(|other| other.policy.methods.contains(method));
+            if !is_covered {
+                return None;
+            }
+        }
+        Some(covering)
     }
 }
 
-fn requires_key(route: &Route, method: &Method) -> bool {
-    let policy = &route.policy;
-    policy.mode == Mode::Enforce && policy.key.required && policy.has_method(method)
-}
+#[cfg(test)]
+mod tests;

@@ -1,6 +1,8 @@
 //! Host patterns, such as `api.example.com` and `*.example.com`. Matching ignores the port, case
 //! and a trailing dot.
 
+use std::net::Ipv6Addr;
+
 /// An exact host, or all subdomains of a domain.
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{}{name}", if *wildcard { "*." } else { "" })]
@@ -22,43 +24,23 @@ impl HostPattern {
                 "`{text}` is not ASCII: use its Punycode (`xn--`) form"
             ));
         }
-        let (name, wildcard) = text
-            .strip_prefix("*.")
-            .map_or((text, false), |name| (name, true));
-        if name.contains('*') {
+
+        let wildcard = text.starts_with("*.");
+        let authority = text.strip_prefix("*.").unwrap_or(text);
+        if authority.contains('*') {
             return Err("`*` is allowed only as the first label, as in `*.example.com`".to_owned());
         }
-        let without_port = from_authority(name);
-        // `from_authority` also removes a trailing dot, so the removed suffix of `example.com.:80`
-        // starts with `.:`.
-        if name
-            .strip_prefix(without_port)
-            .is_some_and(|rest| rest.starts_with(':') || rest.starts_with(".:"))
-        {
-            return Err(
-                "a host pattern must not include a port: ports are ignored when matching"
-                    .to_owned(),
-            );
+        if without_port(authority) != authority {
+            let message = "a host pattern must not include a port: ports are ignored when matching";
+            return Err(message.to_owned());
         }
-        let name = without_port.to_ascii_lowercase();
-        let is_valid_label = |label: &str| {
-            !label.is_empty()
-                && label
-                    .bytes()
-                    .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-        };
-        let ipv6 = name
-            .strip_prefix('[')
-            .and_then(|name| name.strip_suffix(']'));
-        let valid = match ipv6 {
-            Some(address) => !wildcard && address.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => name.split('.').all(is_valid_label),
-        };
-        if valid {
-            Ok(Self { name, wildcard })
-        } else {
-            Err(format!("`{text}` is not a valid host name"))
+
+        let name = from_authority(authority).to_ascii_lowercase();
+        let is_valid = is_domain_name(&name) || (is_ipv6_literal(&name) && !wildcard);
+        if !is_valid {
+            return Err(format!("`{text}` is not a valid host name"));
         }
+        Ok(Self { name, wildcard })
     }
 
     /// Returns whether `host`, as returned by [`from_authority`], matches the pattern.
@@ -66,31 +48,53 @@ impl HostPattern {
         if !self.wildcard {
             return host.eq_ignore_ascii_case(&self.name);
         }
-        // Compare bytes, because slicing client input as a `str` could panic inside a character.
-        let (host, name) = (host.as_bytes(), self.name.as_bytes());
-        let Some(dot) = host.len().checked_sub(name.len() + 1) else {
+
+        // Bytes are compared, because slicing client input as a `str` could panic inside a
+        // character.
+        let Some(domain_start) = host.len().checked_sub(self.name.len()) else {
             return false;
         };
-        dot > 0 && host[dot] == b'.' && host[dot + 1..].eq_ignore_ascii_case(name)
+        let (subdomain, domain) = host.as_bytes().split_at(domain_start);
+
+        let has_label = subdomain.len() > 1 && subdomain.ends_with(b".");
+        has_label && domain.eq_ignore_ascii_case(self.name.as_bytes())
     }
 
     /// Returns whether this pattern matches every host that `other` matches.
     pub(super) fn covers(&self, other: &Self) -> bool {
-        match (self.wildcard, other.wildcard) {
-            (_, false) => self.matches(&other.name),
-            (true, true) => self.name == other.name || self.matches(&other.name),
-            (false, true) => false,
+        if !other.wildcard {
+            return self.matches(&other.name);
         }
+        self.wildcard && (self.name == other.name || self.matches(&other.name))
     }
 }
 
 /// Returns the host of `authority`, without the port or a trailing dot.
 pub(super) fn from_authority(authority: &str) -> &str {
-    let host = match authority.rsplit_once(':') {
+    let host = without_port(authority);
+    host.strip_suffix('.').unwrap_or(host)
+}
+
+fn without_port(authority: &str) -> &str {
+    match authority.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
         Some(_) | None => authority,
-    };
-    host.strip_suffix('.').unwrap_or(host)
+    }
+}
+
+/// Returns whether `name` consists of valid labels. An IPv4 address does too.
+fn is_domain_name(name: &str) -> bool {
+    let is_label_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    name.split('.')
+        .all(|label| !label.is_empty() && label.bytes().all(is_label_byte))
+}
+
+/// Returns whether `name` is an IPv6 address in brackets.
+fn is_ipv6_literal(name: &str) -> bool {
+    let address = name
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
 }
 
 #[cfg(test)]
@@ -98,9 +102,8 @@ mod tests {
     use super::*;
 
     fn matches(pattern: &str, authority: &str) -> bool {
-        HostPattern::parse(pattern)
-            .unwrap()
-            .matches(from_authority(authority))
+        let pattern = HostPattern::parse(pattern).unwrap();
+        pattern.matches(from_authority(authority))
     }
 
     #[test]
@@ -115,6 +118,7 @@ mod tests {
             assert!(matches("api.example.com", authority), "{authority}");
             assert!(matches("Api.Example.com.", authority), "{authority}");
         }
+
         for authority in [
             "",
             "example.com",
@@ -132,6 +136,7 @@ mod tests {
         for authority in ["a.example.com", "a.b.example.com:80", "A.EXAMPLE.COM."] {
             assert!(matches("*.example.com", authority), "{authority}");
         }
+
         for authority in [
             "example.com",
             ".example.com",
@@ -153,27 +158,30 @@ mod tests {
 
     #[test]
     fn invalid_patterns_are_rejected() {
-        let parse = |text: &str| HostPattern::parse(text).unwrap_err();
-        assert!(parse("api.example.com:80").contains("must not include a port"));
-        assert!(parse("[::1]:80").contains("must not include a port"));
-        assert!(parse("*").contains("only as the first label"));
-        assert!(parse("a.*.com").contains("only as the first label"));
-        assert!(parse("*example.com").contains("only as the first label"));
+        let error = |text: &str| HostPattern::parse(text).unwrap_err();
+
+        assert!(error("api.example.com:80").contains("must not include a port"));
+        assert!(error("[::1]:80").contains("must not include a port"));
+        assert!(error("*").contains("only as the first label"));
+        assert!(error("a.*.com").contains("only as the first label"));
+        assert!(error("*example.com").contains("only as the first label"));
+
         for text in [
             "", "a..b", ".a", "*.", "*.[::1]", "[::x]", "a b", "a/b", "user@a",
         ] {
-            assert!(parse(text).contains(&format!("`{text}` is not a valid host name")));
+            assert!(error(text).contains(&format!("`{text}` is not a valid host name")));
         }
-        assert!(parse("café.example").contains("`café.example` is not ASCII"));
+        assert!(error("café.example").contains("`café.example` is not ASCII"));
     }
 
     #[test]
     fn covers_requires_matching_all_hosts() {
         let covers = |one: &str, other: &str| {
-            HostPattern::parse(one)
-                .unwrap()
-                .covers(&HostPattern::parse(other).unwrap())
+            let one = HostPattern::parse(one).unwrap();
+            let other = HostPattern::parse(other).unwrap();
+            one.covers(&other)
         };
+
         assert!(covers("a.example.com", "A.example.com"));
         assert!(covers("*.example.com", "a.example.com"));
         assert!(covers("*.example.com", "*.example.com"));

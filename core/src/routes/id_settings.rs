@@ -2,23 +2,31 @@
 //!
 //! Instances that share a store must derive the same ID for the same request. Otherwise a retry
 //! that reaches another instance finds no record and executes again.
+//!
+//! A route has two kinds of such settings. Its *rules*, such as `scope`, say how it derives an ID.
+//! Its *matcher*, such as `path`, says which requests those rules apply to.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::{Route, RouteTable};
-use crate::idempotency::{HashKey, Policy};
+use crate::idempotency::HashKey;
 
 /// Maps the name of a setting to its values, in the configuration syntax.
 type Values = BTreeMap<String, Vec<String>>;
 
+/// The entry of a matcher that lists the routes which take some of its requests.
 const OVERLAPPING_ROUTES: &str = "overlapping routes";
 
-/// The settings of a configuration that determine record IDs. Contains no secrets.
+/// The settings of a configuration that determine record IDs. They contain no secrets.
+///
+/// The store holds this type in serialized form, so the names of its fields must not change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdSettings {
+    /// The settings of `[store]`.
     store: Values,
+    /// The rules of `[defaults]`.
     defaults: Values,
     /// The enforcing routes that derive IDs differently from `[defaults]`, by name.
     routes: BTreeMap<String, RouteSettings>,
@@ -32,10 +40,12 @@ pub struct IdSettings {
     is_enforcing: bool,
 }
 
+/// The settings of a route that has its own rules.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct RouteSettings {
     /// Which requests `rules` apply to.
     matcher: Values,
+    /// How the route derives record IDs.
     rules: Values,
 }
 
@@ -43,36 +53,38 @@ impl IdSettings {
     /// Describes `table`, `store.namespace` and `store.hash_key`.
     pub fn new(table: &RouteTable, namespace: &str, hash_key: &HashKey) -> Self {
         let hash_key_id = hash_key.id().map(|id| format!("digest {id}"));
+        let mut store = Values::new();
+        set(&mut store, "namespace", [namespace]);
+        set(&mut store, "hash_key", hash_key_id);
+
         let mut settings = Self {
-            store: values([
-                ("namespace", texts([namespace])),
-                ("hash_key", texts(hash_key_id)),
-            ]),
-            defaults: rules(&table.defaults),
+            store,
+            defaults: rules_of(&table.defaults),
             routes: BTreeMap::new(),
             like_defaults: BTreeSet::new(),
             unprotected: BTreeMap::new(),
-            is_enforcing: table.enforcing().next().is_some(),
+            is_enforcing: table.all().any(Route::is_enforcing),
         };
         for route in &table.routes {
-            let rules = rules(route);
-            if !route.is_enforcing() {
-                settings
-                    .unprotected
-                    .insert(route.name.to_string(), matcher(route, table));
-            } else if rules != settings.defaults {
-                settings.routes.insert(
-                    route.name.to_string(),
-                    RouteSettings {
-                        matcher: matcher(route, table),
-                        rules,
-                    },
-                );
-            } else {
-                settings.like_defaults.insert(route.name.to_string());
-            }
+            settings.add_route(route, table);
         }
         settings
+    }
+
+    fn add_route(&mut self, route: &Route, table: &RouteTable) {
+        let name = route.name.to_string();
+        if !route.is_enforcing() {
+            self.unprotected.insert(name, matcher_of(route, table));
+            return;
+        }
+
+        let rules = rules_of(route);
+        if rules == self.defaults {
+            self.like_defaults.insert(name);
+        } else {
+            let matcher = matcher_of(route, table);
+            self.routes.insert(name, RouteSettings { matcher, rules });
+        }
     }
 
     /// Returns whether any request is protected. If not, there are no record IDs to compare.
@@ -83,23 +95,24 @@ impl IdSettings {
     /// Returns whether these settings may protect requests that `old` did not: a route starts to
     /// enforce, or one that did not enforce is removed.
     pub fn enforces_more_than(&self, old: &Self) -> bool {
-        self.is_enforcing
-            && (!old.is_enforcing
-                || old
-                    .unprotected
-                    .keys()
-                    .any(|name| !self.unprotected.contains_key(name)))
+        if !self.is_enforcing {
+            return false;
+        }
+        if !old.is_enforcing {
+            return true;
+        }
+
+        let mut formerly_unprotected = old.unprotected.keys();
+        formerly_unprotected.any(|name| !self.unprotected.contains_key(name))
     }
 
     /// Returns whether `old` has a `store.hash_key` and these settings have none.
     pub fn drops_hash_key(&self, old: &Self) -> bool {
-        let has_key = |settings: &Self| {
-            settings
-                .store
-                .get("hash_key")
-                .is_some_and(|digest| !digest.is_empty())
-        };
-        has_key(old) && !has_key(self)
+        old.has_hash_key() && !self.has_hash_key()
+    }
+
+    fn has_hash_key(&self) -> bool {
+        !get(&self.store, "hash_key").is_empty()
     }
 
     /// Describes each difference from `old` that can change a record ID, naming the route and the
@@ -108,51 +121,60 @@ impl IdSettings {
         if !self.is_enforcing || !old.is_enforcing {
             return Vec::new();
         }
+
         let mut changes = compare("[store]", &old.store, &self.store);
         changes.extend(compare("[defaults]", &old.defaults, &self.defaults));
-        for name in old
-            .routes
-            .keys()
-            .chain(self.routes.keys())
-            .collect::<BTreeSet<_>>()
-        {
+
+        let names: BTreeSet<&String> = old.routes.keys().chain(self.routes.keys()).collect();
+        for name in names {
             if old.unprotected.contains_key(name) || self.unprotected.contains_key(name) {
-                changes.extend(self.moves_from(old, name));
-                continue;
+                changes.extend(self.changes_of_disabled_route(old, name));
+            } else {
+                changes.extend(self.changes_of_enforcing_route(old, name));
             }
-            let (place, before, after) = (
-                format!("route `{name}`"),
-                old.routes.get(name),
-                self.routes.get(name),
-            );
-            if let (Some(before), Some(after)) = (before, after) {
-                changes.extend(compare(&place, &before.matcher, &after.matcher));
-            }
-            // A route that is not in `routes` derives its IDs like `[defaults]`.
-            let before = before.map_or(&old.defaults, |route| &route.rules);
-            changes.extend(compare(
-                &place,
-                before,
-                after.map_or(&self.defaults, |route| &route.rules),
-            ));
         }
         changes
     }
 
-    /// Describes how the route `name`, which enforced in `old` and no longer does, matches other
-    /// requests. Those that it gives up may fall to an enforcing route that derives other IDs.
-    fn moves_from(&self, old: &Self, name: &str) -> Vec<String> {
-        let (Some(before), Some(after)) = (old.routes.get(name), self.unprotected.get(name)) else {
+    /// Describes how the route `name` differs from `old`. It may have been added or removed.
+    fn changes_of_enforcing_route(&self, old: &Self, name: &str) -> Vec<String> {
+        let place = format!("route `{name}`");
+
+        let mut changes = Vec::new();
+        if let Some(before) = old.routes.get(name)
+            && let Some(after) = self.routes.get(name)
+        {
+            changes.extend(compare(&place, &before.matcher, &after.matcher));
+        }
+        changes.extend(compare(&place, old.rules(name), self.rules(name)));
+        changes
+    }
+
+    /// Returns the rules of the route `name`, or those of `[defaults]` if it has none of its own.
+    fn rules(&self, name: &str) -> &Values {
+        match self.routes.get(name) {
+            Some(route) => &route.rules,
+            None => &self.defaults,
+        }
+    }
+
+    /// Describes how the matcher of the route `name` has changed, if the route enforced in `old`
+    /// and no longer does. The requests that it gives up may fall to a route with other rules.
+    fn changes_of_disabled_route(&self, old: &Self, name: &str) -> Vec<String> {
+        let Some(old_route) = old.routes.get(name) else {
             return Vec::new();
         };
-        // That list depends on the route's rules, which may change while it does not enforce.
-        let [before, after] = [&before.matcher, after].map(|matcher| {
-            matcher
-                .clone()
-                .into_iter()
-                .filter(|(setting, _)| setting != OVERLAPPING_ROUTES)
-                .collect()
-        });
+        let Some(new_matcher) = self.unprotected.get(name) else {
+            return Vec::new();
+        };
+
+        // The list of overlapping routes depends on the route's rules, which may change while it
+        // does not enforce.
+        let mut before = old_route.matcher.clone();
+        let mut after = new_matcher.clone();
+        before.remove(OVERLAPPING_ROUTES);
+        after.remove(OVERLAPPING_ROUTES);
+
         compare(&format!("route `{name}`"), &before, &after)
     }
 
@@ -161,13 +183,18 @@ impl IdSettings {
     #[must_use]
     pub fn replacing(&self, old: &Self) -> Self {
         let mut next = self.clone();
+
         for (name, route) in &old.routes {
-            if self.moves_from(old, name).is_empty() && next.unprotected.remove(name).is_some() {
+            let is_disabled = self.unprotected.contains_key(name);
+            if is_disabled && self.changes_of_disabled_route(old, name).is_empty() {
+                next.unprotected.remove(name);
                 next.routes.insert(name.clone(), route.clone());
             }
         }
+
         for name in &old.like_defaults {
-            if next.unprotected.remove(name).is_some() {
+            if next.unprotected.contains_key(name) {
+                next.unprotected.remove(name);
                 next.like_defaults.insert(name.clone());
             }
         }
@@ -186,118 +213,139 @@ impl IdSettings {
     }
 }
 
-/// Returns the settings from which `route` derives record IDs. `fingerprint` is included only with
-/// `request-hash`. Otherwise a difference causes a 422, not a second execution.
-fn rules(route: &Route) -> Values {
-    let Policy {
-        key,
-        scope,
-        fingerprint,
-        ..
-    } = &route.policy;
-    let mut rules = vec![
-        ("scope", sorted(&scope.sources)),
-        ("key.sources", texts(&key.sources)),
-        ("key.per_path", texts([key.per_path])),
-        ("key.uniqueness", texts([scope.uniqueness])),
-    ];
-    // The ID then contains the path with its case folded.
+/// Returns the settings from which `route` derives record IDs.
+fn rules_of(route: &Route) -> Values {
+    let key = &route.policy.key;
+    let scope = &route.policy.scope;
+
+    let mut rules = Values::new();
+    set(&mut rules, "scope", sorted(&scope.sources));
+    set(&mut rules, "key.sources", &key.sources);
+    set(&mut rules, "key.per_path", [key.per_path]);
+    set(&mut rules, "key.uniqueness", [scope.uniqueness]);
+
+    // With both settings, the ID contains the path with its case folded.
     if key.per_path && route.matcher.ignore_case {
-        rules.push(("ignore_case", texts([true])));
+        set(&mut rules, "ignore_case", [true]);
     }
+
     if let Some(auth) = &scope.forward_auth {
-        rules.push(("forward_auth.request", texts([&auth.request])));
-        rules.push(("forward_auth.identity", texts([&auth.identity])));
-        rules.push(("forward_auth.headers", sorted(&auth.headers)));
+        set(&mut rules, "forward_auth.request", [&auth.request]);
+        set(&mut rules, "forward_auth.identity", [&auth.identity]);
+        set(&mut rules, "forward_auth.headers", sorted(&auth.headers));
     }
+
+    // Only `request-hash` derives the ID from the fingerprint. With other key sources, a different
+    // fingerprint causes a 422, not a second execution.
     if key.has_request_hash() {
-        rules.push(("fingerprint.body", texts([fingerprint.body])));
-        rules.push(("fingerprint.ignore", sorted(&fingerprint.ignore)));
-        rules.push(("fingerprint.headers", sorted(&fingerprint.headers)));
+        let fingerprint = &route.policy.fingerprint;
+        set(&mut rules, "fingerprint.body", [fingerprint.body]);
+        set(
+            &mut rules,
+            "fingerprint.ignore",
+            sorted(&fingerprint.ignore),
+        );
+        set(
+            &mut rules,
+            "fingerprint.headers",
+            sorted(&fingerprint.headers),
+        );
     }
-    values(rules)
+    rules
 }
 
-/// Returns the settings that determine which requests `route` receives. They include the
-/// overlapping routes that take precedence and have other rules, because adding one changes the IDs
-/// of the requests that it takes.
-fn matcher(route: &Route, table: &RouteTable) -> Values {
-    let Route {
-        matcher, policy, ..
-    } = route;
-    let describe = |other: &Route| {
-        let (methods, host) = (
-            sorted(&other.policy.methods).join(","),
-            texts(&other.matcher.host).concat(),
-        );
-        let case = if other.matcher.ignore_case {
-            " (any case)"
-        } else {
-            ""
-        };
-        let when = if other.matcher.when.is_empty() {
-            ""
-        } else {
-            &format!(" when {}", sorted(&other.matcher.when).join(" and "))
-        };
-        format!(
-            "{methods} {host}{}{case}{when}",
-            other.matcher.path.as_str()
-        )
-    };
-    let others = table
+/// Returns the settings that determine which requests `route` receives.
+fn matcher_of(route: &Route, table: &RouteTable) -> Values {
+    let matcher = &route.matcher;
+
+    let mut values = Values::new();
+    set(&mut values, "path", [matcher.path.as_str()]);
+    set(&mut values, "host", &matcher.host);
+    set(&mut values, "methods", sorted(&route.policy.methods));
+    set(&mut values, "ignore_case", [matcher.ignore_case]);
+    set(
+        &mut values,
+        OVERLAPPING_ROUTES,
+        overlapping_routes(route, table),
+    );
+
+    // An empty `when` is omitted, so that the stored form of routes without it stays the same.
+    if route.is_conditional() {
+        set(&mut values, "when", sorted(&matcher.when));
+    }
+    values
+}
+
+/// Describes the routes that take requests from `route` and have other rules. Adding such a route
+/// changes the IDs of the requests that it takes.
+fn overlapping_routes(route: &Route, table: &RouteTable) -> BTreeSet<String> {
+    let rules = rules_of(route);
+    table
         .routes
         .iter()
-        .filter(|other| other.takes_requests_from(route));
-    let others: Vec<_> = others
-        .filter(|other| rules(other) != rules(route))
-        .map(|other| describe(other))
-        .collect();
-    let settings = [
-        ("path", texts([matcher.path.as_str()])),
-        ("host", texts(&matcher.host)),
-        ("methods", sorted(&policy.methods)),
-        ("ignore_case", texts([matcher.ignore_case])),
-        (OVERLAPPING_ROUTES, sorted(&others)),
-    ];
-    // Omitted if it is empty, so that the stored form of other routes stays the same.
-    let when = (!matcher.when.is_empty()).then(|| ("when", sorted(&matcher.when)));
-    values(settings.into_iter().chain(when))
+        .filter(|other| other.takes_requests_from(route) && rules_of(other) != rules)
+        .map(|other| describe_requests(other))
+        .collect()
 }
 
+/// Describes the requests that match `route`, as in `PATCH,POST api.example/orders (any case)`.
+fn describe_requests(route: &Route) -> String {
+    let matcher = &route.matcher;
+
+    let mut text = sorted(&route.policy.methods).join(",");
+    text.push(' ');
+    if let Some(host) = &matcher.host {
+        text += &host.to_string();
+    }
+    text += matcher.path.as_str();
+
+    if matcher.ignore_case {
+        text += " (any case)";
+    }
+    if route.is_conditional() {
+        text += " when ";
+        text += &sorted(&matcher.when).join(" and ");
+    }
+    text
+}
+
+/// Describes each setting that differs between `old` and `new`. Each text starts with `place`.
 fn compare(place: &str, old: &Values, new: &Values) -> Vec<String> {
-    let names: BTreeSet<_> = old.keys().chain(new.keys()).collect();
-    let describe = |name: &String| {
-        let [before, after] =
-            [old, new].map(|values| values.get(name).map(Vec::as_slice).unwrap_or_default());
+    let names: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
+
+    let mut changes = Vec::new();
+    for name in names {
+        let before = get(old, name);
+        let after = get(new, name);
+        if before == after {
+            continue;
+        }
+
         let alias = if name == "key.sources" {
             " (or `key.header`)"
         } else {
             ""
         };
-        (before != after)
-            .then(|| format!("{place}: `{name}`{alias} changes from {before:?} to {after:?}"))
-    };
-    names.into_iter().filter_map(describe).collect()
+        changes.push(format!(
+            "{place}: `{name}`{alias} changes from {before:?} to {after:?}"
+        ));
+    }
+    changes
 }
 
-fn values(entries: impl IntoIterator<Item = (&'static str, Vec<String>)>) -> Values {
-    entries
-        .into_iter()
-        .map(|(name, values)| (name.to_owned(), values))
-        .collect()
+/// Returns the values of the setting `name`, which are empty if it is absent.
+fn get<'v>(settings: &'v Values, name: &str) -> &'v [String] {
+    settings.get(name).map(Vec::as_slice).unwrap_or_default()
 }
 
-fn texts(values: impl IntoIterator<Item = impl ToString>) -> Vec<String> {
-    values.into_iter().map(|value| value.to_string()).collect()
+/// Stores `values` as the setting `name`, as texts and in their order.
+fn set(settings: &mut Values, name: &str, values: impl IntoIterator<Item = impl ToString>) {
+    let texts = values.into_iter().map(|value| value.to_string()).collect();
+    settings.insert(name.to_owned(), texts);
 }
 
-/// For lists whose order has no effect.
+/// Returns the distinct texts of `values` in sorted order, for a list whose order has no effect.
 fn sorted(values: &[impl ToString]) -> Vec<String> {
-    values
-        .iter()
-        .map(ToString::to_string)
-        .collect::<BTreeSet<_>>()
-        .into_iter()
-        .collect()
+    let texts: BTreeSet<String> = values.iter().map(ToString::to_string).collect();
+    texts.into_iter().collect()
 }

@@ -1,6 +1,6 @@
 //! Explains why a request for a route's path was given to another route.
 
-use super::{Route, RouteTable, host, path};
+use super::{Route, RouteTable, path};
 use crate::idempotency::RequestHead;
 
 /// Why a route did not get a request for its path.
@@ -43,17 +43,14 @@ impl RouteTable {
             return Some(NearMiss::Method(head.method.as_str()));
         }
 
-        let authority = if head.authority.is_empty() {
-            &self.authority
-        } else {
-            head.authority
-        };
-        let host = host::from_authority(authority);
-        if matcher.host.as_ref().is_some_and(|own| !own.matches(host)) {
+        let host = self.host_of(head.authority);
+        if let Some(pattern) = &matcher.host
+            && !pattern.matches(host)
+        {
             return Some(NearMiss::Host(host));
         }
 
-        if !matcher.when.is_empty() && route.precedes(selected) {
+        if route.is_conditional() && route.precedes(selected) {
             return Some(NearMiss::When);
         }
         Some(NearMiss::OtherRoute(&selected.name.0))
@@ -65,18 +62,21 @@ mod tests {
     use http::{HeaderMap, Method};
 
     use super::*;
-    use crate::routes::samples::{route, table};
+    use crate::routes::{
+        HostPattern,
+        samples::{route, table},
+    };
 
     const POST: &[Method] = &[Method::POST];
 
     /// Returns why the first route of `table` did not get `request`, such as `POST host /path`.
     fn miss_of_first_route(table: &RouteTable, request: &str) -> String {
         let words: Vec<&str> = request.split(' ').collect();
-        let method = words[0].parse().unwrap();
+        let [method, authority, target] = words.try_into().unwrap();
         let head = RequestHead {
-            method: &method,
-            authority: words[1],
-            target: words[2],
+            method: &method.parse().unwrap(),
+            authority,
+            target,
             headers: &HeaderMap::new(),
         };
 
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn first_requirement_that_fails_is_named() {
         let mut pay = route("pay", "/pay/{id}", POST);
-        pay.matcher.host = Some(host::HostPattern::parse("api.example").unwrap());
+        pay.matcher.host = Some(HostPattern::parse("api.example").unwrap());
         pay.matcher.when = vec!["query:op=pay".parse().unwrap()];
         let table = table(vec![pay, route("batch", "/pay/batch", POST)]);
 

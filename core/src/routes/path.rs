@@ -1,11 +1,15 @@
-//! Path canonicalization and path templates.
+//! The canonical form of a request path.
 //!
 //! Canonicalization makes two spellings compare equal if an upstream may treat them as the same
-//! path. A canonical path is ASCII, with all other bytes percent-encoded in uppercase.
+//! path. For example, `/api//%70ay;v=1/` and `/x/../api/pay` both become `/api/pay`. A canonical
+//! path is ASCII, with all other bytes percent-encoded in uppercase.
 
 use std::borrow::Cow;
 
 use hex::FromHex;
+
+/// The length of a percent escape, such as `%2F`.
+const ESCAPE_BYTES: usize = 3;
 
 /// Returns the canonical form of `path`, without its query.
 ///
@@ -17,46 +21,67 @@ pub fn canonical(path: &str) -> Cow<'_, str> {
     if path == "*" || is_canonical(path) {
         return Cow::Borrowed(path);
     }
-    Cow::Owned(normalize_segments(&decode(path, EncodedSlash::Decode)))
+
+    let decoded = decode(path, EncodedSlash::Decode);
+    Cow::Owned(normalize_segments(&decoded))
 }
 
 /// Like [`canonical`], but leaves `%2F` inside its segment, as an upstream does if it splits before
 /// decoding. Returns `None` if the path has no `%2F`.
 pub(super) fn canonical_with_encoded_slashes(path: &str) -> Option<String> {
+    // Every unprotected request gets here, and this is the fastest way to rule out most of them.
+    if !path.contains('%') {
+        return None;
+    }
+
     let path = without_query(path);
-    let has_slash = path
-        .as_bytes()
-        .windows(3)
-        .any(|window| window.eq_ignore_ascii_case(b"%2f"));
-    has_slash.then(|| normalize_segments(&decode(path, EncodedSlash::Keep)))
+    if !path.contains("%2F") && !path.contains("%2f") {
+        return None;
+    }
+
+    let decoded = decode(path, EncodedSlash::Keep);
+    Some(normalize_segments(&decoded))
 }
 
 /// Returns whether `path` has a dot segment or `%2F` in any spelling. An upstream that does not
 /// resolve them may give the request to another handler than that of the canonical path.
 pub(super) fn is_ambiguous(path: &str) -> bool {
-    let decoded = decode(without_query(path), EncodedSlash::Keep);
-    decoded.contains("%2F")
-        || decoded
-            .split('/')
-            .any(|segment| matches!(segment.split(';').next(), Some("." | "..")))
+    let path = without_query(path);
+    if is_canonical(path) {
+        return false;
+    }
+
+    let decoded = decode(path, EncodedSlash::Keep);
+    let mut segments = decoded.split('/').map(without_parameters);
+    decoded.contains("%2F") || segments.any(|segment| matches!(segment, "." | ".."))
 }
 
 fn without_query(path: &str) -> &str {
     // A fragment is invalid in a request target, but most upstreams would strip it.
-    path.find(['?', '#']).map_or(path, |end| &path[..end])
+    match path.bytes().position(|byte| matches!(byte, b'?' | b'#')) {
+        Some(end) => &path[..end],
+        None => path,
+    }
+}
+
+/// Returns `segment` up to its first `;`.
+fn without_parameters(segment: &str) -> &str {
+    match segment.split_once(';') {
+        Some((name, _parameters)) => name,
+        None => segment,
+    }
 }
 
 /// Removes `;parameters` and empty segments, and resolves dot segments.
 pub(super) fn normalize_segments(decoded: &str) -> String {
     let mut segments: Vec<&str> = Vec::new();
     for segment in decoded.split('/') {
-        let segment = segment.split(';').next().unwrap_or_default();
-        match segment {
+        match without_parameters(segment) {
             "" | "." => {}
             ".." => {
                 segments.pop();
             }
-            segment => segments.push(segment),
+            name => segments.push(name),
         }
     }
     format!("/{}", segments.join("/"))
@@ -65,68 +90,81 @@ pub(super) fn normalize_segments(decoded: &str) -> String {
 /// Returns `true` if `path` is certainly canonical already, which saves most requests an
 /// allocation.
 fn is_canonical(path: &str) -> bool {
-    let bytes = path.as_bytes();
-    if path == "/" {
-        return true;
+    let Some(after_root) = path.strip_prefix('/') else {
+        return false;
+    };
+    if after_root.ends_with('/') {
+        return false;
     }
-    bytes.starts_with(b"/")
-        && !bytes.ends_with(b"/")
-        && bytes
-            .iter()
-            .all(|byte| byte.is_ascii() && !matches!(byte, b'%' | b';'))
-        && bytes
-            .windows(2)
-            .all(|pair| pair[0] != b'/' || !matches!(pair[1], b'/' | b'.'))
+
+    let mut previous = b'/';
+    for byte in after_root.bytes() {
+        let may_change = match byte {
+            b'%' | b';' => true,
+            // After a slash, these start an empty segment or possibly a dot segment.
+            b'/' | b'.' => previous == b'/',
+            _ => !byte.is_ascii(),
+        };
+        if may_change {
+            return false;
+        }
+        previous = byte;
+    }
+    true
 }
 
 /// How [`decode`] treats `%2F`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum EncodedSlash {
+    /// It becomes `/`, and so separates two segments.
     Decode,
+    /// It stays encoded inside its segment.
     Keep,
 }
 
 /// Decodes unreserved characters (RFC 3986 §2.3) and optionally `%2F`. Uppercases other escapes and
 /// encodes non-ASCII bytes.
 pub(super) fn decode(path: &str, slashes: EncodedSlash) -> String {
-    let bytes = path.as_bytes();
-    let mut decoded = String::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(&byte) = bytes.get(at) {
-        at += 1;
-        if byte != b'%' {
-            if byte.is_ascii() {
-                decoded.push(char::from(byte));
+    let mut decoded = String::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let Some(&byte) = rest.first() {
+        if let Some(escaped) = leading_escape(rest) {
+            let is_separator = escaped == b'/' && slashes == EncodedSlash::Decode;
+            if is_separator || is_unreserved(escaped) {
+                decoded.push(char::from(escaped));
             } else {
-                push_escape(&mut decoded, byte);
+                push_escape(&mut decoded, escaped);
             }
+            rest = &rest[ESCAPE_BYTES..];
             continue;
         }
-        match hex_byte(&bytes[at..]) {
-            Some(byte) => {
-                if (slashes == EncodedSlash::Decode && byte == b'/') || is_unreserved(byte) {
-                    decoded.push(char::from(byte));
-                } else {
-                    push_escape(&mut decoded, byte);
-                }
-                at += 2;
-            }
-            // Encode a stray `%`, so that it cannot form a new escape with the characters decoded
-            // after it.
-            None => decoded.push_str("%25"),
+
+        // A stray `%` is encoded, so that it cannot form a new escape with the characters that are
+        // decoded after it.
+        if byte == b'%' || !byte.is_ascii() {
+            push_escape(&mut decoded, byte);
+        } else {
+            decoded.push(char::from(byte));
         }
+        rest = &rest[1..];
     }
     decoded
 }
 
 fn push_escape(text: &mut String, byte: u8) {
+    const HEX_DIGITS: &[u8; 16] = b"0123456789ABCDEF";
+
     text.push('%');
-    text.push_str(&hex::encode_upper([byte]));
+    text.push(char::from(HEX_DIGITS[usize::from(byte / 16)]));
+    text.push(char::from(HEX_DIGITS[usize::from(byte % 16)]));
 }
 
-/// Decodes the two hexadecimal digits at the start of `text`.
-fn hex_byte(text: &[u8]) -> Option<u8> {
-    <[u8; 1]>::from_hex(text.get(..2)?).ok().map(|[byte]| byte)
+/// Returns the byte that the escape at the start of `text` stands for, or `None` if `text` does not
+/// start with a valid escape.
+fn leading_escape(text: &[u8]) -> Option<u8> {
+    let digits = text.strip_prefix(b"%")?.get(..2)?;
+    let [byte] = <[u8; 1]>::from_hex(digits).ok()?;
+    Some(byte)
 }
 
 fn is_unreserved(byte: u8) -> bool {
@@ -136,35 +174,41 @@ fn is_unreserved(byte: u8) -> bool {
 /// Case-folds a canonical path, including non-ASCII letters, which some upstreams also match
 /// case-insensitively.
 pub(super) fn fold_case(canonical: &str) -> String {
-    let lower = canonical.to_ascii_lowercase();
-    if !lower.contains('%') {
-        return lower;
+    let lowercase = canonical.to_ascii_lowercase();
+    if !lowercase.contains('%') {
+        return lowercase;
     }
-    // Decode only non-ASCII bytes, so that an encoded slash or percent sign keeps its meaning.
-    let mut bytes = Vec::with_capacity(lower.len());
-    let mut rest = lower.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        match hex_byte(after).filter(|escaped| byte == b'%' && !escaped.is_ascii()) {
-            Some(escaped) => {
-                bytes.push(escaped);
-                rest = &after[2..];
+
+    let Ok(text) = String::from_utf8(decode_non_ascii(&lowercase)) else {
+        return lowercase;
+    };
+
+    // Going through uppercase also merges letters that share only their uppercase form, such as
+    // `ſ` and `s`.
+    text.chars()
+        .flat_map(char::to_uppercase)
+        .flat_map(char::to_lowercase)
+        .collect()
+}
+
+/// Decodes only the escapes of non-ASCII bytes, so that an encoded slash or percent sign keeps its
+/// meaning.
+fn decode_non_ascii(path: &str) -> Vec<u8> {
+    let mut decoded = Vec::with_capacity(path.len());
+    let mut rest = path.as_bytes();
+    while let Some(&byte) = rest.first() {
+        match leading_escape(rest) {
+            Some(escaped) if !escaped.is_ascii() => {
+                decoded.push(escaped);
+                rest = &rest[ESCAPE_BYTES..];
             }
-            None => {
-                bytes.push(byte);
-                rest = after;
+            Some(_) | None => {
+                decoded.push(byte);
+                rest = &rest[1..];
             }
         }
     }
-    match String::from_utf8(bytes) {
-        // Going through uppercase also merges letters that share only their uppercase form, such as
-        // `ſ` and `s`.
-        Ok(text) => text
-            .chars()
-            .flat_map(char::to_uppercase)
-            .flat_map(char::to_lowercase)
-            .collect(),
-        Err(_) => lower,
-    }
+    decoded
 }
 
 #[cfg(test)]
@@ -266,6 +310,7 @@ pub(super) mod tests {
                 "{path}"
             );
         }
+
         for path in [
             "/",
             "*",
@@ -293,15 +338,19 @@ pub(super) mod tests {
         #[test]
         fn canonicalization_is_idempotent(path in paths()) {
             let once = canonical(&path).into_owned();
+
             prop_assert_eq!(canonical(&once), once.as_str());
             prop_assert!(once == "*" || once.starts_with('/'));
-            prop_assert!(once.is_ascii() && !once.contains("//") && !once.contains(['?', '#', ';']));
+            prop_assert!(once.is_ascii());
+            prop_assert!(!once.contains("//"));
+            prop_assert!(!once.contains(['?', '#', ';']));
             prop_assert!(once == "/" || !once.ends_with('/'));
         }
 
         #[test]
         fn fast_path_agrees_with_slow_path(path in paths()) {
             if is_canonical(&path) && !path.contains(['?', '#']) {
+                // The dot segment keeps `canonical` from taking the fast path.
                 let slow_path = format!("/.{path}");
                 prop_assert_eq!(canonical(&slow_path), path);
             }
@@ -314,6 +363,7 @@ pub(super) mod tests {
         ) {
             prop_assume!(segments.iter().all(|segment| segment != "." && segment != ".."));
             let plain: String = segments.iter().map(|segment| format!("/{segment}")).collect();
+
             let mut decorated = String::new();
             for (segment, decoration) in segments.iter().zip(decorations) {
                 let encoded: String = segment.bytes().map(|byte| format!("%{byte:02x}")).collect();
@@ -329,7 +379,8 @@ pub(super) mod tests {
                     _ => format!("/{segment}"),
                 };
             }
-            let decorated = decorated + "/";
+            decorated.push('/');
+
             prop_assert_eq!(canonical(&decorated), plain.as_str(), "{}", decorated);
         }
     }

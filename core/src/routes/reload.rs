@@ -1,6 +1,11 @@
 //! Decides which routes are still the same after the configuration has been reloaded.
+//!
+//! The report judges a route by its *evidence*, which is counted from the requests that it has
+//! received. A route keeps its evidence across a reload only if it is still the same.
 
-use super::{Route, RouteTable};
+use http::Method;
+
+use super::{Matcher, Route, RouteTable};
 
 impl RouteTable {
     /// Returns the route of this table whose traffic is also evidence for `route` of the `reloaded`
@@ -11,24 +16,42 @@ impl RouteTable {
         let has_same_rules = old.policy.mode == route.policy.mode
             && old.policy.key == route.policy.key
             && old.policy.scope == route.policy.scope;
+        if !has_same_rules || MatchedRequests::of(old) != MatchedRequests::of(route) {
+            return None;
+        }
 
-        let requests = |route: &Route| (route.matcher.clone(), route.policy.methods.clone());
-        let taken_by_others = |table: &Self, route: &Route| {
-            let others = table.all().filter(|other| other.takes_requests_from(route));
-            others.map(requests).collect::<Vec<_>>()
-        };
-        let has_same_requests = requests(old) == requests(route)
-            && taken_by_others(self, old) == taken_by_others(reloaded, route);
+        if self.requests_taken_from(old) != reloaded.requests_taken_from(route) {
+            return None;
+        }
+        Some(old)
+    }
 
-        (has_same_rules && has_same_requests).then_some(old)
+    /// Returns what the routes match that take requests from `route`, in file order.
+    fn requests_taken_from(&self, route: &Route) -> Vec<MatchedRequests<'_>> {
+        let others = self.all().filter(|other| other.takes_requests_from(route));
+        others.map(MatchedRequests::of).collect()
+    }
+}
+
+/// The settings that determine which requests match a route.
+#[derive(PartialEq)]
+struct MatchedRequests<'r> {
+    matcher: &'r Matcher,
+    methods: &'r [Method],
+}
+
+impl<'r> MatchedRequests<'r> {
+    fn of(route: &'r Route) -> Self {
+        Self {
+            matcher: &route.matcher,
+            methods: &route.policy.methods,
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
-
-    use http::Method;
 
     use super::*;
     use crate::{

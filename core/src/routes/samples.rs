@@ -1,4 +1,6 @@
-//! Sample routes for tests. It is public for the same reason as [`crate::idempotency::samples`].
+//! Sample routes for tests.
+//!
+//! This module is public so that the tests of the `oncegate` crate can use it too.
 
 use std::sync::Arc;
 
@@ -34,6 +36,7 @@ pub fn table(routes: Vec<Route>) -> RouteTable {
         index: routes.len(),
         own_fields: OwnFields::default(),
     };
+
     let routes = routes
         .into_iter()
         .enumerate()

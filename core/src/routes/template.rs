@@ -1,4 +1,6 @@
-//! Path templates.
+//! Path templates: the `path` setting of a route, and how it matches a [canonical] request path.
+
+use std::{cmp::Ordering, iter};
 
 use percent_encoding::percent_decode_str;
 
@@ -11,17 +13,12 @@ use super::path::{EncodedSlash, canonical, decode, fold_case, normalize_segments
 #[derive(Clone, Debug, PartialEq, Eq, derive_more::Display)]
 #[display("{source}")]
 pub struct PathTemplate {
+    /// The template as configured.
     source: String,
+    /// The segments, except for a final `{*name}`.
     segments: Vec<Segment>,
     /// Whether the template ends in `{*name}`.
-    rest: bool,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Segment {
-    Literal(Text),
-    /// A `{name}` parameter, between a prefix and a suffix that may be empty.
-    Parameter(Text, Text),
+    has_rest: bool,
 }
 
 /// How paths are compared.
@@ -29,6 +26,294 @@ enum Segment {
 pub(super) enum Case {
     Sensitive,
     Ignored,
+}
+
+impl PathTemplate {
+    /// Parses a route's `path` setting, canonicalizing it like a request path.
+    ///
+    /// # Errors
+    /// Fails if `source` is not an absolute path or has an invalid parameter.
+    pub fn parse(source: &str) -> Result<Self, String> {
+        if !source.starts_with('/') {
+            return Err("a path template must start with `/`".to_owned());
+        }
+        check_characters(source)?;
+
+        let path = canonical(source);
+        let texts: Vec<&str> = split_segments(&path).collect();
+
+        let mut segments = Vec::new();
+        let mut has_rest = false;
+        let mut names = Vec::new();
+        for (index, &text) in texts.iter().enumerate() {
+            let Some(braces) = Braces::parse(text)? else {
+                segments.push(Segment::Literal(Text::new(text)));
+                continue;
+            };
+
+            let name = braces.name;
+            if names.contains(&name) {
+                return Err(format!("the parameter `{name}` appears more than once"));
+            }
+            names.push(name);
+
+            let is_last = index + 1 == texts.len();
+            if !braces.is_rest {
+                segments.push(Segment::Parameter(Parameter {
+                    prefix: Text::new(braces.prefix),
+                    name: name.to_owned(),
+                    suffix: Text::new(braces.suffix),
+                }));
+            } else if is_last {
+                has_rest = true;
+            } else {
+                return Err(format!(
+                    "`{text}` matches the rest of the path, so it must be the last segment"
+                ));
+            }
+        }
+
+        Ok(Self {
+            source: source.to_owned(),
+            segments,
+            has_rest,
+        })
+    }
+
+    /// Returns `/{*rest}`, which matches every path.
+    pub fn any() -> Self {
+        Self {
+            source: "/{*rest}".to_owned(),
+            segments: Vec::new(),
+            has_rest: true,
+        }
+    }
+
+    /// Returns the template as configured.
+    pub fn as_str(&self) -> &str {
+        &self.source
+    }
+
+    /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from
+    /// [`fold_case`].
+    pub(super) fn matches(&self, path: &str, case: Case) -> bool {
+        // The target of `OPTIONS *` is not a path.
+        if !path.starts_with('/') {
+            return false;
+        }
+
+        let mut path_segments = split_segments(path);
+        for segment in &self.segments {
+            let Some(path_segment) = path_segments.next() else {
+                return false;
+            };
+            if !segment.matches(path_segment, case) {
+                return false;
+            }
+        }
+        self.has_rest || path_segments.next().is_none()
+    }
+
+    /// Returns whether the template has the one-segment parameter `{name}`.
+    pub fn has_parameter(&self, name: &str) -> bool {
+        self.find_parameter(name).is_some()
+    }
+
+    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if
+    /// it is not UTF-8, or if upstreams could disagree about it because the path matches only after
+    /// canonicalization changed its segments.
+    pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
+        let decoded = decode(path, EncodedSlash::Keep);
+        let has_normal_segments = normalize_segments(&decoded) == decoded.trim_end_matches('/');
+        if !has_normal_segments || !self.matches(&fold_case(&decoded), Case::Ignored) {
+            return None;
+        }
+
+        let (index, parameter) = self.find_parameter(name)?;
+        let path_segment = split_segments(path).nth(index)?;
+        parameter.value_in(path_segment)
+    }
+
+    /// Returns the parameter `{name}` with the index of its segment.
+    fn find_parameter(&self, name: &str) -> Option<(usize, &Parameter)> {
+        for (index, segment) in self.segments.iter().enumerate() {
+            if let Segment::Parameter(parameter) = segment
+                && parameter.name == name
+            {
+                return Some((index, parameter));
+            }
+        }
+        None
+    }
+
+    /// Returns `Greater` if `self` is more specific than `other`. The first position at which the
+    /// templates differ in [`Specificity`] decides.
+    pub(super) fn compare_specificity(&self, other: &Self) -> Ordering {
+        self.specificities().cmp(other.specificities())
+    }
+
+    /// Returns the specificity of each segment, followed by that of the template's end.
+    fn specificities(&self) -> impl Iterator<Item = Specificity> + '_ {
+        let end = if self.has_rest {
+            Specificity::Rest
+        } else {
+            Specificity::End
+        };
+        self.segments
+            .iter()
+            .map(Segment::specificity)
+            .chain(iter::once(end))
+    }
+
+    /// Returns whether a path could match both templates, ignoring case.
+    pub(super) fn overlaps(&self, other: &Self) -> bool {
+        // The shorter template needs `{*rest}` to match the additional segments of the longer one.
+        let lengths_fit = match self.segments.len().cmp(&other.segments.len()) {
+            Ordering::Less => self.has_rest,
+            Ordering::Equal => true,
+            Ordering::Greater => other.has_rest,
+        };
+
+        let mut pairs = iter::zip(&self.segments, &other.segments);
+        lengths_fit && pairs.all(|(ours, theirs)| ours.overlaps(theirs))
+    }
+
+    /// Returns whether both templates match the same paths.
+    pub(super) fn is_equivalent(&self, other: &Self, case: Case) -> bool {
+        if self.has_rest != other.has_rest || self.segments.len() != other.segments.len() {
+            return false;
+        }
+
+        let mut pairs = iter::zip(&self.segments, &other.segments);
+        pairs.all(|(ours, theirs)| ours.is_equivalent(theirs, case))
+    }
+}
+
+/// Fails if a template contains a character that could never match.
+fn check_characters(source: &str) -> Result<(), String> {
+    for character in source.chars() {
+        let forbidden = match character {
+            '?' => "`?`: only the path is matched",
+            '#' => "`#`: only the path is matched",
+            ';' => "`;parameters`: they are removed before matching",
+            _ if character.is_whitespace() || character.is_control() => {
+                "whitespace or control characters"
+            }
+            _ => continue,
+        };
+        return Err(format!("a path template must not contain {forbidden}"));
+    }
+    Ok(())
+}
+
+/// Returns the segments of a canonical path. The root has none.
+fn split_segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split('/')
+        .skip(1)
+        .filter(|segment| !segment.is_empty())
+}
+
+/// How specific a template is at one position. The variants are in ascending order.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Specificity {
+    /// The template ends in `{*name}`.
+    Rest,
+    /// The template ends.
+    End,
+    /// A parameter is more specific if its prefix and suffix are longer.
+    Parameter {
+        literal_bytes: usize,
+    },
+    Literal,
+}
+
+/// A segment of a template, which matches one segment of a path.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Segment {
+    Literal(Text),
+    Parameter(Parameter),
+}
+
+impl Segment {
+    /// Returns whether `path_segment` matches. For [`Case::Ignored`], it must be case-folded.
+    fn matches(&self, path_segment: &str, case: Case) -> bool {
+        match self {
+            Self::Literal(text) => text.get(case) == path_segment,
+            Self::Parameter(parameter) => path_segment
+                .strip_prefix(parameter.prefix.get(case))
+                .and_then(|rest| rest.strip_suffix(parameter.suffix.get(case)))
+                .is_some_and(|value| !value.is_empty()),
+        }
+    }
+
+    fn specificity(&self) -> Specificity {
+        match self {
+            Self::Literal(_) => Specificity::Literal,
+            Self::Parameter(parameter) => Specificity::Parameter {
+                literal_bytes: parameter.prefix.exact.len() + parameter.suffix.exact.len(),
+            },
+        }
+    }
+
+    /// Returns whether one segment of a path could match both, ignoring case.
+    fn overlaps(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Literal(text), segment) | (segment, Self::Literal(text)) => {
+                segment.matches(&text.folded, Case::Ignored)
+            }
+            (Self::Parameter(ours), Self::Parameter(theirs)) => {
+                let prefixes_fit = ours.prefix.folded.starts_with(&theirs.prefix.folded)
+                    || theirs.prefix.folded.starts_with(&ours.prefix.folded);
+                let suffixes_fit = ours.suffix.folded.ends_with(&theirs.suffix.folded)
+                    || theirs.suffix.folded.ends_with(&ours.suffix.folded);
+                prefixes_fit && suffixes_fit
+            }
+        }
+    }
+
+    /// Returns whether both match the same segments. The names of parameters do not matter.
+    fn is_equivalent(&self, other: &Self, case: Case) -> bool {
+        match (self, other) {
+            (Self::Literal(ours), Self::Literal(theirs)) => ours.get(case) == theirs.get(case),
+            (Self::Parameter(ours), Self::Parameter(theirs)) => {
+                ours.prefix.get(case) == theirs.prefix.get(case)
+                    && ours.suffix.get(case) == theirs.suffix.get(case)
+            }
+            (Self::Literal(_), Self::Parameter(_)) | (Self::Parameter(_), Self::Literal(_)) => {
+                false
+            }
+        }
+    }
+}
+
+/// A segment of the form `prefix{name}suffix`. The prefix and the suffix may be empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Parameter {
+    prefix: Text,
+    name: String,
+    suffix: Text,
+}
+
+impl Parameter {
+    /// Returns the decoded text between the prefix and the suffix in `path_segment`, which is as
+    /// the client sent it.
+    fn value_in(&self, path_segment: &str) -> Option<String> {
+        let decode_fully = |text: &str| -> Vec<u8> { percent_decode_str(text).collect() };
+        let segment = decode_fully(path_segment);
+        let prefix = decode_fully(&self.prefix.exact);
+        let suffix = decode_fully(&self.suffix.exact);
+
+        let (start, rest) = segment.split_at_checked(prefix.len())?;
+        let value_length = rest.len().checked_sub(suffix.len())?;
+        let (value, end) = rest.split_at(value_length);
+
+        // Matching compares canonical text, in which the suffix `0` matches the end of `%20`. After
+        // full decoding, the prefix and the suffix may therefore no longer fit.
+        if !start.eq_ignore_ascii_case(&prefix) || !end.eq_ignore_ascii_case(&suffix) {
+            return None;
+        }
+        String::from_utf8(value.to_vec()).ok()
+    }
 }
 
 /// Literal text, in canonical and case-folded form.
@@ -47,234 +332,60 @@ impl Text {
     }
 
     fn get(&self, case: Case) -> &str {
-        if case == Case::Ignored {
-            &self.folded
-        } else {
-            &self.exact
+        match case {
+            Case::Sensitive => &self.exact,
+            Case::Ignored => &self.folded,
         }
     }
 }
 
-impl Segment {
-    /// `found` must be case-folded for [`Case::Ignored`].
-    fn matches(&self, found: &str, case: Case) -> bool {
-        match self {
-            Self::Literal(text) => text.get(case) == found,
-            Self::Parameter(prefix, suffix) => found
-                .strip_prefix(prefix.get(case))
-                .and_then(|rest| rest.strip_suffix(suffix.get(case)))
-                .is_some_and(|value| !value.is_empty()),
-        }
-    }
+/// The syntax of a template segment with braces: `prefix{name}suffix` or `{*name}`.
+struct Braces<'a> {
+    prefix: &'a str,
+    /// The name, without a `*`.
+    name: &'a str,
+    suffix: &'a str,
+    /// Whether the segment is `{*name}`.
+    is_rest: bool,
 }
 
-impl PathTemplate {
-    /// Parses a route's `path` setting, canonicalizing it like a request path.
-    ///
-    /// # Errors
-    /// Fails if `source` is not an absolute path or has an invalid parameter.
-    pub fn parse(source: &str) -> Result<Self, String> {
-        if !source.starts_with('/') {
-            return Err("a path template must start with `/`".to_owned());
+impl<'a> Braces<'a> {
+    /// Parses `segment`. Returns `None` if it has no braces, and so is a literal.
+    fn parse(segment: &'a str) -> Result<Option<Self>, String> {
+        let brace_count = segment.matches(['{', '}']).count();
+        if brace_count == 0 {
+            return Ok(None);
         }
-        for character in source.chars() {
-            let forbidden = match character {
-                '?' | '#' => &format!("`{character}`: only the path is matched"),
-                ';' => "`;parameters`: they are removed before matching",
-                _ if character.is_whitespace() || character.is_control() => {
-                    "whitespace or control characters"
-                }
-                _ => continue,
-            };
-            return Err(format!("a path template must not contain {forbidden}"));
-        }
-        let mut template = Self {
-            source: source.to_owned(),
-            segments: Vec::new(),
-            rest: false,
-        };
-        let mut names: Vec<&str> = Vec::new();
-        let path = canonical(source);
-        let mut segments = segments(&path);
-        while let Some(segment) = segments.next() {
-            let Some((prefix, name, suffix)) = split_parameter(segment)? else {
-                template.segments.push(Segment::Literal(Text::new(segment)));
-                continue;
-            };
-            let bare = name.strip_prefix('*').unwrap_or(name);
-            if names.contains(&bare) {
-                return Err(format!("the parameter `{bare}` appears more than once"));
-            }
-            names.push(bare);
-            if name.starts_with('*') {
-                if segments.next().is_some() {
-                    return Err(format!(
-                        "`{segment}` matches the rest of the path, so it must be the last segment"
-                    ));
-                }
-                template.rest = true;
-            } else {
-                template
-                    .segments
-                    .push(Segment::Parameter(Text::new(prefix), Text::new(suffix)));
-            }
-        }
-        Ok(template)
-    }
 
-    /// Returns `/{*rest}`, which matches every path.
-    pub fn any() -> Self {
-        Self {
-            source: "/{*rest}".to_owned(),
-            segments: Vec::new(),
-            rest: true,
-        }
-    }
-
-    /// Returns the template as configured.
-    pub fn as_str(&self) -> &str {
-        &self.source
-    }
-
-    /// Returns whether the template has the one-segment parameter `{name}`.
-    pub fn has_parameter(&self, name: &str) -> bool {
-        self.segment_index_of(name).is_some()
-    }
-
-    fn segment_index_of(&self, name: &str) -> Option<usize> {
-        let has_name =
-            |text: &str| matches!(split_parameter(text), Ok(Some((_, found, _))) if found == name);
-        segments(&canonical(&self.source))
-            .position(has_name)
-            .filter(|_| !name.starts_with('*'))
-    }
-
-    /// Returns the decoded value of `{name}` in `path`, a request path as sent. Returns `None` if
-    /// it is not UTF-8, or if upstreams could disagree about it because the path matches only after
-    /// canonicalization changed its segments.
-    pub fn parameter(&self, name: &str, path: &str) -> Option<String> {
-        let decoded = decode(path, EncodedSlash::Keep);
-        if normalize_segments(&decoded) != decoded.trim_end_matches('/')
-            || !self.matches(&fold_case(&decoded), Case::Ignored)
-        {
-            return None;
-        }
-        let position = self.segment_index_of(name)?;
-        let Segment::Parameter(prefix, suffix) = self.segments.get(position)? else {
-            return None;
-        };
-        // Percent-decode the segment and the literal text around `{name}`, then cut that text off.
-        let [found, prefix, suffix] = [segments(path).nth(position)?, &prefix.exact, &suffix.exact]
-            .map(|text| percent_decode_str(text).collect::<Vec<_>>());
-        let (start, rest) = found.split_at_checked(prefix.len())?;
-        let (value, end) = rest.split_at(rest.len().checked_sub(suffix.len())?);
-        // The match above used canonical text. After full decoding, the prefix and suffix may no
-        // longer fit.
-        let has_affixes = start.eq_ignore_ascii_case(&prefix) && end.eq_ignore_ascii_case(&suffix);
-        String::from_utf8(value.to_vec())
-            .ok()
-            .filter(|_| has_affixes)
-    }
-
-    /// Returns whether a canonical path matches. With [`Case::Ignored`], `path` must come from
-    /// [`fold_case`].
-    pub(super) fn matches(&self, path: &str, case: Case) -> bool {
-        if !path.starts_with('/') {
-            return false;
-        }
-        let mut path = segments(path);
-        let all = self.segments.iter().all(|segment| {
-            path.next()
-                .is_some_and(|found| segment.matches(found, case))
-        });
-        all && (self.rest || path.next().is_none())
-    }
-
-    /// Returns whether `self` takes precedence over `other`. The templates are compared at the
-    /// first segment that differs in kind. From highest to lowest precedence, the kinds are: a
-    /// literal, `{name}` with the longer prefix and suffix, the end of the template, `{*rest}`.
-    pub(super) fn is_more_specific_than(&self, other: &Self) -> bool {
-        self.ranks().gt(other.ranks())
-    }
-
-    /// Returns the precedence of each segment, followed by that of the template's end: 1, or 0 for
-    /// `{*rest}`.
-    fn ranks(&self) -> impl Iterator<Item = usize> + '_ {
-        let segments = self.segments.iter().map(|segment| match segment {
-            Segment::Literal(_) => usize::MAX,
-            Segment::Parameter(prefix, suffix) => 2 + prefix.exact.len() + suffix.exact.len(),
-        });
-        segments.chain(std::iter::once(if self.rest { 0 } else { 1 }))
-    }
-
-    /// Returns whether a path could match both templates, ignoring case.
-    pub(super) fn overlaps(&self, other: &Self) -> bool {
-        let (ours, theirs) = (self.segments.len(), other.segments.len());
-        let lengths_fit = (ours == theirs) || if ours < theirs { self.rest } else { other.rest };
-        let compatible = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
-            (Segment::Literal(text), other) | (other, Segment::Literal(text)) => {
-                other.matches(&text.folded, Case::Ignored)
-            }
-            (Segment::Parameter(prefix_a, suffix_a), Segment::Parameter(prefix_b, suffix_b)) => {
-                (prefix_a.folded.starts_with(&prefix_b.folded)
-                    || prefix_b.folded.starts_with(&prefix_a.folded))
-                    && (suffix_a.folded.ends_with(&suffix_b.folded)
-                        || suffix_b.folded.ends_with(&suffix_a.folded))
-            }
-        };
-        lengths_fit && self.segments.iter().zip(&other.segments).all(compatible)
-    }
-
-    /// Returns whether both templates match the same paths.
-    pub(super) fn is_equivalent(&self, other: &Self, case: Case) -> bool {
-        let equal = |a: &Text, b: &Text| a.get(case) == b.get(case);
-        let same = |(ours, theirs): (&Segment, &Segment)| match (ours, theirs) {
-            (Segment::Literal(a), Segment::Literal(b)) => equal(a, b),
-            (Segment::Parameter(a, a_end), Segment::Parameter(b, b_end)) => {
-                equal(a, b) && equal(a_end, b_end)
-            }
-            (Segment::Literal(_) | Segment::Parameter(..), _) => false,
-        };
-        self.rest == other.rest
-            && self.segments.len() == other.segments.len()
-            && self.segments.iter().zip(&other.segments).all(same)
-    }
-}
-
-/// Returns the segments of a canonical path. The root has none.
-fn segments(path: &str) -> impl Iterator<Item = &str> {
-    path.split('/')
-        .skip(1)
-        .filter(|segment| !segment.is_empty())
-}
-
-/// Returns the text before, inside and after a segment's braces, or `None` for a literal segment.
-fn split_parameter(segment: &str) -> Result<Option<(&str, &str, &str)>, String> {
-    let braces = segment.matches(['{', '}']).count();
-    let parts = segment
-        .split_once('{')
-        .and_then(|(prefix, rest)| Some((prefix, rest.split_once('}')?)));
-    let (prefix, name, suffix) = match parts {
-        None if braces == 0 => return Ok(None),
-        Some((prefix, (name, suffix)))
-            if braces == 2 && (!name.starts_with('*') || (prefix, suffix) == ("", "")) =>
-        {
-            (prefix, name, suffix)
-        }
-        Some(_) | None => {
+        let invalid_segment = || {
             let remedy = "use one parameter, as in `{id}` or `{id}.json`, or only `{*rest}`";
-            return Err(format!("`{segment}` is not a valid segment: {remedy}"));
+            format!("`{segment}` is not a valid segment: {remedy}")
+        };
+        let (prefix, after_brace) = segment.split_once('{').ok_or_else(invalid_segment)?;
+        let (inside, suffix) = after_brace.split_once('}').ok_or_else(invalid_segment)?;
+
+        let is_rest = inside.starts_with('*');
+        let has_literal_text = !prefix.is_empty() || !suffix.is_empty();
+        if brace_count != 2 || (is_rest && has_literal_text) {
+            return Err(invalid_segment());
         }
-    };
-    let bare = name.strip_prefix('*').unwrap_or(name);
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
-    if bare.is_empty() || !bare.bytes().all(is_allowed) {
-        return Err(format!(
-            "`{segment}` has an invalid parameter name: use letters, digits, `_` and `-`, as in \
-             `{{id}}`"
-        ));
+
+        let name = inside.strip_prefix('*').unwrap_or(inside);
+        let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'-');
+        if name.is_empty() || !name.bytes().all(is_name_byte) {
+            let remedy = "use letters, digits, `_` and `-`, as in `{id}`";
+            return Err(format!(
+                "`{segment}` has an invalid parameter name: {remedy}"
+            ));
+        }
+
+        Ok(Some(Self {
+            prefix,
+            name,
+            suffix,
+            is_rest,
+        }))
     }
-    Ok(Some((prefix, name, suffix)))
 }
 
 #[cfg(test)]
@@ -284,55 +395,54 @@ mod tests {
     use super::*;
     use crate::routes::path::tests::paths;
 
+    fn parse(template: &str) -> PathTemplate {
+        PathTemplate::parse(template).unwrap()
+    }
+
     fn matches(template: &str, path: &str) -> bool {
-        PathTemplate::parse(template)
-            .unwrap()
-            .matches(&canonical(path), Case::Sensitive)
+        parse(template).matches(&canonical(path), Case::Sensitive)
+    }
+
+    fn matches_any_case(template: &str, path: &str) -> bool {
+        let folded = fold_case(&canonical(path));
+        parse(template).matches(&folded, Case::Ignored)
     }
 
     #[test]
     fn parameter_matches_one_segment_and_rest_any_number() {
-        assert!(matches(
-            "/accounts/{id}/transfers",
-            "/accounts/42/transfers"
-        ));
-        assert!(matches(
-            "/accounts/{id}/transfers",
-            "/accounts/a%20b/transfers/"
-        ));
-        assert!(!matches("/accounts/{id}/transfers", "/accounts/transfers"));
-        assert!(!matches("/accounts/{id}/transfers", "/accounts//transfers"));
-        assert!(!matches(
-            "/accounts/{id}/transfers",
-            "/accounts/a%2Fb/transfers"
-        ));
+        let transfers = "/accounts/{id}/transfers";
+        assert!(matches(transfers, "/accounts/42/transfers"));
+        assert!(matches(transfers, "/accounts/a%20b/transfers/"));
+        assert!(!matches(transfers, "/accounts/transfers"));
+        assert!(!matches(transfers, "/accounts//transfers"));
+        assert!(!matches(transfers, "/accounts/a%2Fb/transfers"));
         assert!(!matches("/accounts/{id}", "/accounts"));
+
         for path in ["/files", "/files/", "/files/a", "/files/a/b/c"] {
             assert!(matches("/files/{*rest}", path), "{path}");
         }
         assert!(!matches("/files/{*rest}", "/file"));
         assert!(!matches("/files/{*rest}", "/filesystem"));
+
         assert!(matches("/{*rest}", "/"));
         assert!(matches("/", "/"));
         assert!(!matches("/", "/a"));
         assert!(!matches("/{*rest}", "*"));
     }
 
+    const ISSUE: &str = "/issues/v{id}.json";
+
     #[test]
     fn parameter_may_have_a_prefix_and_a_suffix() {
-        let parse = |text| PathTemplate::parse(text).unwrap();
-        let template = parse("/issues/v{id}.json");
         for (path, value) in [
             ("/issues/v1.json", "1"),
             ("/issues/%76a%20b%2Ejson/", "a b"),
             ("/issues/vv.json.json", "v.json"),
         ] {
-            assert!(
-                template.matches(&canonical(path), Case::Sensitive),
-                "{path}"
-            );
-            assert_eq!(template.parameter("id", path).as_deref(), Some(value));
+            assert!(matches(ISSUE, path), "{path}");
+            assert_eq!(parse(ISSUE).parameter("id", path).as_deref(), Some(value));
         }
+
         for path in [
             "/issues/v.json",
             "/issues/1.json",
@@ -340,28 +450,31 @@ mod tests {
             "/issues/v1/2.json",
             "/issues/v1",
         ] {
-            assert!(
-                !template.matches(path, Case::Sensitive)
-                    && template.parameter("id", path).is_none(),
-                "{path}"
-            );
+            assert!(!matches(ISSUE, path), "{path}");
+            assert_eq!(parse(ISSUE).parameter("id", path), None, "{path}");
         }
-        assert!(
-            !template.matches("/issues/VAb.JSON", Case::Sensitive)
-                && template.matches(&fold_case("/issues/VAb.JSON"), Case::Ignored)
-        );
-        assert_eq!(
-            template.parameter("id", "/issues/VAb.JSON").as_deref(),
-            Some("Ab")
-        );
+
         assert!(!matches("/a{id}a", "/a"));
         assert_eq!(
             parse("/{id}0").parameter("id", "/a%20"),
             None,
             "the suffix is part of an escape"
         );
+    }
 
-        for (other, overlaps, is_equivalent) in [
+    #[test]
+    fn value_keeps_its_case_when_prefix_and_suffix_ignore_theirs() {
+        let path = "/issues/VAb.JSON";
+
+        assert!(!matches(ISSUE, path));
+        assert!(matches_any_case(ISSUE, path));
+        assert_eq!(parse(ISSUE).parameter("id", path).as_deref(), Some("Ab"));
+    }
+
+    #[test]
+    fn prefix_and_suffix_affect_overlap_and_equivalence() {
+        let issue = parse(ISSUE);
+        for (text, overlaps, is_equivalent) in [
             ("/issues/v{x}.json", true, true),
             ("/issues/{x}", true, false),
             ("/issues/v1{x}n", true, false),
@@ -370,11 +483,13 @@ mod tests {
             ("/issues/{x}.xml", false, false),
             ("/issues/w{x}", false, false),
         ] {
-            for (one, two) in [(&template, &parse(other)), (&parse(other), &template)] {
+            let template = parse(text);
+            for (one, other) in [(&issue, &template), (&template, &issue)] {
+                assert_eq!(one.overlaps(other), overlaps, "{text}");
                 assert_eq!(
-                    (one.overlaps(two), one.is_equivalent(two, Case::Sensitive)),
-                    (overlaps, is_equivalent),
-                    "{other}"
+                    one.is_equivalent(other, Case::Sensitive),
+                    is_equivalent,
+                    "{text}"
                 );
             }
         }
@@ -397,26 +512,23 @@ mod tests {
 
     #[test]
     fn case_folding_covers_non_ascii() {
-        let matches = |template: &str, path: &str| {
-            PathTemplate::parse(template)
-                .unwrap()
-                .matches(&fold_case(&canonical(path)), Case::Ignored)
-        };
-        assert!(matches("/API/Payments", "/api/PAYMENTS/"));
-        assert!(matches("/café", "/CAF%C3%89"));
-        assert!(matches("/CAFÉ", "/caf%c3%a9"));
-        assert!(matches("/strasse/{id}", "/ſTRASSE/1"));
-        assert!(matches("/kilo", "/%E2%84%AAilo"));
-        assert!(!matches("/payments", "/payment"));
+        assert!(matches_any_case("/API/Payments", "/api/PAYMENTS/"));
+        assert!(matches_any_case("/café", "/CAF%C3%89"));
+        assert!(matches_any_case("/CAFÉ", "/caf%c3%a9"));
+        assert!(matches_any_case("/strasse/{id}", "/ſTRASSE/1"));
+        assert!(matches_any_case("/kilo", "/%E2%84%AAilo"));
+        assert!(!matches_any_case("/payments", "/payment"));
+
         // Invalid UTF-8 is compared without decoding.
-        assert!(matches("/%FF", "/%ff"));
+        assert!(matches_any_case("/%FF", "/%ff"));
+
         // An encoded slash or percent sign keeps its meaning.
-        assert!(!matches("/a/b", "/a%252Fb"));
+        assert!(!matches_any_case("/a/b", "/a%252Fb"));
     }
 
     #[test]
     fn specificity_order() {
-        let ranked = [
+        let most_specific_first = [
             "/a/b/c",
             "/a/b/{x}.json",
             "/a/b/v{x}",
@@ -432,28 +544,27 @@ mod tests {
             "/",
             "/{*x}",
         ];
-        let parse = |text: &str| PathTemplate::parse(text).unwrap();
-        for (index, one) in ranked.iter().enumerate() {
-            for (other_index, other) in ranked.iter().enumerate() {
-                assert_eq!(
-                    parse(one).is_more_specific_than(&parse(other)),
-                    index < other_index,
-                    "{one} and {other}"
-                );
+
+        for (index, one) in most_specific_first.iter().enumerate() {
+            for (other_index, other) in most_specific_first.iter().enumerate() {
+                let ordering = parse(one).compare_specificity(&parse(other));
+                assert_eq!(ordering, other_index.cmp(&index), "{one} and {other}");
             }
         }
     }
 
     #[test]
     fn invalid_templates_are_rejected() {
-        let parse = |text: &str| PathTemplate::parse(text).unwrap_err();
-        assert!(parse("").contains("must start with `/`"));
-        assert!(parse("payments").contains("must start with `/`"));
-        assert!(parse("/a?b").contains("must not contain `?`"));
-        assert!(parse("/a#b").contains("must not contain `#`"));
-        assert!(parse("/a;b").contains("`;parameters`"));
-        assert!(parse("/a b").contains("whitespace"));
-        for mixed in [
+        let error = |text: &str| PathTemplate::parse(text).unwrap_err();
+
+        assert!(error("").contains("must start with `/`"));
+        assert!(error("payments").contains("must start with `/`"));
+        assert!(error("/a?b").contains("must not contain `?`"));
+        assert!(error("/a#b").contains("must not contain `#`"));
+        assert!(error("/a;b").contains("`;parameters`"));
+        assert!(error("/a b").contains("whitespace"));
+
+        for segment in [
             "{*id}.json",
             "a{*id}",
             "{a}{b}",
@@ -464,19 +575,17 @@ mod tests {
             "{a",
             "a}",
         ] {
-            assert!(
-                parse(&format!("/{mixed}")).contains(&format!("`{mixed}` is not a valid segment"))
-            );
+            let expected = format!("`{segment}` is not a valid segment");
+            assert!(error(&format!("/{segment}")).contains(&expected));
         }
-        for nameless in ["{}", "{*}", "{a.b}", "{**}"] {
-            assert!(
-                parse(&format!("/{nameless}"))
-                    .contains(&format!("`{nameless}` has an invalid parameter name"))
-            );
+        for segment in ["{}", "{*}", "{a.b}", "{**}"] {
+            let expected = format!("`{segment}` has an invalid parameter name");
+            assert!(error(&format!("/{segment}")).contains(&expected));
         }
-        assert!(parse("/{a}/{a}").contains("`a` appears more than once"));
-        assert!(parse("/{a}/{*a}").contains("`a` appears more than once"));
-        assert!(parse("/{*a}/b").contains("`{*a}` matches the rest of the path"));
+
+        assert!(error("/{a}/{a}").contains("`a` appears more than once"));
+        assert!(error("/{a}/{*a}").contains("`a` appears more than once"));
+        assert!(error("/{*a}/b").contains("`{*a}` matches the rest of the path"));
     }
 
     proptest! {

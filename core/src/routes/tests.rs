@@ -1,6 +1,6 @@
-//! Tests of route selection.
+//! Tests of route selection, and of its effect on the ID settings.
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::{HeaderMap, HeaderValue};
 
 use super::{
     id_settings::IdSettings,
@@ -26,18 +26,18 @@ impl Route {
     }
 }
 
-impl RouteTable {
-    /// Returns the first route that is tried for a request.
-    pub(super) fn find(&self, method: &Method, authority: &str, path: &str) -> &Route {
-        self.candidates(method, authority, path)[0]
-    }
-}
-
-fn route_name(table: &RouteTable, method: &Method, host: &str, path: &str) -> String {
-    table.find(method, host, path).name.to_string()
-}
-
 const POST: &[Method] = &[Method::POST];
+
+/// Returns the name of the first route that is tried for a request.
+fn route_name(table: &RouteTable, method: &Method, host: &str, path: &str) -> String {
+    let candidates = table.candidates(method, host, path);
+    candidates[0].name.to_string()
+}
+
+/// Returns the name of the first route that is tried for a POST to `path`.
+fn post_route(table: &RouteTable, path: &str) -> String {
+    route_name(table, &Method::POST, "a", path)
+}
 
 #[test]
 fn most_specific_template_wins() {
@@ -50,24 +50,13 @@ fn most_specific_template_wins() {
     };
     let mut reversed = routes();
     reversed.reverse();
+
     for table in [table(routes()), table(reversed)] {
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", "/payments/refunds"),
-            "text"
-        );
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", "/payments/42"),
-            "any"
-        );
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", "/payments/42/lines"),
-            "rest"
-        );
-        assert_eq!(route_name(&table, &Method::POST, "a", "/payments"), "rest");
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", "/payment"),
-            "_defaults"
-        );
+        assert_eq!(post_route(&table, "/payments/refunds"), "text");
+        assert_eq!(post_route(&table, "/payments/42"), "any");
+        assert_eq!(post_route(&table, "/payments/42/lines"), "rest");
+        assert_eq!(post_route(&table, "/payments"), "rest");
+        assert_eq!(post_route(&table, "/payment"), "_defaults");
     }
 }
 
@@ -78,6 +67,7 @@ fn file_order_breaks_ties() {
         route("second", "/a/{y}", POST).host("api.example.com"),
         route("third", "/a/{z}", POST),
     ]);
+
     assert_eq!(
         route_name(&table, &Method::POST, "api.example.com", "/a/1"),
         "first"
@@ -94,11 +84,9 @@ fn unlisted_method_does_not_match() {
         route("post", "/payments/{id}", POST),
         route("put", "/payments/{*rest}", &[Method::PUT]),
     ]);
+
     assert_eq!(route_name(&table, &Method::PUT, "a", "/payments/1"), "put");
-    assert_eq!(
-        route_name(&table, &Method::POST, "a", "/payments/1"),
-        "post"
-    );
+    assert_eq!(post_route(&table, "/payments/1"), "post");
     assert_eq!(
         route_name(&table, &Method::DELETE, "a", "/payments/1"),
         "_defaults"
@@ -108,6 +96,7 @@ fn unlisted_method_does_not_match() {
 #[test]
 fn equivalent_path_spellings_match_same_route() {
     let table = table(vec![route("pay", "/api/payments", POST).required()]);
+
     for path in [
         "/api//payments",
         "/api/%70ayments",
@@ -117,23 +106,16 @@ fn equivalent_path_spellings_match_same_route() {
         "/z/../api/./payments",
         "/api/payments?x",
     ] {
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", path),
-            "pay",
-            "{path}"
-        );
+        assert_eq!(post_route(&table, path), "pay", "{path}");
     }
+
     for path in [
         "/API/payments",
         "/api/payments.json",
         "/api/payments%20",
         "/api/%2570ayments",
     ] {
-        assert_eq!(
-            route_name(&table, &Method::POST, "a", path),
-            "_defaults",
-            "{path}"
-        );
+        assert_eq!(post_route(&table, path), "_defaults", "{path}");
     }
 }
 
@@ -151,6 +133,7 @@ fn encoded_slash_cannot_bypass_required_key() {
         route("free", "/free/{id}/x", POST),
         off,
     ]);
+
     for (path, name) in [
         ("/acc/1/transfers", "transfer"),
         ("/acc/1%2fx/transfers", "transfer"),
@@ -168,52 +151,46 @@ fn encoded_slash_cannot_bypass_required_key() {
         ("/off/1%2fx/x", "_defaults"),
         ("/acc/1/x/transfers", "_defaults"),
     ] {
-        assert_eq!(route_name(&table, &Method::POST, "a", path), name, "{path}");
-        assert_eq!(
-            override_bypasses_key(&table, path, &Method::POST),
-            ["transfer", "loose", "file"].contains(&name),
-            "{path}"
-        );
+        assert_eq!(post_route(&table, path), name, "{path}");
+
+        let requires_key = ["transfer", "loose", "file"].contains(&name);
+        let is_bypassed = override_bypasses_key(&table, path, &Method::POST);
+        assert_eq!(is_bypassed, requires_key, "{path}");
     }
-    assert_eq!(
-        route_name(&table, &Method::PUT, "a", "/acc/1%2fx/transfers"),
-        "_defaults"
-    );
-    assert!(!override_bypasses_key(
-        &table,
-        "/acc/1%2fx/transfers",
-        &Method::PUT
-    ));
+
+    // No route requires a key for PUT.
+    let path = "/acc/1%2fx/transfers";
+    assert_eq!(route_name(&table, &Method::PUT, "a", path), "_defaults");
+    assert!(!override_bypasses_key(&table, path, &Method::PUT));
 }
 
 #[test]
 fn key_required_does_not_change_route_of_keyed_request() {
-    let key = HeaderMap::from_iter([(
-        HeaderName::from_static("idempotency-key"),
-        HeaderValue::from_static("k1"),
-    )]);
-    for required in [false, true] {
+    let mut key_header = HeaderMap::new();
+    key_header.insert("idempotency-key", HeaderValue::from_static("k1"));
+    let with_key = RequestHead {
+        method: &Method::POST,
+        authority: "a",
+        target: "/orders/2024%2f113",
+        headers: &key_header,
+    };
+    let without_key = RequestHead {
+        headers: &HeaderMap::new(),
+        ..with_key
+    };
+
+    for is_required in [false, true] {
         let mut order = route("order", "/orders/{id}", POST);
-        order.policy.key.required = required;
+        order.policy.key.required = is_required;
         let table = table(vec![order]);
-        let admitted = |headers| {
-            table.admit(
-                &RequestHead {
-                    method: &Method::POST,
-                    authority: "a",
-                    target: "/orders/2024%2f113",
-                    headers,
-                },
-                None,
-            )
-        };
-        let Routed {
-            route, admission, ..
-        } = admitted(&key);
-        assert!(matches!(admission, Admission::Protect(_)));
-        assert_eq!(&*route.name.0, "_defaults");
-        let is_rejected = matches!(admitted(&HeaderMap::new()).admission, Admission::Reject(_));
-        assert_eq!(is_rejected, required, "without a key");
+
+        let routed = table.admit(&with_key, None);
+        assert!(matches!(routed.admission, Admission::Protect(_)));
+        assert_eq!(&*routed.route.name.0, "_defaults");
+
+        let routed = table.admit(&without_key, None);
+        let is_rejected = matches!(routed.admission, Admission::Reject(_));
+        assert_eq!(is_rejected, is_required, "without a key");
     }
 }
 
@@ -221,15 +198,10 @@ fn key_required_does_not_change_route_of_keyed_request() {
 fn encoded_slash_cannot_bypass_defaults_requiring_key() {
     let mut table = table(vec![route("hooks", "/hooks/{*rest}", POST)]);
     table.defaults = Arc::new(route("_defaults", "/", POST).required());
-    assert_eq!(route_name(&table, &Method::POST, "a", "/hooks/1"), "hooks");
-    assert_eq!(
-        route_name(&table, &Method::POST, "a", "/hooks/1%2f2"),
-        "hooks"
-    );
-    assert_eq!(
-        route_name(&table, &Method::POST, "a", "/hooks%2f1"),
-        "_defaults"
-    );
+
+    assert_eq!(post_route(&table, "/hooks/1"), "hooks");
+    assert_eq!(post_route(&table, "/hooks/1%2f2"), "hooks");
+    assert_eq!(post_route(&table, "/hooks%2f1"), "_defaults");
 }
 
 #[test]
@@ -238,13 +210,15 @@ fn ignore_case_is_per_route() {
         route("exact", "/pay", POST),
         route("loose", "/PAY", POST).ignore_case(),
     ]);
-    assert_eq!(route_name(&table, &Method::POST, "a", "/pay"), "exact");
-    assert_eq!(route_name(&table, &Method::POST, "a", "/Pay"), "loose");
+
+    assert_eq!(post_route(&table, "/pay"), "exact");
+    assert_eq!(post_route(&table, "/Pay"), "loose");
 }
 
 #[test]
 fn host_must_match() {
     let table = table(vec![route("api", "/pay", POST).host("api.example.com")]);
+
     assert_eq!(
         route_name(&table, &Method::POST, "API.example.com:8080", "/pay"),
         "api"
@@ -254,6 +228,7 @@ fn host_must_match() {
         "_defaults"
     );
     assert_eq!(route_name(&table, &Method::POST, "", "/pay"), "_defaults");
+
     let own = self::table(vec![route("own", "/pay", POST).host("own.example")]);
     assert_eq!(
         route_name(&own, &Method::POST, "", "/pay"),
@@ -265,6 +240,7 @@ fn host_must_match() {
 #[test]
 fn asterisk_form_uses_defaults() {
     let table = table(vec![route("all", "/{*rest}", &[Method::OPTIONS])]);
+
     assert_eq!(route_name(&table, &Method::OPTIONS, "a", "*"), "_defaults");
     assert_eq!(route_name(&table, &Method::OPTIONS, "a", "/"), "all");
 }
@@ -284,6 +260,7 @@ fn method_override_is_checked_against_target_route() {
         route("all", "/pay/{*rest}", POST).required(),
         off,
     ]);
+
     assert!(override_bypasses_key(&table, "/pay", &Method::POST));
     assert!(override_bypasses_key(&table, "/%70ay/", &Method::POST));
     assert!(override_bypasses_key(&table, "/pay/other", &Method::POST));
@@ -300,6 +277,7 @@ fn method_override_is_checked_against_target_route() {
 fn method_override_is_checked_against_defaults() {
     let mut table = table(vec![]);
     table.defaults = Arc::new(route("_defaults", "/", POST).required());
+
     assert!(override_bypasses_key(&table, "/anything", &Method::POST));
     assert!(!override_bypasses_key(&table, "/anything", &Method::PATCH));
 }
@@ -319,15 +297,16 @@ fn route_hidden_by_earlier_routes_is_unreachable() {
         route("wild", "/w", POST).host("*.example"),
         route("exact", "/w", POST).host("a.example"),
     ]);
-    let describe = |route: &Arc<Route>| {
-        let others: Vec<_> = table
-            .covering_routes(route)?
-            .iter()
-            .map(|other| other.index)
-            .collect();
-        Some(format!("{} {others:?}", route.name))
-    };
-    let unreachable: Vec<_> = table.routes.iter().filter_map(describe).collect();
+
+    // Each entry has the name of a route, and the indices of the routes that hide it.
+    let mut unreachable = Vec::new();
+    for route in &table.routes {
+        if let Some(covering) = table.covering_routes(route) {
+            let indices: Vec<usize> = covering.iter().map(|other| other.index).collect();
+            unreachable.push(format!("{} {indices:?}", route.name));
+        }
+    }
+
     assert_eq!(
         unreachable,
         ["both [0, 1]", "host [0, 2, 3]", "none []", "exact [8]"]
@@ -347,71 +326,60 @@ fn id_settings(routes: Vec<Route>) -> IdSettings {
 
 #[test]
 fn default_like_route_affects_id_settings_only_when_overlapping() {
-    let alone = id_settings(vec![partners("/partners/{*rest}", POST)]);
+    let custom = partners("/partners/{*rest}", POST);
+    let alone = id_settings(vec![custom.clone()]);
+
     for disjoint in [
         route("orders", "/orders", POST),
         route("orders", "/partners/orders", &[Method::PATCH]),
         route("orders", "/{a}/{b}/c", &[Method::PUT]),
     ] {
-        assert_eq!(
-            id_settings(vec![disjoint.clone(), partners("/partners/{*rest}", POST)]),
-            alone,
-            "{disjoint:?}"
-        );
+        let together = id_settings(vec![disjoint.clone(), custom.clone()]);
+        assert_eq!(together, alone, "{disjoint:?}");
     }
-    assert_eq!(
-        id_settings(vec![route("a", "/a", POST)]),
-        id_settings(vec![route("b", "/b/{*rest}", POST)]),
-        "routes that derive IDs like the defaults are ignored"
-    );
+
     for overlapping in [
         route("orders", "/partners/orders", POST),
         route("orders", "/Partners/Orders", POST).ignore_case(),
         route("orders", "/partners/orders", POST).host("api.example.com"),
         route("orders", "/partners/{any}", &[Method::PATCH, Method::POST]),
     ] {
-        assert_ne!(
-            id_settings(vec![
-                overlapping.clone(),
-                partners("/partners/{*rest}", POST)
-            ]),
-            alone,
-            "{overlapping:?}"
-        );
+        let together = id_settings(vec![overlapping.clone(), custom.clone()]);
+        assert_ne!(together, alone, "{overlapping:?}");
     }
+
+    assert_eq!(
+        id_settings(vec![route("a", "/a", POST)]),
+        id_settings(vec![route("b", "/b/{*rest}", POST)]),
+        "routes that derive IDs like the defaults are ignored"
+    );
 }
 
 #[test]
 fn custom_route_matcher_and_tie_order_affect_id_settings() {
-    let one = id_settings(vec![partners("/partners/{id}", POST)]);
-    assert_ne!(
-        id_settings(vec![partners("/partners/{id}", &[Method::PATCH])]),
-        one
-    );
-    assert_ne!(
-        id_settings(vec![partners("/partners/{id}", POST).ignore_case()]),
-        one
-    );
-    assert_ne!(
-        id_settings(vec![partners("/partners/{id}", POST).host("h")]),
-        one
-    );
+    let custom = partners("/partners/{id}", POST);
+    let original = id_settings(vec![custom.clone()]);
+    for edited in [
+        partners("/partners/{id}", &[Method::PATCH]),
+        custom.clone().ignore_case(),
+        custom.clone().host("h"),
+    ] {
+        assert_ne!(id_settings(vec![edited]), original);
+    }
 
-    let other = || route("plain", "/partners/{name}", POST);
-    let partners = || partners("/partners/{id}", POST);
+    let tied = route("plain", "/partners/{name}", POST);
     assert_ne!(
-        id_settings(vec![partners(), other()]),
-        id_settings(vec![other(), partners()]),
+        id_settings(vec![custom.clone(), tied.clone()]),
+        id_settings(vec![tied, custom]),
         "order matters for tied routes"
     );
-    let a = || Route {
-        name: "a".into(),
-        ..self::partners("/a", POST)
-    };
-    let b = || self::partners("/b", POST);
+
+    let mut first = partners("/a", POST);
+    first.name = "a".into();
+    let second = partners("/b", POST);
     assert_eq!(
-        id_settings(vec![a(), b()]),
-        id_settings(vec![b(), a()]),
+        id_settings(vec![first.clone(), second.clone()]),
+        id_settings(vec![second, first]),
         "order is ignored for disjoint routes"
     );
 }

@@ -1,13 +1,14 @@
 //! Chooses among the routes of one path by their `when` conditions.
 //!
-//! A condition is true, false or *undecided*, if its field cannot be read. The upstream may still
-//! read such a field, so no route is selected then: the request would get the stamp, probe or
-//! record ID of another operation. It is rejected if any route that could match would protect it,
-//! and is otherwise forwarded unprotected.
+//! A condition is true, false or *undecided*. It is undecided if its field cannot be read, for
+//! example because the body is compressed. The upstream may still read such a field, so no route is
+//! selected then: the request could get the stamp, probe or record ID of another operation. The
+//! request is rejected if any route that could match would protect it, and is otherwise forwarded
+//! unprotected.
 
 use std::sync::Arc;
 
-use super::{Route, Routed};
+use super::{Candidates, Route, Routed};
 use crate::idempotency::{
     Admission, FieldSource, InvalidRequest, Message, PassthroughReason, Rejection, RequestHead,
     message::{
@@ -34,20 +35,21 @@ pub struct FailedCondition<'t> {
     pub error: Option<ExtractError>,
 }
 
-/// Selects the first of `conditional` whose conditions hold, or else `fallback`, and admits the
-/// request. If `body` is `None`, the result is that for a body that is too large to read.
+/// Selects the first of the `candidates` whose conditions hold, and admits the request.
+///
+/// If `body` is `None`, every condition on the body is undecided. The result then applies only if
+/// the body turns out to be larger than [`Routed::body_limit`].
 pub(super) fn select<'t>(
-    conditional: &[&'t Arc<Route>],
-    fallback: &'t Arc<Route>,
+    candidates: &Candidates<'t>,
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Routed<'t> {
-    let evaluator = Evaluator::new(conditional, head, body);
+    let evaluator = Evaluator::new(&candidates.conditional, head, body);
 
     // `possible` has the routes without a false condition, up to the first that certainly matches.
     let mut possible = Vec::new();
     let mut failed = Vec::new();
-    for &route in conditional.iter().chain([&fallback]) {
+    for route in candidates.iter() {
         let Some(failure) = evaluator.failure(route) else {
             possible.push(route);
             break;
@@ -75,22 +77,23 @@ pub(super) fn select<'t>(
     } else {
         UNDECIDED
     };
-    let (route, admission) = admit_undecided(&possible, head, rejection);
+    let mut routed = admit_undecided(&possible, head, rejection);
 
-    let body_limit = match body {
-        Some(_) => None,
-        None => possible
-            .iter()
-            .filter(|route| route.matcher.when.iter().any(|one| one.field.reads_body()))
-            .map(|route| route.policy.max_request_body)
-            .max(),
-    };
-    Routed {
-        route,
-        admission,
-        body_limit,
-        failed,
+    routed.failed = failed;
+    if body.is_none() {
+        routed.body_limit = largest_body_limit(&possible);
     }
+    routed
+}
+
+/// Returns the largest `max_request_body` of those `routes` whose conditions read the body.
+fn largest_body_limit(routes: &[&Arc<Route>]) -> Option<u64> {
+    let reads_body = |condition: &Condition| condition.field.reads_body();
+    routes
+        .iter()
+        .filter(|route| route.matcher.when.iter().any(reads_body))
+        .map(|route| route.policy.max_request_body)
+        .max()
 }
 
 /// Admits a request whose route is certain.
@@ -107,18 +110,18 @@ fn admit_selected(route: &Route, head: &RequestHead<'_>, body: Option<&[u8]>) ->
 }
 
 /// Admits a request that could belong to any of the `possible` routes, of which there are several.
-/// Also returns the route on which it is counted.
+/// The route in the result is only the one on which the request is counted.
 fn admit_undecided<'t>(
     possible: &[&'t Arc<Route>],
     head: &RequestHead<'_>,
     rejection: Rejection,
-) -> (&'t Arc<Route>, Admission) {
+) -> Routed<'t> {
     let mut protecting = Vec::new();
     let mut first_without_key = None;
     for &route in possible {
         match route.admit(head, None) {
             Admission::Passthrough(PassthroughReason::NoKey) => {
-                first_without_key = first_without_key.or(Some(route));
+                first_without_key.get_or_insert(route);
             }
             Admission::Passthrough(_) => {}
             Admission::Protect(_)
@@ -128,16 +131,26 @@ fn admit_undecided<'t>(
         }
     }
 
+    // The strictest route is the first that enforces, preferably one that also requires a key.
     let strictest = protecting
         .into_iter()
         .min_by_key(|route| (!route.is_enforcing(), !route.policy.key.required));
-    match (strictest, first_without_key) {
-        (Some(route), _) if route.is_enforcing() => (route, Admission::Reject(rejection)),
-        (Some(route), _) => (route, Admission::Shadow(Err(rejection))),
-        // Routes that are off come last, because the report has no counts for them.
-        (None, Some(route)) => (route, Admission::Passthrough(PassthroughReason::Undecided)),
-        (None, None) => (possible[0], possible[0].admit(head, None)),
+    if let Some(route) = strictest {
+        let admission = if route.is_enforcing() {
+            Admission::Reject(rejection)
+        } else {
+            Admission::Shadow(Err(rejection))
+        };
+        return Routed::new(route, admission);
     }
+
+    if let Some(route) = first_without_key {
+        return Routed::new(route, Admission::Passthrough(PassthroughReason::Undecided));
+    }
+
+    // A route that is off is the last choice, because the report has no counts for it.
+    let route = possible[0];
+    Routed::new(route, route.admit(head, None))
 }
 
 /// Evaluates the conditions of one path's routes for one request.
@@ -163,6 +176,7 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         let sources = conditions.clone().map(|condition| &condition.field);
         let fields = Fields::read(&message, sources);
 
+        // These two errors concern only one field, so they too show that the body was parsed.
         let was_parsed = |condition: &Condition| {
             matches!(
                 condition.holds_for(fields.get(&condition.field)),
@@ -193,7 +207,9 @@ impl<'t, 'r> Evaluator<'t, 'r> {
             match self.holds(route, condition) {
                 Ok(true) => {}
                 Ok(false) => return Some(failure(None)),
-                Err(error) => first_undecided = first_undecided.or(Some(failure(Some(error)))),
+                Err(error) => {
+                    first_undecided.get_or_insert(failure(Some(error)));
+                }
             }
         }
         first_undecided
@@ -203,6 +219,8 @@ impl<'t, 'r> Evaluator<'t, 'r> {
     fn holds(&self, route: &Route, condition: &Condition) -> Result<bool, ExtractError> {
         let field = &condition.field;
         check_headers(field, self.head)?;
+
+        // The body has not been read yet, and it stays unread only if it is too large.
         if field.reads_body() && !self.has_body {
             return Err(ExtractError::TooLarge);
         }
@@ -213,6 +231,7 @@ impl<'t, 'r> Evaluator<'t, 'r> {
         }
 
         match condition.holds_for(reading) {
+            // A body that another condition could parse has no fields of this format.
             Err(ExtractError::OtherFormat) if self.is_in_known_format => Ok(false),
             result => result,
         }
