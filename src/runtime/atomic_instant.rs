@@ -12,7 +12,7 @@ use tokio::time::Instant;
 pub(crate) struct AtomicInstant {
     created: Instant,
     /// Milliseconds from `created` to the last update.
-    last: AtomicU64,
+    millis: AtomicU64,
 }
 
 impl Default for AtomicInstant {
@@ -20,7 +20,7 @@ impl Default for AtomicInstant {
     fn default() -> Self {
         Self {
             created: Instant::now(),
-            last: AtomicU64::new(0),
+            millis: AtomicU64::new(0),
         }
     }
 }
@@ -28,10 +28,8 @@ impl Default for AtomicInstant {
 impl AtomicInstant {
     /// Sets the timestamp to the current time.
     pub(crate) fn touch(&self) {
-        self.last.store(
-            u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX),
-            Relaxed,
-        );
+        let millis = u64::try_from(self.created.elapsed().as_millis()).unwrap_or(u64::MAX);
+        self.millis.store(millis, Relaxed);
     }
 
     /// Returns the time at which this value was created.
@@ -41,6 +39,6 @@ impl AtomicInstant {
 
     /// Returns the time of the last update, rounded down by up to a millisecond.
     pub(crate) fn last(&self) -> Instant {
-        self.created + Duration::from_millis(self.last.load(Relaxed))
+        self.created + Duration::from_millis(self.millis.load(Relaxed))
     }
 }

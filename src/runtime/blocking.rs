@@ -12,18 +12,25 @@ use tokio::{
 
 use super::{memory_budget::LARGE_REQUEST_BYTES, workers};
 
+/// Limits the work of [`run`].
 static PERMITS: LazyLock<Semaphore> = LazyLock::new(|| Semaphore::new(workers::default_count()));
+/// Limits the work on bodies over [`MAX_INLINE_BYTES`] and up to [`LARGE_REQUEST_BYTES`].
 static MEDIUM_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
+/// Limits the work on bodies over [`LARGE_REQUEST_BYTES`].
 static LARGE_BODY_PERMITS: LazyLock<Semaphore> = LazyLock::new(body_permits);
 
 /// The largest body that is parsed or hashed on a worker thread, which takes about a millisecond in
 /// the worst case.
 const MAX_INLINE_BYTES: usize = 64 << 10;
 
-/// Leaves half of the CPUs to the workers. The upper bound keeps the parsers' memory independent of
-/// the CPU count.
+/// The most permits for one size of body. It keeps the parsers' memory independent of the CPU
+/// count.
+const MAX_BODY_PERMITS: usize = 4;
+
+/// Returns the permits for one size of body. They leave half of the CPUs to the workers.
 fn body_permits() -> Semaphore {
-    Semaphore::new((workers::default_count() / 2).clamp(1, 4))
+    let half_of_cpus = workers::default_count() / 2;
+    Semaphore::new(half_of_cpus.clamp(1, MAX_BODY_PERMITS))
 }
 
 /// Runs `work` on a blocking thread. At most as many calls run at once as there are worker threads.
@@ -51,6 +58,7 @@ pub(crate) async fn run_for_body<T: Send + 'static>(
     if length <= MAX_INLINE_BYTES {
         return Ok(work());
     }
+
     let permits = if length as u64 > LARGE_REQUEST_BYTES {
         &LARGE_BODY_PERMITS
     } else {
@@ -85,14 +93,15 @@ mod tests {
     async fn cancelled_work_keeps_its_permit_until_it_ends() {
         static ONE: Semaphore = Semaphore::const_new(1);
         let (finish, finished) = mpsc::channel::<()>();
-        assert!(
-            poll_immediate(run_limited(&ONE, move || finished.recv()))
-                .await
-                .is_none()
-        );
+
+        // The caller polls the future once and drops it, while the work is still running.
+        let cancelled = poll_immediate(run_limited(&ONE, move || finished.recv())).await;
+        assert!(cancelled.is_none());
         assert_eq!(ONE.available_permits(), 0);
+
         let mut next = pin!(run_limited(&ONE, || 7));
         assert!(poll_immediate(&mut next).await.is_none());
+
         drop(finish);
         assert_eq!(next.await.unwrap(), 7);
     }
@@ -103,13 +112,14 @@ mod tests {
         let _busy = LARGE_BODY_PERMITS.acquire_many(all).await.unwrap();
         let mut large = pin!(run_for_body(2 << 20, || ()));
         assert!(poll_immediate(&mut large).await.is_none());
-        assert!(
-            poll_immediate(run_for_body(MAX_INLINE_BYTES, || ()))
-                .await
-                .is_some()
-        );
-        run_for_body(1 << 20, || ()).await.unwrap();
-        run(|| ()).await.unwrap();
+
+        let small = run_for_body(MAX_INLINE_BYTES, || ());
+        assert!(poll_immediate(small).await.is_some());
+        let medium = run_for_body(1 << 20, || ());
+        medium.await.unwrap();
+        let replay = run(|| ());
+        replay.await.unwrap();
+
         assert!(poll_immediate(&mut large).await.is_none());
     }
 }

@@ -8,10 +8,9 @@ use rustix::time::{ClockId, clock_gettime};
 /// suspended.
 pub(crate) fn since_boot() -> Duration {
     let now = clock_gettime(ClockId::Boottime);
-    Duration::new(
-        u64::try_from(now.tv_sec).unwrap_or_default(),
-        u32::try_from(now.tv_nsec).unwrap_or_default(),
-    )
+    let seconds = u64::try_from(now.tv_sec).unwrap_or_default();
+    let nanos = u32::try_from(now.tv_nsec).unwrap_or_default();
+    Duration::new(seconds, nanos)
 }
 
 /// A point in time measured from boot. Unlike `Instant`, it advances while the machine is
@@ -28,14 +27,17 @@ impl BootTime {
         Self::now().since(self)
     }
 
+    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         self.0.saturating_sub(earlier.0)
     }
 
+    /// Returns the milliseconds since boot.
     pub(crate) fn as_millis(self) -> u64 {
         u64::try_from(self.0.as_millis()).unwrap_or(u64::MAX)
     }
 
+    /// Returns the time that is `millis` milliseconds after boot.
     pub(crate) fn from_millis(millis: u64) -> Self {
         Self(Duration::from_millis(millis))
     }

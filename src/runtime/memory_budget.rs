@@ -10,11 +10,14 @@
 //! | Reservation | May use |
 //! |---|---|
 //! | Request body up to 16 KiB | The limit, plus 1/16 of it |
-//! | Request bodies over 1 MiB | Half of the limit together. They shed each other's uploads to stay within that. |
+//! | Request bodies over 1 MiB | Half of the limit together |
 //! | Replay up to 64 KiB | The limit, plus 1/8 of it |
-//! | Upstream response up to 64 KiB, or a write that is retried | Any amount, because the request has been executed |
+//! | Upstream response up to 64 KiB, or a write that is retried | Any amount |
 //! | Responses that wait for their clients | 3/4 of the limit together |
 //! | Anything else | The limit |
+//!
+//! Large request bodies shed each other's uploads to stay within their half. Small upstream
+//! responses and retried writes have no limit, because their requests have been executed.
 //!
 //! A transfer is *stalled* after two seconds without progress. Its *overhead* is the memory that it
 //! uses besides its body, such as its task and connection buffers.
@@ -40,15 +43,18 @@ const SMALL_SHARE_DIVISOR: u64 = 16;
 /// Uploads that were shed but have not closed yet may always hold this much memory, so that one
 /// upload can displace several from a small budget.
 const MIN_CLOSING_BYTES: u64 = 4 << 20;
-/// Small replays may exceed the limit by this fraction of it. Small requests get a smaller
-/// fraction, so that an admitted retry has room for its response.
+/// Small uploads are refused only when closing uploads hold this many times as much memory as it
+/// takes to refuse others.
+const SMALL_CLOSING_FACTOR: u64 = 3;
+/// Small replays may exceed the limit by the limit divided by this. Small requests get a smaller
+/// share, so that an admitted retry has room for its response.
 const REPLAY_SHARE_DIVISOR: u64 = 8;
 /// Small replays may always exceed the limit by this much, so that a very small budget still
 /// replays its responses.
 const MIN_REPLAY_SHARE: u64 = 1 << 20;
-/// Waiting responses must leave this fraction of the limit to other bodies.
+/// Waiting responses must leave the limit divided by this to other bodies.
 const HEADROOM_DIVISOR: u64 = 4;
-/// One request's overhead is capped at this fraction of the limit, so that a very small budget
+/// One request's overhead is capped at the limit divided by this, so that a very small budget
 /// remains usable.
 const MAX_OVERHEAD_DIVISOR: u64 = 32;
 /// The memory for the task and store command of a write that is retried in the background.
@@ -71,7 +77,8 @@ pub struct MemoryBudget {
     counters: Arc<Counters>,
 }
 
-/// `Debug` omits the uploads, which contain request bodies.
+/// The state of a budget, with sizes in bytes. `Debug` omits the uploads, which contain request
+/// bodies.
 #[derive(Default, derive_more::Debug)]
 #[debug("Counters {{ limit: {limit:?}, used: {used:?}, .. }}")]
 struct Counters {
@@ -86,13 +93,24 @@ struct Counters {
 }
 
 impl Counters {
-    fn is_under_pressure(&self) -> bool {
-        self.used.load(Relaxed) > self.limit.load(Relaxed) / 2
+    fn limit(&self) -> u64 {
+        self.limit.load(Relaxed)
     }
 
+    fn used(&self) -> u64 {
+        self.used.load(Relaxed)
+    }
+
+    fn is_under_pressure(&self) -> bool {
+        self.used() > self.limit() / 2
+    }
+
+    /// Sheds waiting responses if they leave too little of the budget to other bodies.
     fn shed_excess_responses(&self) {
-        let (used, limit) = (self.used.load(Relaxed), self.limit.load(Relaxed));
+        let used = self.used();
+        let limit = self.limit();
         let headroom = limit / HEADROOM_DIVISOR;
+
         // `allowance` is the most that waiting responses may hold. It shrinks when usage exceeds
         // the limit, because running requests then need more than the headroom, and they cannot be
         // shed.
@@ -101,6 +119,7 @@ impl Counters {
         } else {
             limit - headroom
         };
+
         // Replays of one record can share a body, so the sum of their sizes alone does not show a
         // shortage.
         if used > allowance {
@@ -109,8 +128,20 @@ impl Counters {
     }
 }
 
+/// Adds `amount` to `counter` unless the sum would exceed `max`. Returns whether it did.
+fn try_add(counter: &AtomicU64, amount: u64, max: u64) -> bool {
+    let added = counter.fetch_update(Relaxed, Relaxed, |current| {
+        match current.checked_add(amount) {
+            Some(sum) if sum <= max => Some(sum),
+            Some(_) | None => None,
+        }
+    });
+    added.is_ok()
+}
+
 /// Bytes reserved from a [`MemoryBudget`], released on drop.
 #[derive(Debug)]
+#[must_use]
 pub struct Reservation {
     counters: Arc<Counters>,
     bytes: u64,
@@ -119,6 +150,7 @@ pub struct Reservation {
 }
 
 /// Keeps a response eligible for shedding, and its overhead reserved, until dropped.
+#[must_use]
 pub(crate) struct WaitingResponse {
     id: u64,
     overhead: Reservation,
@@ -133,11 +165,12 @@ impl Drop for WaitingResponse {
 impl MemoryBudget {
     /// Creates a budget of `limit` bytes.
     pub fn new(limit: u64) -> Self {
+        let counters = Counters {
+            limit: AtomicU64::new(limit),
+            ..Counters::default()
+        };
         Self {
-            counters: Arc::new(Counters {
-                limit: AtomicU64::new(limit),
-                ..Counters::default()
-            }),
+            counters: Arc::new(counters),
         }
     }
 
@@ -150,10 +183,7 @@ impl MemoryBudget {
 
     /// Returns `(used, limit)` in bytes.
     pub fn usage(&self) -> (u64, u64) {
-        (
-            self.counters.used.load(Relaxed),
-            self.counters.limit.load(Relaxed),
-        )
+        (self.counters.used(), self.counters.limit())
     }
 
     /// Completes once more than half of the budget is in use. A duplicate that is waiting for the
@@ -169,8 +199,9 @@ impl MemoryBudget {
         }
     }
 
-    /// Waits for more `input` after `length` bytes. Returns `None` if the upload is refused or
-    /// shed. Uploads are shed in the order of their `last_progress`.
+    /// Holds an `upload` that has received `length` bytes until more `input` arrives, and returns
+    /// both. Returns `None` if the upload is refused or shed. Uploads are shed in the order of
+    /// their `last_progress`.
     pub(crate) async fn wait_for_upload<F: Future>(
         &self,
         upload: PartialUpload,
@@ -178,20 +209,12 @@ impl MemoryBudget {
         last_progress: Instant,
         input: F,
     ) -> Option<(PartialUpload, F::Output)> {
-        // A shed upload keeps its connection buffers until its task runs. During a burst, thousands
-        // of other tasks can run first, so stop admitting uploads until that memory is free. Small
-        // uploads are refused last.
-        let share =
-            (self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
-        let max_closing = if length <= SMALL_REQUEST_BYTES {
-            3 * share
-        } else {
-            share
-        };
-        if self.counters.uploads.closing_bytes() > max_closing {
+        if !self.admits_upload(length) {
             return None;
         }
-        let bytes = upload.1.bytes;
+
+        let (_, reservation) = &upload;
+        let bytes = reservation.bytes;
         let overhead = bytes.saturating_sub(length as u64);
         self.counters
             .uploads
@@ -199,11 +222,24 @@ impl MemoryBudget {
             .await
     }
 
+    /// Returns whether an upload that has received `length` bytes may wait for more.
+    ///
+    /// A shed upload keeps its connection buffers until its task runs. During a burst, thousands of
+    /// other tasks can run first, so uploads are refused until that memory is free. Small uploads
+    /// are refused last.
+    fn admits_upload(&self, length: usize) -> bool {
+        let share = (self.counters.limit() / SMALL_SHARE_DIVISOR).max(MIN_CLOSING_BYTES);
+        let max_closing = if length <= SMALL_REQUEST_BYTES {
+            SMALL_CLOSING_FACTOR * share
+        } else {
+            share
+        };
+        self.counters.uploads.closing_bytes() <= max_closing
+    }
+
     /// Sheds every stalled upload, regardless of memory usage.
     pub(crate) fn shed_stalled_uploads(&self) {
-        // `shed_one` sheds an active upload only if all uploads together exceed its first argument,
-        // in bytes.
-        while self.counters.uploads.shed_one(u64::MAX, |_| true) {}
+        self.counters.uploads.shed_stalled();
     }
 
     /// Registers a response that holds `reserved` bytes of the budget, and reserves `overhead` more
@@ -217,11 +253,13 @@ impl MemoryBudget {
     ) -> WaitingResponse {
         let mut reservation = self.reserve();
         reservation.grow_beyond_limit(self.cap_overhead(overhead));
+
         // Without the cap, a response that is larger than the allowance could never be delivered.
-        let bytes =
-            (reserved as u64 + reservation.bytes).min(self.counters.limit.load(Relaxed) / 2);
+        let max_bytes = self.counters.limit() / 2;
+        let bytes = (reserved as u64 + reservation.bytes).min(max_bytes);
         let id = self.counters.responses.insert(Box::new(response), bytes);
         self.counters.shed_excess_responses();
+
         WaitingResponse {
             id,
             overhead: reservation,
@@ -239,14 +277,11 @@ impl MemoryBudget {
 
     /// Returns how many bytes of one request's `overhead` to reserve.
     pub(crate) fn cap_overhead(&self, overhead: usize) -> usize {
-        overhead.min(
-            usize::try_from(self.counters.limit.load(Relaxed) / MAX_OVERHEAD_DIVISOR)
-                .unwrap_or(usize::MAX),
-        )
+        let max_overhead = self.counters.limit() / MAX_OVERHEAD_DIVISOR;
+        overhead.min(usize::try_from(max_overhead).unwrap_or(usize::MAX))
     }
 
     /// Returns an empty reservation, to be extended with [`Reservation::grow`].
-    #[must_use]
     pub fn reserve(&self) -> Reservation {
         Reservation {
             counters: Arc::clone(&self.counters),
@@ -257,6 +292,7 @@ impl MemoryBudget {
 }
 
 impl Reservation {
+    /// Returns how many bytes are reserved.
     pub(crate) fn bytes(&self) -> usize {
         usize::try_from(self.bytes).unwrap_or(usize::MAX)
     }
@@ -266,103 +302,128 @@ impl Reservation {
     /// retry.
     #[must_use]
     pub fn grow(&mut self, additional: usize) -> bool {
-        let limit = self.counters.limit.load(Relaxed);
-        while !self.grow_within(additional, limit) {
-            let upload_allowance = limit / SMALL_SHARE_DIVISOR;
-            if !self.counters.uploads.shed_one(upload_allowance, |_| true) {
-                self.counters.shed_excess_responses();
-                self.counters
-                    .responses
-                    .shed_stalled(self.bytes + additional as u64);
-                return false;
+        let limit = self.counters.limit();
+        let upload_allowance = limit / SMALL_SHARE_DIVISOR;
+        loop {
+            if self.grow_within(additional, limit) {
+                return true;
+            }
+            let has_shed = self.counters.uploads.shed_oldest(upload_allowance);
+            if !has_shed {
+                break;
             }
         }
-        true
+
+        let needed_by_retry = self.bytes + additional as u64;
+        self.counters.shed_excess_responses();
+        self.counters.responses.shed_stalled(needed_by_retry);
+        false
     }
 
-    /// Grows the reservation to at least `bytes`, for a request body of `length` bytes. A small
-    /// body may exceed the limit slightly, so that large ones cannot block it.
+    /// Grows the reservation to at least `bytes`, for a request body of `length` bytes, and returns
+    /// whether it could. A small body may exceed the limit slightly, so that large ones cannot
+    /// block it.
     pub(crate) fn ensure_for_request(&mut self, bytes: usize, length: usize) -> bool {
-        let share = self.counters.limit.load(Relaxed) / SMALL_SHARE_DIVISOR;
-        if length as u64 > LARGE_REQUEST_BYTES && !self.ensure_large(length as u64) {
-            return false;
+        if length <= SMALL_REQUEST_BYTES {
+            let excess = self.counters.limit() / SMALL_SHARE_DIVISOR;
+            return self.ensure_with_excess(bytes, excess);
         }
-        self.ensure(bytes, (length <= SMALL_REQUEST_BYTES).then_some(share))
-    }
 
-    /// Counts a body of `length` bytes towards the share of large requests. Sheds other large
-    /// uploads, stalled or not, if necessary.
-    fn ensure_large(&mut self, length: u64) -> bool {
-        let Counters {
-            large,
-            limit,
-            uploads,
-            ..
-        } = &*self.counters;
-        let (missing, share) = (length.saturating_sub(self.large), limit.load(Relaxed) / 2);
-        while large
-            .fetch_update(Relaxed, Relaxed, |sum| {
-                Some(sum + missing).filter(|&sum| sum <= share)
-            })
-            .is_err()
-        {
-            if length > share || !uploads.shed_one(0, |(_, reservation)| reservation.large > 0) {
+        if length as u64 > LARGE_REQUEST_BYTES {
+            let fits_large_share = self.ensure_large(length as u64);
+            if !fits_large_share {
                 return false;
             }
         }
-        self.large += missing;
-        true
+        self.ensure(bytes)
     }
 
-    /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes. A small body
-    /// may exceed the limit slightly.
+    /// Grows the reservation to at least `bytes`, to replay a body of `length` bytes, and returns
+    /// whether it could. A small body may exceed the limit slightly.
     pub(crate) fn ensure_for_replay(&mut self, bytes: usize, length: u64) -> bool {
-        let share =
-            (self.counters.limit.load(Relaxed) / REPLAY_SHARE_DIVISOR).max(MIN_REPLAY_SHARE);
-        self.ensure(bytes, (length <= SMALL_RESPONSE_BYTES).then_some(share))
+        if length > SMALL_RESPONSE_BYTES {
+            return self.ensure(bytes);
+        }
+
+        let excess = (self.counters.limit() / REPLAY_SHARE_DIVISOR).max(MIN_REPLAY_SHARE);
+        self.ensure_with_excess(bytes, excess)
     }
 
-    /// Grows the reservation to at least `bytes`, and returns whether it could. If shedding does
-    /// not make room, exceeds the limit by up to `excess`.
-    fn ensure(&mut self, bytes: usize, excess: Option<u64>) -> bool {
+    /// Grows the reservation to at least `length` bytes of an upstream response, and returns
+    /// whether it could. Always succeeds up to 64 KiB.
+    ///
+    /// The operation has already executed, so discarding a small response would leave retries with
+    /// nothing to replay. Usage can therefore exceed the budget. New request bodies are then
+    /// rejected until usage drops again.
+    pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
+        if length as u64 > SMALL_RESPONSE_BYTES {
+            return self.ensure(length);
+        }
+        self.ensure_with_excess(length, u64::MAX)
+    }
+
+    /// Counts a body of `length` bytes towards the share of large requests, and returns whether it
+    /// fits. Sheds other large uploads, stalled or not, if necessary.
+    fn ensure_large(&mut self, length: u64) -> bool {
+        let missing = length.saturating_sub(self.large);
+        let share = self.counters.limit() / 2;
+        loop {
+            if try_add(&self.counters.large, missing, share) {
+                self.large += missing;
+                return true;
+            }
+
+            // Shedding cannot make room for a body that exceeds the whole share.
+            if length > share {
+                return false;
+            }
+            let has_shed = self.counters.uploads.shed_oldest_large();
+            if !has_shed {
+                return false;
+            }
+        }
+    }
+
+    /// Grows the reservation to at least `bytes` within the limit, and returns whether it could.
+    fn ensure(&mut self, bytes: usize) -> bool {
         let missing = bytes.saturating_sub(self.bytes());
-        let limit = self.counters.limit.load(Relaxed);
-        missing == 0
-            || self.grow(missing)
-            || excess.is_some_and(|excess| self.grow_within(missing, limit.saturating_add(excess)))
+        if missing == 0 {
+            return true;
+        }
+        self.grow(missing)
+    }
+
+    /// Like [`Self::ensure`], but exceeds the limit by up to `excess` bytes if shedding does not
+    /// make room.
+    fn ensure_with_excess(&mut self, bytes: usize, excess: u64) -> bool {
+        if self.ensure(bytes) {
+            return true;
+        }
+
+        let missing = bytes.saturating_sub(self.bytes());
+        let raised_limit = self.counters.limit().saturating_add(excess);
+        self.grow_within(missing, raised_limit)
     }
 
     /// Reserves `additional` bytes if the total stays within `limit`, and returns whether it did.
     /// Sheds nothing.
     fn grow_within(&mut self, additional: usize, limit: u64) -> bool {
         let additional = additional as u64;
-        let reserved = self.counters.used.fetch_update(Relaxed, Relaxed, |used| {
-            used.checked_add(additional).filter(|&sum| sum <= limit)
-        });
-        if reserved.is_ok() {
+        let fits = try_add(&self.counters.used, additional, limit);
+        if fits {
             self.bytes += additional;
         }
+
         if self.counters.is_under_pressure() {
             self.counters.pressure.notify_waiters();
         }
-        reserved.is_ok()
+        fits
     }
 
-    /// Grows the reservation to at least `length` bytes of an upstream response. Always succeeds up
-    /// to 64 KiB.
-    ///
-    /// The operation has already executed, so discarding a small response would leave retries with
-    /// nothing to replay. Usage can therefore exceed the budget. New request bodies are then
-    /// rejected until usage drops again.
-    pub(crate) fn ensure_for_response(&mut self, length: usize) -> bool {
-        self.ensure(
-            length,
-            (length as u64 <= SMALL_RESPONSE_BYTES).then_some(u64::MAX),
-        )
-    }
-
+    /// Reserves `additional` bytes, even if shedding does not make room for them.
     fn grow_beyond_limit(&mut self, additional: usize) {
-        if !self.grow(additional) {
+        let fits = self.grow(additional);
+        if !fits {
             self.counters.used.fetch_add(additional as u64, Relaxed);
             self.bytes += additional as u64;
         }
@@ -413,6 +474,13 @@ mod tests {
     use super::{uploads::STALLED_AFTER, *};
     use crate::runtime::atomic_instant::AtomicInstant;
 
+    const MIB: usize = 1 << 20;
+
+    fn budget_in_mib(limit: u64) -> MemoryBudget {
+        MemoryBudget::new(limit << 20)
+    }
+
+    /// The client of a response.
     #[derive(Default)]
     struct Reader {
         progress: AtomicInstant,
@@ -429,19 +497,26 @@ mod tests {
         }
     }
 
+    /// A response that waits for its client. Unlike a real one, it keeps its memory when it is
+    /// shed.
     struct Response {
         reader: Arc<Reader>,
-        _memory: (Reservation, WaitingResponse),
+        _body: Reservation,
+        _waiting: WaitingResponse,
     }
 
     impl Response {
+        /// Reserves a body of `bytes`, and registers it as waiting without any overhead.
         fn wait(budget: &MemoryBudget, bytes: usize) -> Self {
-            let (reader, mut body) = (Arc::<Reader>::default(), budget.reserve());
+            let mut body = budget.reserve();
             assert!(body.grow(bytes));
+
+            let reader = Arc::<Reader>::default();
             let waiting = budget.add_waiting_response(Arc::clone(&reader), bytes, 0);
             Self {
                 reader,
-                _memory: (body, waiting),
+                _body: body,
+                _waiting: waiting,
             }
         }
 
@@ -450,98 +525,120 @@ mod tests {
         }
     }
 
+    /// Returns three waiting responses of `bytes` each, starting with the oldest.
+    fn three_responses(budget: &MemoryBudget, bytes: usize) -> [Response; 3] {
+        std::array::from_fn(|_| Response::wait(budget, bytes))
+    }
+
+    fn are_shed(responses: &[Response; 3]) -> [bool; 3] {
+        responses.each_ref().map(Response::is_shed)
+    }
+
     #[tokio::test(start_paused = true)]
     async fn response_with_the_oldest_progress_is_shed() {
-        let budget = MemoryBudget::new(1000 << 20);
-        drop(Response::wait(&budget, 700 << 20));
-        let responses = [250 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
+        let budget = budget_in_mib(1000);
+        // A response that has been delivered no longer counts.
+        drop(Response::wait(&budget, 700 * MIB));
+        let responses = three_responses(&budget, 250 * MIB);
         advance(Duration::from_millis(10)).await;
         responses[0].reader.progress.touch();
-        assert!(!Response::wait(&budget, 1).is_shed());
-        assert_eq!(
-            responses.each_ref().map(Response::is_shed),
-            [false, true, false]
-        );
+
+        let newest = Response::wait(&budget, 1);
+
+        assert!(!newest.is_shed());
+        assert_eq!(are_shed(&responses), [false, true, false]);
     }
 
     #[test]
     fn responses_keep_a_quarter_of_an_exceeded_budget() {
-        let budget = MemoryBudget::new(1000 << 20);
-        let responses = [200 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
+        let budget = budget_in_mib(1000);
+        let responses = three_responses(&budget, 200 * MIB);
         let mut running = budget.reserve();
-        assert!(running.grow(400 << 20));
-        let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, 10);
-        assert_eq!(
-            responses.each_ref().map(Response::is_shed),
-            [true, true, false]
-        );
+        assert!(running.grow(400 * MIB));
+
+        let overhead = 10;
+        let _last = budget.add_waiting_response(Arc::<Reader>::default(), 0, overhead);
+
+        assert_eq!(are_shed(&responses), [true, true, false]);
     }
 
     #[test]
     fn lowering_the_limit_sheds_responses() {
-        let budget = MemoryBudget::new(1000 << 20);
-        let responses = [200 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
-        budget.resize(700 << 20);
-        assert_eq!(
-            responses.each_ref().map(Response::is_shed),
-            [true, false, false]
-        );
+        let budget = budget_in_mib(1000);
+        let responses = three_responses(&budget, 200 * MIB);
+
+        budget.resize(700 * MIB as u64);
+
+        assert_eq!(are_shed(&responses), [true, false, false]);
     }
 
     #[test]
     fn single_response_may_use_the_whole_budget() {
-        assert!(!Response::wait(&MemoryBudget::new(1000 << 20), 1000 << 20).is_shed());
+        let budget = budget_in_mib(1000);
+
+        let response = Response::wait(&budget, 1000 * MIB);
+
+        assert!(!response.is_shed());
     }
 
     #[test]
     fn responses_that_share_a_body_are_not_shed() {
-        let budget = MemoryBudget::new(1000 << 20);
-        let first = Response::wait(&budget, 600 << 20);
-        let _sharing = budget.add_waiting_response(Arc::<Reader>::default(), 600 << 20, 10 << 20);
-        assert_eq!((first.is_shed(), budget.usage().0), (false, 610 << 20));
+        let budget = budget_in_mib(1000);
+        let body = 600 * MIB;
+        let overhead = 10 * MIB;
+        let first = Response::wait(&budget, body);
+
+        let _sharing = budget.add_waiting_response(Arc::<Reader>::default(), body, overhead);
+
+        assert!(!first.is_shed());
+        assert_eq!(budget.counters.used(), (body + overhead) as u64);
     }
 
     #[tokio::test(start_paused = true)]
     async fn refused_body_sheds_stalled_responses_for_its_retry() {
-        let budget = MemoryBudget::new(1000 << 20);
-        let responses = [250 << 20; 3].map(|bytes| Response::wait(&budget, bytes));
-        assert!(!budget.reserve().grow(400 << 20));
-        assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
+        let budget = budget_in_mib(1000);
+        let responses = three_responses(&budget, 250 * MIB);
+
+        assert!(!budget.reserve().grow(400 * MIB));
+        assert_eq!(are_shed(&responses), [false; 3]);
+
         advance(STALLED_AFTER).await;
-        assert!(!budget.reserve().grow(400 << 20));
-        assert_eq!(
-            responses.each_ref().map(Response::is_shed),
-            [true, true, false]
-        );
+        assert!(!budget.reserve().grow(400 * MIB));
+        assert_eq!(are_shed(&responses), [true, true, false]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn very_small_budget_sheds_only_stalled_responses() {
         let budget = MemoryBudget::new(1000);
-        let responses = [300; 3].map(|bytes| Response::wait(&budget, bytes));
-        assert_eq!(responses.each_ref().map(Response::is_shed), [false; 3]);
+        let responses = three_responses(&budget, 300);
+        assert_eq!(are_shed(&responses), [false; 3]);
+
         advance(STALLED_AFTER).await;
-        assert!(!Response::wait(&budget, 1).is_shed());
-        assert_eq!(
-            responses.each_ref().map(Response::is_shed),
-            [true, false, false]
-        );
+        let newest = Response::wait(&budget, 1);
+
+        assert!(!newest.is_shed());
+        assert_eq!(are_shed(&responses), [true, false, false]);
     }
 
     #[test]
     fn small_replays_exceed_the_limit_by_at_most_an_eighth() {
         const SMALL: usize = SMALL_RESPONSE_BYTES as usize;
-        let budget = MemoryBudget::new(64 << 20);
+        let budget = budget_in_mib(64);
         let mut running = budget.reserve();
-        assert!(running.grow(64 << 20));
-        assert!(
-            !budget
-                .reserve()
-                .ensure_for_replay(SMALL + 1, SMALL_RESPONSE_BYTES + 1)
-        );
-        let mut replays: Vec<_> = (0..1000).map(|_| budget.reserve()).collect();
-        replays.retain_mut(|replay| replay.ensure_for_replay(SMALL, SMALL_RESPONSE_BYTES));
-        assert_eq!(budget.usage().0, 72 << 20);
+        assert!(running.grow(64 * MIB));
+
+        let mut larger_replay = budget.reserve();
+        assert!(!larger_replay.ensure_for_replay(SMALL + 1, SMALL_RESPONSE_BYTES + 1));
+
+        let mut replays = Vec::new();
+        for _ in 0..1000 {
+            let mut replay = budget.reserve();
+            if replay.ensure_for_replay(SMALL, SMALL_RESPONSE_BYTES) {
+                replays.push(replay);
+            }
+        }
+        assert_eq!(budget.counters.used(), 72 * MIB as u64);
+
         assert!(
             budget.reserve().ensure_for_response(SMALL),
             "an executed request must keep its response"

@@ -47,7 +47,7 @@ impl Shutdown {
     /// Waits until `phase` or a later one is reached.
     pub async fn reached(&self, phase: Phase) {
         let mut watcher = self.phase.subscribe();
-        // Cannot fail, because `self` owns the sender.
+        // Waiting cannot fail, because `self` owns the sender.
         let _ = watcher.wait_for(|current| *current >= phase).await;
     }
 
@@ -56,8 +56,10 @@ impl Shutdown {
     pub async fn run(&self, delay: Duration, grace: Duration) {
         self.advance(Phase::NotReady);
         let _ = tokio::time::timeout(delay, self.reached(Phase::Draining)).await;
+
         self.advance(Phase::Draining);
         let _ = tokio::time::timeout(grace, self.reached(Phase::GraceExpired)).await;
+
         self.advance(Phase::GraceExpired);
     }
 }

@@ -15,6 +15,10 @@ use parking_lot::Mutex;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
+/// After how many ticks a runtime checks for tasks that other threads have woken. tokio's default
+/// of 31 increases the latency of store replies.
+const GLOBAL_QUEUE_INTERVAL: u32 = 3;
+
 thread_local! {
     static CURRENT_INDEX: Cell<usize> = const { Cell::new(0) };
 }
@@ -26,18 +30,19 @@ pub(crate) fn current_index() -> usize {
 
 /// Returns `TOKIO_WORKER_THREADS` if it is set, and otherwise the number of available CPUs.
 pub(crate) fn default_count() -> usize {
-    let configured = env::var("TOKIO_WORKER_THREADS")
-        .ok()
-        .and_then(|text| text.parse::<NonZero<usize>>().ok());
-    configured
-        .or_else(|| thread::available_parallelism().ok())
-        .map_or(1, NonZero::get)
+    if let Ok(text) = env::var("TOKIO_WORKER_THREADS")
+        && let Ok(count) = text.parse::<NonZero<usize>>()
+    {
+        return count.get();
+    }
+    thread::available_parallelism().map_or(1, NonZero::get)
 }
 
 /// The worker pool. With more than one worker, the main runtime serves no clients, so client load
 /// does not delay the store's background tasks or the admin API.
 #[derive(Debug)]
 pub struct Workers {
+    /// The workers, of which there is at least one.
     all: Vec<Arc<Worker>>,
     stop: CancellationToken,
     threads: Mutex<Vec<JoinHandle<()>>>,
@@ -65,17 +70,23 @@ impl Workers {
                 threads: Mutex::default(),
             });
         }
-        let start_worker = |index| {
-            let (runtime, thread) = spawn_worker(index, stop.clone())?;
-            Ok((
-                Arc::new(Worker {
-                    runtime: Some(runtime),
-                }),
-                thread,
-            ))
-        };
-        let started: io::Result<(Vec<_>, Vec<_>)> = (1..=count).map(start_worker).collect();
-        let (all, threads) = started.inspect_err(|_| stop.cancel())?;
+
+        let mut all = Vec::new();
+        let mut threads = Vec::new();
+        for index in 1..=count {
+            let (runtime, thread) = match spawn_worker(index, stop.clone()) {
+                Ok(started) => started,
+                Err(error) => {
+                    stop.cancel();
+                    return Err(error);
+                }
+            };
+            all.push(Arc::new(Worker {
+                runtime: Some(runtime),
+            }));
+            threads.push(thread);
+        }
+
         Ok(Self {
             all,
             stop,
@@ -94,13 +105,13 @@ impl Workers {
 
     /// Returns the worker that has the fewest open connections. The new connection must keep it
     /// until it closes.
+    #[must_use]
     pub(crate) fn assign(&self) -> Arc<Worker> {
-        Arc::clone(
-            self.all
-                .iter()
-                .min_by_key(|worker| Arc::strong_count(worker))
-                .unwrap_or(&self.all[0]),
-        )
+        let least_loaded = self
+            .all
+            .iter()
+            .min_by_key(|worker| Arc::strong_count(worker));
+        Arc::clone(least_loaded.unwrap_or(&self.all[0]))
     }
 
     /// Cancels all worker tasks and blocks until the threads have exited.
@@ -115,23 +126,21 @@ impl Workers {
 
 /// Builds a single-threaded runtime.
 ///
-/// It checks for tasks woken by other threads every 3 ticks instead of tokio's default of 31, which
-/// reduces the latency of store replies.
-///
 /// # Errors
 /// Fails if the I/O driver cannot be created, for example for lack of file descriptors.
 pub(crate) fn build_runtime() -> io::Result<Runtime> {
     Builder::new_current_thread()
         .enable_all()
-        .global_queue_interval(3)
+        .global_queue_interval(GLOBAL_QUEUE_INTERVAL)
         .thread_name("oncegate")
         .build()
 }
 
-/// Spawns a worker thread that runs until `stop` is cancelled.
+/// Spawns a worker thread that runs until `stop` is cancelled. Returns its runtime and its thread.
 fn spawn_worker(index: usize, stop: CancellationToken) -> io::Result<(Handle, JoinHandle<()>)> {
     let runtime = build_runtime()?;
     let handle = runtime.handle().clone();
+
     let thread = thread::Builder::new()
         .name(format!("oncegate-{index}"))
         .spawn(move || {
@@ -149,29 +158,31 @@ mod tests {
 
     use super::*;
 
+    /// Returns the number of connections on each worker.
+    fn loads(workers: &Workers) -> Vec<usize> {
+        // The pool itself holds one reference.
+        let connections = |worker| Arc::strong_count(worker) - 1;
+        workers.all.iter().map(connections).collect()
+    }
+
     #[test]
     fn connection_goes_to_least_loaded_worker() {
         let workers = Workers::start(3).expect("workers start");
-        let loads = |workers: &Workers| -> Vec<usize> {
-            workers
-                .all
-                .iter()
-                .map(|worker| Arc::strong_count(worker) - 1)
-                .collect()
-        };
-        let assignments: Vec<_> = (0..6).map(|_| workers.assign()).collect();
+
+        let mut connections: Vec<_> = (0..6).map(|_| workers.assign()).collect();
         assert_eq!(loads(&workers), [2, 2, 2]);
         assert!(
-            assignments
-                .iter()
-                .all(|assignment| assignment.runtime.is_some()),
+            connections.iter().all(|worker| worker.runtime.is_some()),
             "the main runtime must not serve connections"
         );
-        let mut assignments = assignments;
+
         // Close both connections of the second worker.
-        drop((assignments.remove(4), assignments.remove(1)));
+        connections.remove(4);
+        connections.remove(1);
         assert_eq!(loads(&workers), [2, 0, 2]);
-        let (_one, _other) = (workers.assign(), workers.assign());
+
+        connections.push(workers.assign());
+        connections.push(workers.assign());
         assert_eq!(loads(&workers), [2, 2, 2]);
         workers.stop();
     }
@@ -179,19 +190,23 @@ mod tests {
     #[test]
     fn task_runs_on_worker_thread_and_is_dropped_on_stop() {
         let workers = Workers::start(2).expect("workers start");
-        let (_one, second) = (workers.assign(), workers.assign());
-        let (sender, receiver) = oneshot::channel();
-        let (guard, dropped) = oneshot::channel::<()>();
-        second
+        let _first = workers.assign();
+        let second = workers.assign();
+        let runtime = second
             .runtime
             .as_ref()
-            .expect("the worker has its own runtime")
-            .spawn(async move {
-                let _ = sender.send(current_index());
-                std::future::pending::<()>().await;
-                drop(guard);
-            });
-        assert_eq!((receiver.blocking_recv(), current_index()), (Ok(2), 0));
+            .expect("the worker has its own runtime");
+
+        let (index_sender, index) = oneshot::channel();
+        let (guard, dropped) = oneshot::channel::<()>();
+        runtime.spawn(async move {
+            let _ = index_sender.send(current_index());
+            std::future::pending::<()>().await;
+            drop(guard);
+        });
+        assert_eq!(index.blocking_recv(), Ok(2));
+        assert_eq!(current_index(), 0);
+
         workers.stop();
         assert!(
             dropped.blocking_recv().is_err(),

@@ -22,14 +22,17 @@ pub(crate) trait UnreadResponse: Send {
     fn shed(&self);
 }
 
+/// The responses that may be shed.
 #[derive(Default)]
 pub(super) struct WaitingResponses(Mutex<Queue>);
 
 #[derive(Default)]
 struct Queue {
+    /// The entries by their ID.
     entries: BTreeMap<u64, Entry>,
-    /// The `known_progress` and ID of each entry.
-    order: BTreeSet<(Instant, u64)>,
+    /// The position of each entry, starting with the one that has waited longest.
+    order: BTreeSet<Position>,
+    /// The sum of the entries' `bytes`.
     bytes: u64,
     last_id: u64,
 }
@@ -37,87 +40,132 @@ struct Queue {
 struct Entry {
     response: Box<dyn UnreadResponse>,
     bytes: u64,
-    /// Updated only when the entry is about to be shed, so that sending data does not take the
-    /// lock.
+    /// The response's last progress when it was last checked. It is updated only when the entry is
+    /// about to be shed, so that sending data does not take the lock.
     known_progress: Instant,
+}
+
+/// An entry's place in the queue. Positions sort by their fields, in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    known_progress: Instant,
+    id: u64,
 }
 
 impl WaitingResponses {
     /// Adds a response that holds `bytes` of memory, and returns its ID.
     pub(super) fn insert(&self, response: Box<dyn UnreadResponse>, bytes: u64) -> u64 {
         let known_progress = response.last_progress();
-        let mut queue = self.0.lock();
-        queue.last_id += 1;
-        let id = queue.last_id;
-        queue.bytes += bytes;
-        queue.order.insert((known_progress, id));
-        queue.entries.insert(
-            id,
-            Entry {
-                response,
-                bytes,
-                known_progress,
-            },
-        );
-        id
+        let entry = Entry {
+            response,
+            bytes,
+            known_progress,
+        };
+        self.0.lock().insert(entry)
     }
 
+    /// Removes a response, unless it has already been shed.
     pub(super) fn remove(&self, id: u64) {
-        // Bound to a name, so that the response is dropped after the lock is released.
+        // The entry is bound to a name, so that it is dropped after the lock is released.
         let _entry = self.0.lock().remove(id);
     }
 
     /// Sheds responses until the rest hold at most `allowance` bytes. Below [`MIN_ALLOWANCE`],
     /// sheds only stalled ones.
     pub(super) fn shed_above(&self, allowance: u64) {
-        let is_excess =
-            |total, is_stalled| total > allowance && (is_stalled || total > MIN_ALLOWANCE);
-        while self.shed_oldest_if(is_excess).is_some() {}
+        while let Some(entry) = self.take_oldest_above(allowance) {
+            entry.response.shed();
+        }
     }
 
     /// Sheds stalled responses until `bytes` are freed.
-    pub(super) fn shed_stalled(&self, mut bytes: u64) {
-        while let Some(freed) = self.shed_oldest_if(|_, is_stalled| bytes > 0 && is_stalled) {
-            bytes = bytes.saturating_sub(freed);
+    pub(super) fn shed_stalled(&self, bytes: u64) {
+        let mut missing = bytes;
+        while missing > 0 {
+            let Some(entry) = self.take_oldest_if_stalled() else {
+                return;
+            };
+            entry.response.shed();
+            missing = missing.saturating_sub(entry.bytes);
         }
     }
 
-    /// Sheds the longest-waiting response if `condition(total_bytes, is_stalled)` holds, and
-    /// returns its bytes.
-    fn shed_oldest_if(&self, condition: impl Fn(u64, bool) -> bool) -> Option<u64> {
+    /// Removes the next response that [`Self::shed_above`] must shed.
+    ///
+    /// Shedding can drop the response, which calls [`Self::remove`], so it must happen after the
+    /// lock is released.
+    fn take_oldest_above(&self, allowance: u64) -> Option<Entry> {
         let mut queue = self.0.lock();
-        let (last_progress, id) = queue.oldest()?;
-        if !condition(queue.bytes, last_progress.elapsed() >= STALLED_AFTER) {
-            return None;
+        let oldest = queue.oldest()?;
+
+        let may_shed = oldest.is_stalled() || queue.bytes > MIN_ALLOWANCE;
+        if queue.bytes > allowance && may_shed {
+            queue.remove(oldest.id)
+        } else {
+            None
         }
-        let entry = queue.remove(id)?;
-        // Shedding can drop the response, which calls `remove`.
-        drop(queue);
-        entry.response.shed();
-        Some(entry.bytes)
+    }
+
+    /// Removes the longest-waiting response if it is stalled.
+    fn take_oldest_if_stalled(&self) -> Option<Entry> {
+        let mut queue = self.0.lock();
+        let oldest = queue.oldest()?;
+
+        if oldest.is_stalled() {
+            queue.remove(oldest.id)
+        } else {
+            None
+        }
+    }
+}
+
+impl Position {
+    fn is_stalled(self) -> bool {
+        self.known_progress.elapsed() >= STALLED_AFTER
     }
 }
 
 impl Queue {
-    /// Returns the last progress and ID of the longest-waiting entry. Reorders entries that have
-    /// progressed meanwhile.
-    fn oldest(&mut self) -> Option<(Instant, u64)> {
+    /// Adds `entry` and returns its ID.
+    fn insert(&mut self, entry: Entry) -> u64 {
+        self.last_id += 1;
+        let id = self.last_id;
+
+        self.bytes += entry.bytes;
+        self.order.insert(entry.position(id));
+        self.entries.insert(id, entry);
+        id
+    }
+
+    /// Returns the position of the longest-waiting entry. Entries that have progressed since they
+    /// were last checked move to their new positions.
+    fn oldest(&mut self) -> Option<Position> {
         loop {
-            let &(known_progress, id) = self.order.first()?;
-            let entry = self.entries.get_mut(&id)?;
+            let first = *self.order.first()?;
+            let entry = self.entries.get_mut(&first.id)?;
             entry.known_progress = entry.response.last_progress();
-            if entry.known_progress == known_progress {
-                return Some((known_progress, id));
+            if entry.known_progress == first.known_progress {
+                return Some(first);
             }
+
             self.order.pop_first();
-            self.order.insert((entry.known_progress, id));
+            self.order.insert(entry.position(first.id));
         }
     }
 
     fn remove(&mut self, id: u64) -> Option<Entry> {
         let entry = self.entries.remove(&id)?;
-        self.order.remove(&(entry.known_progress, id));
+        self.order.remove(&entry.position(id));
         self.bytes -= entry.bytes;
         Some(entry)
+    }
+}
+
+impl Entry {
+    fn position(&self, id: u64) -> Position {
+        Position {
+            known_progress: self.known_progress,
+            id,
+        }
     }
 }

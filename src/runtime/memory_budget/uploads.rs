@@ -15,9 +15,14 @@ use super::PartialUpload;
 /// A transfer that has made no progress for this long is stalled.
 pub(super) const STALLED_AFTER: Duration = Duration::from_secs(2);
 
-/// The time of the upload's last progress, and a unique number.
-type Key = (Instant, u64);
+/// An upload's place in the queue. Keys sort by their fields, in this order.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Key {
+    last_progress: Instant,
+    id: u64,
+}
 
+/// The uploads that may be shed.
 #[derive(Default)]
 pub(super) struct WaitingUploads(Mutex<Queue>);
 
@@ -33,10 +38,11 @@ struct Queue {
 
 struct Entry {
     buffer: PartialUpload,
+    /// All the memory that the upload uses.
     bytes: u64,
     /// The part of `bytes` that only the upload's own task can free.
     overhead: u64,
-    /// Never used to send. Dropping it tells `wait` that the upload was shed.
+    /// Nothing is sent on this channel. Dropping it tells `wait` that the upload was shed.
     _shed: oneshot::Sender<()>,
 }
 
@@ -60,19 +66,20 @@ impl WaitingUploads {
         input: F,
     ) -> Option<(PartialUpload, F::Output)> {
         let (sender, shed) = oneshot::channel();
-        let mut guard = self.insert(
-            last_progress,
-            Entry {
-                buffer,
-                bytes,
-                overhead,
-                _shed: sender,
-            },
-        );
+        let entry = Entry {
+            buffer,
+            bytes,
+            overhead,
+            _shed: sender,
+        };
+        let mut guard = self.insert(last_progress, entry);
+
         let output = tokio::select! {
             output = input => output,
             _ = shed => return None,
         };
+
+        // Another thread may have shed the upload after `input` completed.
         let buffer = self.0.lock().remove(guard.key)?.buffer;
         // The upload was not shed, so dropping the guard must not subtract from `closing_bytes`.
         guard.overhead = 0;
@@ -82,10 +89,15 @@ impl WaitingUploads {
     fn insert(&self, last_progress: Instant, entry: Entry) -> RemoveOnDrop<'_> {
         let mut queue = self.0.lock();
         queue.last_id += 1;
-        queue.bytes += entry.bytes;
-        let key = (last_progress, queue.last_id);
+        let key = Key {
+            last_progress,
+            id: queue.last_id,
+        };
+
         let overhead = entry.overhead;
+        queue.bytes += entry.bytes;
         queue.entries.insert(key, entry);
+
         RemoveOnDrop {
             uploads: self,
             key,
@@ -93,47 +105,73 @@ impl WaitingUploads {
         }
     }
 
-    /// Drops the buffer of the eligible upload with the oldest progress, if it is stalled or all
-    /// uploads together use more than `allowance` bytes. Returns whether it did.
-    pub(super) fn shed_one(
+    /// Sheds every stalled upload.
+    pub(super) fn shed_stalled(&self) {
+        // Uploads never exceed this allowance, so those that make progress are kept.
+        while self.shed_oldest(u64::MAX) {}
+    }
+
+    /// Sheds the upload with the oldest progress, if it is stalled or all uploads together use more
+    /// than `allowance` bytes. Returns whether it did.
+    pub(super) fn shed_oldest(&self, allowance: u64) -> bool {
+        self.shed_oldest_eligible(allowance, |_| true)
+    }
+
+    /// Sheds the large upload with the oldest progress, even if it is not stalled. Returns whether
+    /// there was one.
+    pub(super) fn shed_oldest_large(&self) -> bool {
+        self.shed_oldest_eligible(0, |(_, reservation)| reservation.large > 0)
+    }
+
+    /// Like [`Self::shed_oldest`], but skips the uploads that are not eligible.
+    fn shed_oldest_eligible(
         &self,
         allowance: u64,
         is_eligible: impl Fn(&PartialUpload) -> bool,
     ) -> bool {
         let mut queue = self.0.lock();
-        let Some((&key, _)) = queue
+        let oldest = queue
             .entries
             .iter()
-            .find(|(_, entry)| is_eligible(&entry.buffer))
-        else {
+            .find(|(_, entry)| is_eligible(&entry.buffer));
+        let Some((&key, entry)) = oldest else {
             return false;
         };
-        if queue.bytes <= allowance && key.0.elapsed() < STALLED_AFTER {
+
+        let is_stalled = key.last_progress.elapsed() >= STALLED_AFTER;
+        if !is_stalled && queue.bytes <= allowance {
             return false;
         }
-        let overhead = queue.remove(key).map_or(0, |entry| entry.overhead);
+
+        let overhead = entry.overhead;
+        queue.remove(key);
         queue.closing_bytes += overhead;
         true
     }
 
+    /// Returns the overhead of the uploads that were shed and whose tasks have not run since.
     pub(super) fn closing_bytes(&self) -> u64 {
         self.0.lock().closing_bytes
     }
 }
 
+/// Removes an upload from the queue's accounts when its wait ends or is cancelled.
+#[must_use]
 struct RemoveOnDrop<'a> {
     uploads: &'a WaitingUploads,
     key: Key,
-    /// Zero once the upload has taken its buffer back.
+    /// The upload's overhead, or zero once it has taken its buffer back.
     overhead: u64,
 }
 
 impl Drop for RemoveOnDrop<'_> {
     fn drop(&mut self) {
         let mut queue = self.uploads.0.lock();
+        let was_queued = queue.remove(self.key).is_some();
+
         // A missing entry was either shed, which added its overhead to `closing_bytes`, or taken
         // back by its upload.
-        if queue.remove(self.key).is_none() {
+        if !was_queued {
             queue.closing_bytes -= self.overhead;
         }
     }
