@@ -17,7 +17,7 @@ mod timeouts;
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::sync::Notify;
+use tokio::{sync::Notify, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::listener::{Listener, accept_loop};
@@ -49,12 +49,11 @@ pub struct Server {
 impl Server {
     /// Creates a server for `proxy`. Call [`serve`](Self::serve) to start accepting connections.
     pub fn new(proxy: Arc<Proxy>) -> Arc<Self> {
-        let (connections, drained) = (TaskTracker::new(), CancellationToken::new());
         Arc::new(Self {
             proxy,
-            connections,
+            connections: TaskTracker::new(),
             capacity_changed: Notify::new(),
-            drained,
+            drained: CancellationToken::new(),
         })
     }
 
@@ -66,10 +65,9 @@ impl Server {
 
     /// Returns the server's and the proxy's metrics that are sampled at scrape time.
     pub fn samples(&self) -> Vec<Sample> {
-        let (open, limit) = (
-            self.connections.len(),
-            self.proxy.config.load().settings.max_connections,
-        );
+        let open = self.connections.len();
+        let limit = self.proxy.config.load().settings.max_connections;
+
         let mut samples = vec![
             Sample::gauge(
                 "oncegate_connections",
@@ -89,54 +87,67 @@ impl Server {
     /// Serves connections on `workers` until shutdown has drained all requests or its grace period
     /// has expired.
     pub async fn serve(self: Arc<Self>, listener: Listener, workers: Arc<Workers>) {
-        let proxy = &self.proxy;
         accept_loop(&self, &listener, &workers).await;
         drop(listener);
+
         // `TaskTracker::wait` completes only on a closed tracker. Closing does not prevent new
         // tasks.
-        for tracker in [&proxy.requests, &proxy.outcome_tasks, &self.connections] {
-            tracker.close();
-        }
-        let drain = async {
-            proxy.requests.wait().await;
-            proxy.outcome_tasks.wait().await;
-            // Wait again: a finished execution may have spawned a task to read the rest of an
-            // abandoned response.
-            proxy.requests.wait().await;
-            // An upstream that responded early may still be receiving a request body.
-            proxy.config.load_full().upstream.wait_for_uploads().await;
-            self.drained.cancel();
-            self.connections.wait().await;
-        };
+        self.proxy.requests.close();
+        self.proxy.outcome_tasks.close();
+        self.connections.close();
+
         tokio::select! {
-            () = drain => return,
-            () = proxy.shutdown.reached(Phase::GraceExpired) => {}
+            () = self.drain() => return,
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => {}
         }
-        // The grace period has expired. Executions now store unknown outcomes and reply; all other
-        // work is aborted.
-        if tokio::time::timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait())
-            .await
-            .is_err()
-        {
+        self.finish_after_grace().await;
+    }
+
+    /// Waits until all requests have ended, their outcomes are stored, and all connections have
+    /// closed.
+    async fn drain(&self) {
+        let proxy = &self.proxy;
+        proxy.requests.wait().await;
+        proxy.outcome_tasks.wait().await;
+
+        // A finished execution may have spawned a task to read the rest of an abandoned response.
+        proxy.requests.wait().await;
+
+        // An upstream that responded early may still be receiving a request body.
+        proxy.config.load_full().upstream.wait_for_uploads().await;
+
+        self.close_connections().await;
+    }
+
+    /// Waits briefly for the executions that the end of the grace period has interrupted. They
+    /// store unknown outcomes and reply to their clients. All other work is aborted.
+    async fn finish_after_grace(&self) {
+        let proxy = &self.proxy;
+        let stored = timeout(FINAL_WRITES_TIMEOUT, proxy.outcome_tasks.wait()).await;
+        if stored.is_err() {
             tracing::error!(
                 claims = proxy.outcome_tasks.len(),
                 "shutting down before all outcomes were stored; they become unknown when their \
                  leases expire"
             );
         }
+
         let final_responses = async {
             proxy.requests.wait().await;
-            self.drained.cancel();
-            self.connections.wait().await;
+            self.close_connections().await;
         };
-        if tokio::time::timeout(FINAL_RESPONSES_TIMEOUT, final_responses)
-            .await
-            .is_err()
-        {
+        let sent = timeout(FINAL_RESPONSES_TIMEOUT, final_responses).await;
+        if sent.is_err() {
             tracing::warn!(
                 requests = proxy.requests.len(),
                 "aborted requests that were still running after server.shutdown_grace"
             );
         }
+    }
+
+    /// Tells all connections to flush their output and close, and waits until they have.
+    async fn close_connections(&self) {
+        self.drained.cancel();
+        self.connections.wait().await;
     }
 }

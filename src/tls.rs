@@ -18,9 +18,9 @@ use std::{
 
 use memchr::memmem;
 use rustls::{
-    AlertDescription, CertificateError, ClientConfig, Error, ProtocolVersion, RootCertStore,
-    SignatureScheme,
-    client::ResolvesClientCert,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, ConfigBuilder, Error,
+    IoState, ProtocolVersion, RootCertStore, SignatureScheme,
+    client::{ResolvesClientCert, WantsClientCert},
     crypto::CryptoProvider,
     pki_types::{CertificateDer, InvalidDnsNameError, PrivateKeyDer, ServerName, pem::PemObject},
     sign::CertifiedKey,
@@ -67,6 +67,15 @@ pub struct SettingsError {
     pub reason: String,
 }
 
+impl SettingsError {
+    fn new(setting: Setting, reason: impl ToString) -> Self {
+        Self {
+            setting,
+            reason: reason.to_string(),
+        }
+    }
+}
+
 /// Identifies the setting that a [`SettingsError`] refers to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Setting {
@@ -88,6 +97,7 @@ pub struct Client {
     pub(crate) settings: ClientSettings,
     /// The validity period of the client certificate, if there is one.
     validity: Option<Validity>,
+    /// The parsed [`ClientSettings::server_name`].
     name: Option<ServerName<'static>>,
     config: Arc<ClientConfig>,
     /// Whether the server has requested a client certificate in any handshake so far.
@@ -108,61 +118,41 @@ impl Client {
     /// # Errors
     /// Fails if a setting cannot be parsed, or the certificate and key do not form a pair.
     pub fn new(settings: ClientSettings) -> Result<Self, SettingsError> {
-        let invalid = |setting, reason: String| SettingsError { setting, reason };
-        let builder = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(Setting::Ca, error.to_string()))?;
-        let builder = if settings.verification == Verification::Standard {
-            builder.with_root_certificates(roots(settings.ca.as_deref())?)
-        } else {
-            let trusted = settings.ca.as_deref().map(certificates).transpose();
-            builder
-                .dangerous()
-                .with_custom_certificate_verifier(Arc::new(Verifier {
-                    verification: settings.verification,
-                    trusted: trusted
-                        .map_err(|reason| invalid(Setting::Ca, reason))?
-                        .unwrap_or_default(),
-                    roots: if settings.ca.is_some() {
-                        roots(settings.ca.as_deref())?
-                    } else {
-                        RootCertStore::empty()
-                    },
-                    algorithms: provider().signature_verification_algorithms,
-                }))
-        };
+        let builder = configure_verification(&settings)?;
+
         let mut validity = None;
         let mut config = match (&settings.cert, &settings.key) {
             (None, None) => builder.with_no_client_auth(),
+            (Some(cert), Some(key)) => {
+                let credentials = Credentials::parse(cert, key)?;
+                validity = credentials.validity();
+                builder
+                    .with_client_auth_cert(credentials.chain, credentials.key)
+                    .map_err(|error| SettingsError::new(Setting::Key, error))?
+            }
             (Some(_), None) => {
-                return Err(invalid(
-                    Setting::Key,
-                    "`key` is required when `cert` is set".to_owned(),
-                ));
+                let reason = "`key` is required when `cert` is set";
+                return Err(SettingsError::new(Setting::Key, reason));
             }
             (None, Some(_)) => {
-                return Err(invalid(
-                    Setting::Cert,
-                    "`cert` is required when `key` is set".to_owned(),
-                ));
-            }
-            (Some(cert), Some(key)) => {
-                let chain = certificates(cert).map_err(|reason| invalid(Setting::Cert, reason))?;
-                validity = chain.first().and_then(|leaf| certificate::validity(leaf));
-                let key = private_key(key).map_err(|reason| invalid(Setting::Key, reason))?;
-                builder
-                    .with_client_auth_cert(chain, key)
-                    .map_err(|error| invalid(Setting::Key, error.to_string()))?
+                let reason = "`cert` is required when `key` is set";
+                return Err(SettingsError::new(Setting::Cert, reason));
             }
         };
-        let name = settings.server_name.as_deref().map(server_name).transpose();
-        let name = name.map_err(|error| invalid(Setting::ServerName, error.to_string()))?;
+
+        let name = settings
+            .server_name
+            .as_deref()
+            .map(server_name)
+            .transpose()
+            .map_err(|error| SettingsError::new(Setting::ServerName, error))?;
+
         let cert_requested = Arc::new(AtomicBool::new(false));
-        let resolver = Arc::clone(&config.client_auth_cert_resolver);
         config.client_auth_cert_resolver = Arc::new(RecordingResolver {
-            resolver,
+            resolver: Arc::clone(&config.client_auth_cert_resolver),
             cert_requested: Arc::clone(&cert_requested),
         });
+
         Ok(Self {
             settings,
             validity,
@@ -200,27 +190,54 @@ impl Client {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let name = self
-            .name
-            .clone()
-            .map_or_else(|| server_name(host), Ok)
-            .map_err(io::Error::other)?;
+        let name = match &self.name {
+            Some(name) => name.clone(),
+            None => server_name(host).map_err(io::Error::other)?,
+        };
         let connector = TlsConnector::from(Arc::clone(&self.config));
-        let started = Instant::now();
         let protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
+
+        let started = Instant::now();
         let mut stream = connector.with_alpn(protocols).connect(name, stream).await?;
-        let is_tls13 = stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3);
+
+        let (_, session) = stream.get_ref();
+        let is_tls13 = session.protocol_version() == Some(ProtocolVersion::TLSv1_3);
         if is_tls13 && self.cert_requested.load(Relaxed) {
             // A certificate rejection arrives after one round trip, about the duration of the
             // handshake. Allow twice that.
-            let timeout = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
-            if let Ok(result) =
-                tokio::time::timeout(timeout, wait_for_cert_acceptance(&mut stream)).await
-            {
-                result?;
+            let wait = MIN_CERT_ACCEPTANCE_WAIT.max(started.elapsed().saturating_mul(2));
+            let answer = tokio::time::timeout(wait, wait_for_cert_acceptance(&mut stream)).await;
+            if let Ok(Err(rejection)) = answer {
+                return Err(rejection);
             }
         }
         Ok(stream)
+    }
+}
+
+/// Starts a client configuration that verifies servers as `settings` require.
+fn configure_verification(
+    settings: &ClientSettings,
+) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, SettingsError> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| SettingsError::new(Setting::Ca, error))?;
+
+    let ca = settings.ca.as_deref();
+    match settings.verification {
+        Verification::Standard => {
+            let roots = match ca {
+                Some(ca) => roots(ca)?,
+                None => system_roots()?,
+            };
+            Ok(builder.with_root_certificates(roots))
+        }
+        Verification::Issuer | Verification::IssuerAndName | Verification::None => {
+            let verifier = Arc::new(Verifier::new(settings.verification, ca)?);
+            Ok(builder
+                .dangerous()
+                .with_custom_certificate_verifier(verifier))
+        }
     }
 }
 
@@ -237,23 +254,29 @@ async fn wait_for_cert_acceptance<S: AsyncRead + Unpin>(
     let (io, session) = stream.get_mut();
     let mut buffer = [0; 4096];
     loop {
-        let state = session
-            .process_new_packets()
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        let state = process_records(session)?;
         if state.plaintext_bytes_to_read() > 0 || session.tls13_tickets_received() > 0 {
             return Ok(());
         }
-        let mut input = match io.read(&mut buffer).await? {
-            0 => return Err(io::ErrorKind::UnexpectedEof.into()),
-            length => &buffer[..length],
-        };
+
+        let length = io.read(&mut buffer).await?;
+        if length == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+
+        let mut input = &buffer[..length];
         while !input.is_empty() {
             session.read_tls(&mut input)?;
-            session
-                .process_new_packets()
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            process_records(session)?;
         }
     }
+}
+
+/// Processes the TLS records that `session` has received. Fails if one is a fatal alert or invalid.
+fn process_records(session: &mut ClientConnection) -> io::Result<IoState> {
+    session
+        .process_new_packets()
+        .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Wraps a certificate resolver to record that a server requested a client certificate.
@@ -282,32 +305,53 @@ fn server_name(text: &str) -> Result<ServerName<'static>, InvalidDnsNameError> {
     ServerName::try_from(text.to_owned())
 }
 
-/// Returns the CA certificates in the PEM text `ca`, or the system's if it is `None`.
-fn roots(ca: Option<&[u8]>) -> Result<RootCertStore, SettingsError> {
+/// A certificate chain and its private key, which have not been checked against each other.
+struct Credentials {
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+}
+
+impl Credentials {
+    /// Parses the PEM text of the `cert` and `key` settings.
+    fn parse(cert: &[u8], key: &[u8]) -> Result<Self, SettingsError> {
+        let chain =
+            certificates(cert).map_err(|reason| SettingsError::new(Setting::Cert, reason))?;
+        let key = private_key(key).map_err(|reason| SettingsError::new(Setting::Key, reason))?;
+        Ok(Self { chain, key })
+    }
+
+    /// Returns the validity period of the first certificate, or `None` if it cannot be parsed.
+    fn validity(&self) -> Option<Validity> {
+        certificate::validity(self.chain.first()?)
+    }
+}
+
+/// Returns the CA certificates in the PEM text `ca`.
+fn roots(ca: &[u8]) -> Result<RootCertStore, SettingsError> {
+    let trusted = certificates(ca).map_err(|reason| SettingsError::new(Setting::Ca, reason))?;
+
     let mut roots = RootCertStore::empty();
-    let invalid = |reason: String| SettingsError {
-        setting: Setting::Ca,
-        reason,
-    };
-    let Some(ca) = ca else {
-        // Skip unparsable system certificates, since they could not verify any server.
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if roots.is_empty() {
-            return Err(invalid(
-                "no system CA certificates found; install them or configure a CA certificate"
-                    .to_owned(),
-            ));
-        }
-        return Ok(roots);
-    };
-    for certificate in certificates(ca).map_err(invalid)? {
+    for certificate in trusted {
         roots
             .add(certificate)
-            .map_err(|error| invalid(error.to_string()))?;
+            .map_err(|error| SettingsError::new(Setting::Ca, error))?;
     }
     Ok(roots)
 }
 
+/// Returns the system's CA certificates. Skips unparsable ones, which could not verify any server.
+fn system_roots() -> Result<RootCertStore, SettingsError> {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+
+    if roots.is_empty() {
+        let reason = "no system CA certificates found; install them or configure a CA certificate";
+        return Err(SettingsError::new(Setting::Ca, reason));
+    }
+    Ok(roots)
+}
+
+/// Returns the certificates in `pem`. Fails with a message if it is malformed or has none.
 fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem)
         .collect::<Result<_, _>>()
@@ -318,16 +362,16 @@ fn certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     Ok(certificates)
 }
 
+/// Returns the first private key in `pem`. Fails with a message if it has no unencrypted one.
 fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_slice(pem).map_err(|error| {
-        if memmem::find(pem, b"ENCRYPTED").is_some() {
-            "the private key is protected by a passphrase, which is not supported; decrypt it with \
-             `openssl pkey`"
-                .to_owned()
-        } else {
-            format!("no PEM private key found: {error}")
-        }
-    })
+    const ENCRYPTED: &str = "the private key is protected by a passphrase, which is not \
+        supported; decrypt it with `openssl pkey`";
+
+    match PrivateKeyDer::from_pem_slice(pem) {
+        Ok(key) => Ok(key),
+        Err(_) if memmem::find(pem, b"ENCRYPTED").is_some() => Err(ENCRYPTED.to_owned()),
+        Err(error) => Err(format!("no PEM private key found: {error}")),
+    }
 }
 
 /// Returns the identity that a [`server::Server`] would derive from the first certificate in `pem`,
@@ -337,14 +381,13 @@ fn private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 /// Fails if `pem` contains no parsable certificate.
 pub(crate) fn identity(pem: &[u8]) -> Result<Option<Identity>, String> {
     let certificates = certificates(pem)?;
-    // `validity` fails only if the certificate cannot be parsed, which `identity` would report as
-    // having no name.
-    let leaf = certificates
-        .first()
-        .filter(|leaf| certificate::validity(leaf).is_some());
-    Ok(certificate::identity(
-        leaf.ok_or("the PEM data is not a valid X.509 certificate")?,
-    ))
+
+    // `certificate::identity` would report an unparsable certificate as having no name.
+    // `certificate::validity` fails only for such a certificate.
+    match certificates.first() {
+        Some(leaf) if certificate::validity(leaf).is_some() => Ok(certificate::identity(leaf)),
+        Some(_) | None => Err("the PEM data is not a valid X.509 certificate".to_owned()),
+    }
 }
 
 /// Describes a failed handshake and how to fix it. Returns `None` if `error` is not a TLS error.
@@ -359,6 +402,7 @@ pub(crate) fn explain_error(
     Some(format!("{advice} ({error})"))
 }
 
+/// Returns the likely cause of `error` and what to change.
 fn advice(error: &Error, config_table: &str) -> String {
     const OLD_SERVER: &str = "the server may have only old cipher suites or TLS versions; enable \
          TLS 1.3 on it, or TLS 1.2 with ECDHE and AES-GCM or ChaCha20";
@@ -391,28 +435,27 @@ fn advice(error: &Error, config_table: &str) -> String {
     "the TLS handshake failed".to_owned()
 }
 
+/// Returns what to change after the client has rejected the server's certificate.
 fn certificate_advice(reason: &CertificateError, config_table: &str) -> String {
-    if matches!(
-        reason,
-        CertificateError::UnknownIssuer | CertificateError::BadSignature
-    ) {
-        format!(
+    use CertificateError::{BadSignature, NotValidForName, NotValidForNameContext, UnknownIssuer};
+
+    if matches!(reason, UnknownIssuer | BadSignature) {
+        return format!(
             "the server's certificate is not trusted; set {config_table}.ca to the CA certificate \
              that signed it"
-        )
-    } else if matches!(
-        reason,
-        CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }
-    ) {
-        format!(
+        );
+    }
+
+    if matches!(reason, NotValidForName | NotValidForNameContext { .. }) {
+        return format!(
             "the server's certificate does not match the host name; set \
              {config_table}.server_name to a name in the certificate"
-        )
-    } else {
-        "the server's certificate is invalid; check its validity period and key usage, and that it \
-         is an X.509 v3 server certificate rather than a CA certificate"
-            .to_owned()
+        );
     }
+
+    "the server's certificate is invalid; check its validity period and key usage, and that it is \
+     an X.509 v3 server certificate rather than a CA certificate"
+        .to_owned()
 }
 
 /// Returns whether the two sides have no TLS version or algorithm in common.
@@ -426,6 +469,7 @@ fn is_incompatible(error: &Error) -> bool {
     )
 }
 
+/// Returns whether a server sends `alert` to reject a missing or invalid client certificate.
 fn is_client_cert_alert(alert: AlertDescription) -> bool {
     matches!(
         alert,
@@ -449,33 +493,46 @@ pub(crate) fn find_tls_error<'e>(
         if let Some(found) = error.downcast_ref::<Error>() {
             return Some(found);
         }
-        // `source()` skips the error wrapped by an `io::Error` or an `Arc`, so unwrap those
-        // explicitly.
-        error = if let Some(shared) =
-            error.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>()
-        {
-            &**shared
-        } else if let Some(inner) = error
-            .downcast_ref::<io::Error>()
-            .and_then(io::Error::get_ref)
-        {
-            inner
-        } else {
-            error.source()?
-        };
+        error = inner_error(error)?;
     }
+}
+
+/// Returns the error that `error` wraps or was caused by. `source()` alone skips the error inside
+/// an `Arc` or an `io::Error`.
+fn inner_error<'e>(
+    error: &'e (dyn std::error::Error + 'static),
+) -> Option<&'e (dyn std::error::Error + 'static)> {
+    if let Some(shared) = error.downcast_ref::<Arc<dyn std::error::Error + Send + Sync>>() {
+        return Some(&**shared);
+    }
+    if let Some(io_error) = error.downcast_ref::<io::Error>()
+        && let Some(inner) = io_error.get_ref()
+    {
+        return Some(inner);
+    }
+    error.source()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    /// Returns a certificate and its private key, as PEM.
     fn self_signed() -> (Vec<u8>, Vec<u8>) {
         let generated = rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap();
-        (
-            generated.cert.pem().into_bytes(),
-            generated.signing_key.serialize_pem().into_bytes(),
-        )
+        let cert = generated.cert.pem();
+        let key = generated.signing_key.serialize_pem();
+        (cert.into_bytes(), key.into_bytes())
+    }
+
+    fn settings(ca: &[u8], cert: Option<&[u8]>, key: Option<&[u8]>) -> ClientSettings {
+        ClientSettings {
+            ca: Some(ca.to_vec()),
+            cert: cert.map(<[u8]>::to_vec),
+            key: key.map(<[u8]>::to_vec),
+            server_name: None,
+            verification: Verification::Standard,
+        }
     }
 
     fn invalid_setting(settings: ClientSettings) -> Setting {
@@ -485,79 +542,52 @@ mod tests {
     #[test]
     fn error_identifies_invalid_setting() {
         let (cert, key) = self_signed();
-        let other = self_signed().1;
-        let with = |ca: Option<&[u8]>, cert: Option<&[u8]>, key: Option<&[u8]>| ClientSettings {
-            ca: ca.map(<[u8]>::to_vec),
-            cert: cert.map(<[u8]>::to_vec),
-            key: key.map(<[u8]>::to_vec),
-            server_name: None,
-            verification: Verification::Standard,
-        };
-        Client::new(with(Some(&cert), Some(&cert), Some(&key))).unwrap();
-        Client::new(with(Some(&cert), None, None)).unwrap();
-        assert_eq!(
-            invalid_setting(with(Some(b"hello"), None, None)),
-            Setting::Ca
-        );
-        assert_eq!(invalid_setting(with(Some(&key), None, None)), Setting::Ca);
-        assert_eq!(
-            invalid_setting(with(Some(&cert), Some(&cert), None)),
-            Setting::Key
-        );
-        assert_eq!(
-            invalid_setting(with(Some(&cert), None, Some(&key))),
-            Setting::Cert
-        );
-        assert_eq!(
-            invalid_setting(with(Some(&cert), Some(&key), Some(&key))),
-            Setting::Cert
-        );
-        assert_eq!(
-            invalid_setting(with(Some(&cert), Some(&cert), Some(&cert))),
-            Setting::Key
-        );
-        assert_eq!(
-            invalid_setting(with(Some(&cert), Some(&cert), Some(&other))),
-            Setting::Key
-        );
+        let (_, other_key) = self_signed();
+        let ca = cert.clone();
+
+        Client::new(settings(&ca, Some(&cert), Some(&key))).unwrap();
+        Client::new(settings(&ca, None, None)).unwrap();
+
         let invalid_name = ClientSettings {
             server_name: Some("not a name".to_owned()),
-            ..with(Some(&cert), None, None)
+            ..settings(&ca, None, None)
         };
-        assert_eq!(invalid_setting(invalid_name), Setting::ServerName);
+        // Each row has the settings (CA, certificate and key), and the one that is invalid.
+        let cases = [
+            (settings(b"hello", None, None), Setting::Ca),
+            (settings(&key, None, None), Setting::Ca),
+            (settings(&ca, Some(&cert), None), Setting::Key),
+            (settings(&ca, None, Some(&key)), Setting::Cert),
+            (settings(&ca, Some(&key), Some(&key)), Setting::Cert),
+            (settings(&ca, Some(&cert), Some(&cert)), Setting::Key),
+            (settings(&ca, Some(&cert), Some(&other_key)), Setting::Key),
+            (invalid_name, Setting::ServerName),
+        ];
+        for (row, (settings, expected)) in cases.into_iter().enumerate() {
+            assert_eq!(invalid_setting(settings), expected, "row {row}");
+        }
     }
 
     #[test]
     fn encrypted_key_and_missing_key_have_distinct_errors() {
-        for text in [
+        for encrypted in [
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nMIHs\n-----END ENCRYPTED PRIVATE KEY-----\n",
             "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n\nMIHs\n\
              -----END EC PRIVATE KEY-----\n",
         ] {
-            assert!(
-                private_key(text.as_bytes())
-                    .unwrap_err()
-                    .contains("passphrase")
-            );
+            let error = private_key(encrypted.as_bytes()).unwrap_err();
+            assert!(error.contains("passphrase"));
         }
-        assert!(
-            private_key(b"hello")
-                .unwrap_err()
-                .contains("no PEM private key found")
-        );
+
+        let error = private_key(b"hello").unwrap_err();
+        assert!(error.contains("no PEM private key found"));
     }
 
     #[test]
     fn debug_output_redacts_private_key() {
         let (cert, key) = self_signed();
-        let settings = ClientSettings {
-            ca: Some(cert.clone()),
-            cert: Some(cert),
-            key: Some(key),
-            server_name: None,
-            verification: Verification::Standard,
-        };
-        let client = Client::new(settings).unwrap();
+        let client = Client::new(settings(&cert, Some(&cert), Some(&key))).unwrap();
+
         assert!(!format!("{client:?}").contains("PRIVATE"), "{client:?}");
     }
 
@@ -570,6 +600,7 @@ mod tests {
             (AlertDescription::CertificateRequired, false, true),
         ] {
             let advice = advice(&Error::AlertReceived(alert), "store.tls");
+
             assert_eq!(advice.contains("cipher suites"), names_suites, "{advice}");
             assert_eq!(
                 advice.contains("store.tls.cert"),
@@ -581,16 +612,13 @@ mod tests {
 
     #[test]
     fn wrapped_tls_error_is_explained() {
-        let error = io::Error::new(
-            io::ErrorKind::InvalidData,
-            Error::InvalidCertificate(CertificateError::UnknownIssuer),
-        );
-        let wrapped = io::Error::other(error);
-        assert!(
-            explain_error(&wrapped, "store.tls")
-                .unwrap()
-                .contains("store.tls.ca")
-        );
-        assert_eq!(explain_error(&io::Error::other("else"), "store.tls"), None);
+        let tls_error = Error::InvalidCertificate(CertificateError::UnknownIssuer);
+        let wrapped_once = io::Error::new(io::ErrorKind::InvalidData, tls_error);
+        let wrapped_twice = io::Error::other(wrapped_once);
+        let explanation = explain_error(&wrapped_twice, "store.tls").unwrap();
+        assert!(explanation.contains("store.tls.ca"));
+
+        let unrelated = io::Error::other("else");
+        assert_eq!(explain_error(&unrelated, "store.tls"), None);
     }
 }

@@ -43,26 +43,29 @@ const STREAM_OVERHEAD: usize = 16 << 10;
 #[derive(Default)]
 pub(super) struct Backlogs {
     lists: Mutex<Lists>,
+    /// Wakes the task that polls [`Self::monitor`].
     connection_task: AtomicWaker,
 }
 
 #[derive(Default)]
 struct Lists {
-    /// Created since the connection was last polled.
+    /// The backlogs that were created since the connection was last polled.
     new: Vec<Weak<Backlog>>,
     /// The heads of HTTP/2 responses. Flow control does not delay them, so they wait only on a
     /// blocked socket.
     heads: VecDeque<Arc<Backlog>>,
-    /// Shed, but possibly still in memory.
+    /// The backlogs that were shed, but may still be in memory.
     shed: Vec<Weak<Backlog>>,
 }
 
+/// The unsent data of one response. It is dropped when hyper drops the last of that data.
 struct Backlog {
     /// Bytes of the response that already count against the budget.
     reserved: usize,
     /// Bytes to add to the budget while the response waits.
     overhead: usize,
-    /// `None` if only closing the connection frees the backlog.
+    /// The HTTP/2 stream whose reset frees the backlog, or `None` if only closing the connection
+    /// does.
     stream: Option<Arc<StreamProgress>>,
     /// The registration with the budget, which ends when the backlog is dropped.
     waiting: OnceLock<WaitingResponse>,
@@ -76,33 +79,44 @@ impl Backlogs {
     pub(super) async fn monitor(self: &Arc<Self>, proxy: &Arc<Proxy>, activity: &Arc<Activity>) {
         poll_fn(|cx| {
             self.connection_task.register(cx.waker());
+
             // If the task has used up its cooperative scheduling budget, tokio may have forced
             // hyper to yield. A remaining backlog then says nothing about the client, so wait for
             // the next poll.
             drop(ready!(coop::poll_proceed(cx)));
+
             // If no socket write is waiting for the client to read, the HTTP/2 heads have been
             // sent.
             if !activity.is_blocked() {
                 self.lists.lock().heads.clear();
             }
+
             while let Some(backlog) = self.take_new() {
-                let handle = BacklogHandle {
-                    backlog: Arc::downgrade(&backlog),
-                    backlogs: Arc::downgrade(self),
-                    stream: backlog.stream.clone(),
-                    activity: Arc::clone(activity),
-                    proxy: Arc::clone(proxy),
-                };
-                let register = || {
-                    proxy
-                        .memory
-                        .add_waiting_response(handle, backlog.reserved, backlog.overhead)
-                };
-                backlog.waiting.get_or_init(register);
+                self.register(&backlog, proxy, activity);
             }
             self.poll_must_close(cx)
         })
         .await;
+    }
+
+    /// Registers `backlog` with the memory budget, which may shed it from then on.
+    fn register(
+        self: &Arc<Self>,
+        backlog: &Arc<Backlog>,
+        proxy: &Arc<Proxy>,
+        activity: &Arc<Activity>,
+    ) {
+        let handle = BacklogHandle {
+            backlog: Arc::downgrade(backlog),
+            backlogs: Arc::downgrade(self),
+            stream: backlog.stream.clone(),
+            activity: Arc::clone(activity),
+            proxy: Arc::clone(proxy),
+        };
+        let budget = &proxy.memory;
+        backlog.waiting.get_or_init(|| {
+            budget.add_waiting_response(handle, backlog.reserved, backlog.overhead)
+        });
     }
 
     /// Adds a backlog for the head of an HTTP/2 response. Keeps at most one head per possible
@@ -114,6 +128,7 @@ impl Backlogs {
             stream: None,
             waiting: OnceLock::new(),
         });
+
         let mut lists = self.lists.lock();
         if lists.heads.len() == usize::from(MAX_STREAMS) {
             lists.heads.pop_front();
@@ -123,9 +138,15 @@ impl Backlogs {
         self.connection_task.wake();
     }
 
+    /// Removes and returns a new backlog whose data is still unsent.
     fn take_new(&self) -> Option<Arc<Backlog>> {
         let mut lists = self.lists.lock();
-        std::iter::from_fn(|| lists.new.pop()).find_map(|backlog| backlog.upgrade())
+        while let Some(new) = lists.new.pop() {
+            if let Some(backlog) = new.upgrade() {
+                return Some(backlog);
+            }
+        }
+        None
     }
 
     /// Returns `Ready` if a shed backlog is still in memory and has no stream left to reset. This
@@ -133,14 +154,16 @@ impl Backlogs {
     fn poll_must_close(&self, cx: &mut Context<'_>) -> Poll<()> {
         let mut lists = self.lists.lock();
         lists.shed.retain(|backlog| backlog.strong_count() > 0);
+
         for backlog in lists.shed.iter().filter_map(Weak::upgrade) {
-            if backlog
+            let has_running_stream = backlog
                 .stream
                 .as_ref()
-                .is_none_or(|stream| stream.is_finished())
-            {
+                .is_some_and(|stream| !stream.is_finished());
+            if !has_running_stream {
                 return Poll::Ready(());
             }
+
             // The aborted stream task is already scheduled on this thread. Check again after it has
             // run.
             cx.waker().wake_by_ref();
@@ -161,14 +184,15 @@ struct BacklogHandle {
 
 impl UnreadResponse for BacklogHandle {
     fn last_progress(&self) -> Instant {
-        self.stream.as_ref().map_or_else(
-            || self.activity.last_write_progress(),
-            |stream| stream.last_chunk(),
-        )
+        match &self.stream {
+            Some(stream) => stream.last_chunk(),
+            None => self.activity.last_write_progress(),
+        }
     }
 
     fn shed(&self) {
         self.proxy.metrics.limits_reached.inc(Limit::UnreadResponse);
+
         if let Some(stream) = &self.stream {
             stream.reset();
         }
@@ -184,8 +208,8 @@ pub(super) struct BacklogTracker {
     backlogs: Arc<Backlogs>,
     /// The response's HTTP/2 stream, or `None` on HTTP/1.
     stream: Option<Arc<StreamProgress>>,
-    /// Counted for as long as the body waits, because a stored response's headers and body share a
-    /// buffer.
+    /// The size of the response's headers. It counts for as long as the body waits, because a
+    /// stored response's headers and body share a buffer.
     head_bytes: usize,
     /// The memory that the body holds to produce its next frames.
     streaming: StreamingMemory,
@@ -197,10 +221,12 @@ pub(super) struct BacklogTracker {
 impl BacklogTracker {
     /// Starts tracking a response that the current task is about to pass to hyper.
     pub(super) fn start(backlogs: Arc<Backlogs>, response: &Response<Body>) -> Self {
-        let (stream, head_bytes) = (StreamProgress::current(), header_bytes(response.headers()));
+        let stream = StreamProgress::current();
+        let head_bytes = header_bytes(response.headers());
         if stream.is_some() {
             backlogs.add_head(head_bytes);
         }
+
         let streaming = response.extensions().get().copied().unwrap_or_default();
         Self {
             backlogs,
@@ -213,10 +239,10 @@ impl BacklogTracker {
 
     /// Adds `data` to the backlog until the result is dropped.
     pub(super) fn track(&mut self, data: Bytes) -> Bytes {
-        let backlog = self
-            .current
-            .upgrade()
-            .unwrap_or_else(|| self.start_backlog(data.len()));
+        let backlog = match self.current.upgrade() {
+            Some(backlog) => backlog,
+            None => self.start_backlog(data.len()),
+        };
         with_guard(data, backlog)
     }
 
@@ -224,23 +250,22 @@ impl BacklogTracker {
     /// single frame, and so is the buffered prefix of a streaming body.
     fn start_backlog(&mut self, first_frame_bytes: usize) -> Arc<Backlog> {
         let is_h2 = self.stream.is_some();
-        let transport = if is_h2 {
+        let transport_overhead = if is_h2 {
             STREAM_OVERHEAD
         } else {
             CONNECTION_OVERHEAD
         };
         let backlog = Arc::new(Backlog {
             reserved: first_frame_bytes + self.streaming.reserved,
-            overhead: transport + self.head_bytes + self.streaming.buffers,
+            overhead: transport_overhead + self.head_bytes + self.streaming.buffers,
             stream: self.stream.clone(),
             waiting: OnceLock::new(),
         });
+
         self.current = Arc::downgrade(&backlog);
-        self.backlogs
-            .lists
-            .lock()
-            .new
-            .push(Arc::downgrade(&backlog));
+        let new = Weak::clone(&self.current);
+        self.backlogs.lists.lock().new.push(new);
+
         // HTTP/1 needs no wake-up, because the connection's own task polls the body.
         if is_h2 {
             self.backlogs.connection_task.wake();

@@ -14,10 +14,11 @@ use std::{
 
 use futures_util::{FutureExt, future::BoxFuture};
 use oncegate_core::idempotency::identity::caller::CertificateName;
-use rustix::net::{RecvFlags, sockopt::set_socket_linger};
+use rustix::net::{RecvFlags, Shutdown, shutdown, sockopt::set_socket_linger};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, Ready},
     net::{TcpStream, UnixStream},
+    time::sleep,
 };
 use tokio_rustls::server::TlsStream;
 use tokio_util::either::Either;
@@ -54,10 +55,24 @@ macro_rules! with_stream {
 /// that cannot be replayed get longer: see [`ClientConnection::disconnected_during_response`].
 const HALF_CLOSE_GRACE: Duration = Duration::from_secs(2);
 
+/// How often to check for a disconnect while unread input hides it.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum size of an encrypted `close_notify` record (RFC 8446 §6.1, RFC 5288 §3).
+const MAX_CLOSE_NOTIFY_BYTES: usize = 31;
+
+/// What a client has sent that hyper has not read yet.
+enum Input {
+    /// Bytes of an upload or of a pipelined request.
+    Data,
+    /// The client has closed its write side.
+    End,
+}
+
 /// The client connection that a request arrived on.
 pub(super) struct Client {
     pub(super) socket: Arc<Socket>,
-    /// The peer's address; `None` on a unix socket.
+    /// The peer's address, or `None` on a Unix socket.
     pub(super) peer: Option<IpAddr>,
     /// Tracks response data that hyper has accepted but not yet written to the socket.
     pub(super) backlogs: Arc<Backlogs>,
@@ -79,6 +94,7 @@ impl Client {
     }
 
     /// Records the result of the TLS handshake.
+    #[must_use]
     pub(super) fn with_tls(self, identity: Option<&Identity>) -> Self {
         let certificate = identity.map(|identity| CertificateName(identity.encoded().into()));
         Self {
@@ -88,19 +104,26 @@ impl Client {
         }
     }
 
-    /// Waits for input and returns how many bytes were peeked, or 0 at the end of the stream. With
-    /// TLS, input that is short enough to be a `close_notify` alert and is followed by a FIN also
-    /// counts as the end, because the alert stays unread while a request is being served.
-    async fn peek_len(&self) -> io::Result<usize> {
+    /// Waits for input, without consuming it.
+    async fn peek_input(&self) -> io::Result<Input> {
         let mut buffer = [0_u8; MAX_CLOSE_NOTIFY_BYTES + 1];
         let peeked = self.socket.peek(&mut buffer).await?;
-        if !self.is_encrypted || peeked > MAX_CLOSE_NOTIFY_BYTES {
-            return Ok(peeked);
+
+        // A TLS client sends a `close_notify` alert before its FIN, and the alert stays unread
+        // while a request is being served. Input that is short enough to be that alert therefore
+        // counts as the end if a FIN follows it.
+        if self.is_encrypted && peeked <= MAX_CLOSE_NOTIFY_BYTES {
+            let ready = self.socket.ready(Interest::READABLE).await?;
+            if ready.is_read_closed() {
+                return Ok(Input::End);
+            }
         }
-        let ready = with_stream!(&*self.socket, |stream| stream
-            .ready(Interest::READABLE)
-            .await)?;
-        Ok(if ready.is_read_closed() { 0 } else { peeked })
+
+        if peeked == 0 {
+            Ok(Input::End)
+        } else {
+            Ok(Input::Data)
+        }
     }
 }
 
@@ -118,9 +141,9 @@ impl ClientConnection for Client {
     }
 
     fn state(&self) -> ClientState {
-        match self.peek_len().now_or_never() {
-            None | Some(Ok(1..)) => ClientState::Open,
-            Some(Ok(0)) => ClientState::Closed,
+        match self.peek_input().now_or_never() {
+            None | Some(Ok(Input::Data)) => ClientState::Open,
+            Some(Ok(Input::End)) => ClientState::Closed,
             Some(Err(_)) => ClientState::Reset,
         }
     }
@@ -128,14 +151,14 @@ impl ClientConnection for Client {
     fn disconnected(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             loop {
-                match self.peek_len().await {
-                    Ok(0) => return tokio::time::sleep(HALF_CLOSE_GRACE).await,
-                    // Unread upload or pipelined bytes hide a FIN from `peek`, so check again
-                    // later.
-                    Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
+                match self.peek_input().await {
+                    // Unread data hides a FIN from `peek`, so check again later.
+                    Ok(Input::Data) => sleep(DISCONNECT_POLL_INTERVAL).await,
+                    Ok(Input::End) => break,
                     Err(_) => return,
                 }
             }
+            sleep(HALF_CLOSE_GRACE).await;
         })
     }
 
@@ -148,25 +171,36 @@ impl ClientConnection for Client {
             HalfCloseGrace::Short => HALF_CLOSE_GRACE,
             HalfCloseGrace::ResponseTimeout => response_timeout,
         };
+
         Box::pin(async move {
-            loop {
-                match self.peek_len().await {
-                    Ok(0) => return tokio::time::sleep(grace).await,
-                    // Input may stay unread until the response ends, so check the socket's close
-                    // flags instead.
-                    Ok(_) => match self.socket.readiness().await {
-                        // The client has reset the connection.
-                        Ok(ready) if ready.is_write_closed() => return,
-                        // The unread input may be an upload that the upstream is consuming slowly.
-                        Ok(ready) if ready.is_read_closed() => {
-                            return tokio::time::sleep(response_timeout).await;
-                        }
-                        Ok(_) => tokio::time::sleep(HALF_CLOSE_GRACE / 2).await,
-                        Err(_) => return,
-                    },
+            let remaining_time = loop {
+                match self.peek_input().await {
+                    Ok(Input::Data) => {}
+                    Ok(Input::End) => break grace,
                     Err(_) => return,
                 }
-            }
+
+                // The data may stay unread until the response ends, so check the socket's close
+                // flags instead.
+                let Ok(ready) = self
+                    .socket
+                    .ready(Interest::READABLE | Interest::WRITABLE)
+                    .await
+                else {
+                    return;
+                };
+                if ready.is_write_closed() {
+                    // The client has reset the connection.
+                    return;
+                }
+                if ready.is_read_closed() {
+                    // The unread data may be an upload that the upstream is consuming slowly.
+                    break response_timeout;
+                }
+
+                sleep(DISCONNECT_POLL_INTERVAL).await;
+            };
+            sleep(remaining_time).await;
         })
     }
 }
@@ -192,35 +226,36 @@ impl Socket {
     }
 
     fn set_linger(&self, linger: Option<Duration>) {
-        if let Self::Tcp(stream) = self
-            && let Err(error) = set_socket_linger(stream, linger)
-        {
+        let Self::Tcp(stream) = self else {
+            return;
+        };
+        if let Err(error) = set_socket_linger(stream, linger) {
             tracing::debug!(%error, "failed to set SO_LINGER on a client connection");
         }
     }
 
     /// Waits for input and copies it to `buffer` without consuming it.
     async fn peek(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        with_stream!(self, |stream| stream
-            .async_io(Interest::READABLE, || peek(stream, buffer))
-            .await)
+        with_stream!(self, |stream| {
+            let try_peek = || peek(stream, buffer);
+            stream.async_io(Interest::READABLE, try_peek).await
+        })
     }
 
-    /// Returns the flags that show whether the peer has closed the connection, regardless of unread
-    /// input.
-    async fn readiness(&self) -> io::Result<Ready> {
-        with_stream!(self, |stream| stream
-            .ready(Interest::READABLE | Interest::WRITABLE)
-            .await)
+    /// Waits until the socket is ready for `interest`. The result also shows whether the peer has
+    /// closed the connection, regardless of unread input.
+    async fn ready(&self, interest: Interest) -> io::Result<Ready> {
+        with_stream!(self, |stream| stream.ready(interest).await)
     }
 
     /// Returns whether data or an end-of-stream is waiting. Makes a system call only if the socket
     /// is marked readable.
     pub(super) fn has_unread_input(&self) -> bool {
         let mut buffer = [0_u8; 1];
-        with_stream!(self, |stream| stream
-            .try_io(Interest::READABLE, || peek(stream, &mut buffer))
-            .is_ok())
+        let peeked = with_stream!(self, |stream| {
+            stream.try_io(Interest::READABLE, || peek(stream, &mut buffer))
+        });
+        peeked.is_ok()
     }
 
     /// Waits for data or the end of the stream.
@@ -232,13 +267,36 @@ impl Socket {
     pub(super) async fn peek_first_byte(&self) -> io::Result<Option<u8>> {
         let mut buffer = [0_u8; 1];
         let peeked = self.peek(&mut buffer).await?;
-        Ok((peeked > 0).then_some(buffer[0]))
+        if peeked == 0 {
+            return Ok(None);
+        }
+        Ok(Some(buffer[0]))
+    }
+
+    /// Reads available input into `buf`. Fails with `WouldBlock` if there is none.
+    fn try_read(&self, buf: &mut ReadBuf<'_>) -> io::Result<()> {
+        let capacity = buf.remaining();
+        let mut is_short_read = false;
+        let result = with_stream!(self, |stream| {
+            stream.try_io(Interest::READABLE, || {
+                let length = stream.try_read_buf(buf)?;
+
+                // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes tokio
+                // clear its readiness, which saves the system call that would find it empty.
+                is_short_read = 0 < length && length < capacity;
+                if is_short_read {
+                    return Err(io::ErrorKind::WouldBlock.into());
+                }
+                Ok(())
+            })
+        });
+
+        // After a short read, the error was meant only for tokio.
+        if is_short_read { Ok(()) } else { result }
     }
 }
 
-/// Maximum size of an encrypted `close_notify` record (RFC 8446 §6.1, RFC 5288 §3).
-const MAX_CLOSE_NOTIFY_BYTES: usize = 31;
-
+/// Copies available input to `buffer` without consuming it or waiting, and returns its length.
 fn peek(socket: impl std::os::fd::AsFd, buffer: &mut [u8]) -> io::Result<usize> {
     let (_, length) = rustix::net::recv(socket, buffer, RecvFlags::PEEK | RecvFlags::DONTWAIT)?;
     Ok(length)
@@ -257,44 +315,28 @@ impl AsyncRead for SocketIo {
     ) -> Poll<io::Result<()>> {
         loop {
             ready!(with_stream!(&*self.0, |stream| stream.poll_read_ready(cx)))?;
-            let mut is_short_read = false;
-            let read = with_stream!(&*self.0, |stream| {
-                stream.try_io(Interest::READABLE, || {
-                    let capacity = buf.remaining();
-                    // A read that does not fill `buf` has emptied the socket. `WouldBlock` makes
-                    // tokio clear its readiness, which saves a system call.
-                    is_short_read = (1..capacity).contains(&stream.try_read_buf(buf)?);
-                    if is_short_read {
-                        Err(io::ErrorKind::WouldBlock.into())
-                    } else {
-                        Ok(())
-                    }
-                })
-            });
-            match read {
-                Ok(()) => return Poll::Ready(Ok(())),
-                // The read succeeded. The error only made tokio clear the readiness.
-                Err(_) if is_short_read => return Poll::Ready(Ok(())),
+            match self.0.try_read(buf) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                Err(error) => return Poll::Ready(Err(error)),
+                result => return Poll::Ready(result),
             }
         }
     }
 }
 
 impl SocketIo {
+    /// Waits until the socket is writable and calls `write`, again if that would block.
     fn poll_write_with(
         &self,
         cx: &mut Context<'_>,
-        mut attempt: impl FnMut(&Socket) -> io::Result<usize>,
+        mut write: impl FnMut(&Socket) -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
         loop {
             ready!(with_stream!(&*self.0, |stream| stream.poll_write_ready(cx)))?;
-            match attempt(&self.0) {
+            match write(&self.0) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                done => {
+                result => {
                     failpoint::hit(Point::ResponseSent);
-                    return Poll::Ready(done);
+                    return Poll::Ready(result);
                 }
             }
         }
@@ -331,10 +373,7 @@ impl AsyncWrite for SocketIo {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let result = with_stream!(&*self.0, |stream| rustix::net::shutdown(
-            stream,
-            rustix::net::Shutdown::Write
-        ));
+        let result = with_stream!(&*self.0, |stream| shutdown(stream, Shutdown::Write));
         match result {
             // `NOTCONN` means that the peer closed the connection first.
             Ok(()) | Err(rustix::io::Errno::NOTCONN) => Poll::Ready(Ok(())),

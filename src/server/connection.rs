@@ -3,9 +3,11 @@
 //! An idle HTTP/1.1 connection is *parked*: its hyper state and buffers are dropped, and recreated
 //! when more input arrives.
 
-use std::sync::Arc;
+use std::{convert::Infallible, sync::Arc};
 
+use http::{Request, Response};
 use hyper::{
+    body::Incoming,
     server::conn::{http1, http2},
     service::service_fn,
 };
@@ -22,12 +24,18 @@ use super::{
     timeouts::{Activity, ActivityIo, StopReason, TimedConnection},
 };
 use crate::{
-    proxy::{Settings, body::SEND_BUFFER_BYTES},
+    proxy::{
+        Settings,
+        body::{Body, SEND_BUFFER_BYTES},
+    },
     runtime::shutdown::Phase,
     telemetry::LogLimiter,
 };
 
 type Io = ActivityIo<Transport>;
+
+/// hyper panics if its HTTP/1 buffer is limited to less than this.
+const MIN_BUFFER_BYTES: usize = 8 << 10;
 
 /// A client connection whose transport and HTTP version are known.
 pub(super) struct Connection<'a> {
@@ -38,13 +46,37 @@ pub(super) struct Connection<'a> {
     pub(super) activity: Arc<Activity>,
 }
 
+impl Connection<'_> {
+    /// Marks `request` as active, and returns the future of its response.
+    fn start_request(
+        &self,
+        request: Request<Incoming>,
+    ) -> impl Future<Output = Result<Response<Body>, Infallible>> + Send + use<> {
+        let proxy = Arc::clone(&self.server.proxy);
+        let client = Arc::clone(&self.client);
+        let active = self.activity.begin_request();
+        handle(proxy, client, active, request)
+    }
+}
+
+/// Why hyper stopped serving an HTTP/1.1 connection.
 enum ServeResult {
-    /// The connection has closed or must be closed. Here, `StopReason::Idle` means that shutdown is
-    /// closing it with no output pending. From `TimedConnection`, it means that the connection can
-    /// be parked.
-    Closed(StopReason),
+    /// The connection has closed or must be closed.
+    Closed(CloseReason),
     /// The connection is idle and hyper has returned its I/O.
     Parked(Io),
+}
+
+/// Why an HTTP/1.1 connection is closed.
+enum CloseReason {
+    /// hyper has finished the connection and sent all output.
+    Finished,
+    /// hyper has ended the connection with an error.
+    Failed(hyper::Error),
+    /// The header, idle or write-stall timeout has expired.
+    TimedOut,
+    /// Shutdown has drained all requests, and no output is pending.
+    Idle,
 }
 
 /// Serves HTTP/1.1 requests until the connection closes.
@@ -55,60 +87,87 @@ pub(super) async fn serve_http1(connection: &Connection<'_>, mut io: Io) {
         activity,
         ..
     } = connection;
+
     let reason = loop {
-        // Boxed so that hyper's state is freed while the connection is idle. Buffers are three
-        // quarters of a connection's memory.
+        // The future is boxed so that hyper's state is freed while the connection is parked.
+        // Buffers are three quarters of a connection's memory.
         match Box::pin(serve_until_idle(connection, io)).await {
             ServeResult::Parked(parked) => io = parked,
             ServeResult::Closed(reason) => break reason,
         }
+
         // Resume at once if part of a pipelined request has already been read.
         if io.has_buffered_bytes() {
             continue;
         }
         tokio::select! {
             // Check the socket first, so that a request that has arrived is served even if the
-            // timeout is also due. Socket errors surface on the next read.
+            // timeout is also due. The next read reports any socket error.
             biased;
             _ = client.socket.readable() => {}
-            () = activity.timed_out() => break StopReason::TimedOut,
+            () = activity.timed_out() => break CloseReason::TimedOut,
             () = server.drained.cancelled() => return,
         }
     };
-    if let StopReason::Closed(Err(error)) = &reason
+
+    close_http1(connection, &reason).await;
+}
+
+/// Ends an HTTP/1.1 connection so that the client gets a complete response, or can tell that it
+/// did not. The socket itself closes when it is dropped.
+async fn close_http1(connection: &Connection<'_>, reason: &CloseReason) {
+    let Connection {
+        server,
+        client,
+        activity,
+        ..
+    } = connection;
+
+    if let CloseReason::Failed(error) = reason
         && error.is_parse()
     {
         report_unparsable(server, client, error);
     }
+
     if activity.is_close_delimited() {
         // `request::handle` has set the socket to close with a TCP reset, so that a truncated body
         // does not appear complete. Keep that setting after an error, or if a write is still
         // waiting for the client to read.
-        if matches!(reason, StopReason::Closed(Err(_))) || activity.is_blocked() {
+        if matches!(reason, CloseReason::Failed(_)) || activity.is_blocked() {
             tracing::debug!("reset a client connection because its response was incomplete");
             return;
         }
         client.socket.close_normally();
     }
+
     match reason {
-        StopReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
-        // Unless HTTP has ended (by EOF from the client or an upgrade), the client may still be
-        // sending. Closing now would cause a TCP reset, which could destroy the response.
-        StopReason::Closed(_)
-            if !activity.has_http_ended()
-                && (activity.has_partial_request() || client.socket.has_unread_input()) =>
-        {
-            // Boxed to keep this rare path out of the connection future.
-            let lingering = Box::pin(lingering_close::close_with_shutdown(
-                SocketIo(Arc::clone(&client.socket)),
-                &server.drained,
-            ));
-            tokio::select! {
-                () = lingering => {}
-                () = server.proxy.shutdown.reached(Phase::GraceExpired) => {}
+        CloseReason::Finished | CloseReason::Failed(_) => {
+            // Closing while the client sends would cause a TCP reset, which could destroy the
+            // response.
+            if may_still_be_sending(client, activity) {
+                // The future is boxed to keep this rare path out of the connection's future.
+                Box::pin(linger(server, client)).await;
             }
         }
-        StopReason::Closed(_) | StopReason::Idle => {}
+        CloseReason::TimedOut => tracing::debug!("closed a client connection after a timeout"),
+        CloseReason::Idle => {}
+    }
+}
+
+/// Returns whether more of an HTTP request may arrive from the client.
+fn may_still_be_sending(client: &Client, activity: &Activity) -> bool {
+    if activity.has_http_ended() {
+        return false;
+    }
+    activity.has_partial_request() || client.socket.has_unread_input()
+}
+
+/// Discards the client's input for a limited time, so that it can read its response first.
+async fn linger(server: &Server, client: &Client) {
+    let io = SocketIo(Arc::clone(&client.socket));
+    tokio::select! {
+        () = lingering_close::close_with_shutdown(io, &server.drained) => {}
+        () = server.proxy.shutdown.reached(Phase::GraceExpired) => {}
     }
 }
 
@@ -116,11 +175,13 @@ pub(super) async fn serve_http1(connection: &Connection<'_>, mut io: Io) {
 /// log.
 fn report_unparsable(server: &Server, client: &Client, error: &hyper::Error) {
     static WARNINGS: LogLimiter<60, (), 10> = LogLimiter::new();
+
     server.proxy.metrics.unparsable_requests.inc();
     if WARNINGS.allow() {
         // hyper's message is fixed text, which quotes nothing from the request.
         tracing::warn!(
-            client = client.peer.map(tracing::field::display), cause = %error,
+            client = client.peer.map(tracing::field::display),
+            cause = %error,
             "rejected a request that cannot be parsed; see \
              docs/reference/http.md#unparsable-requests"
         );
@@ -132,30 +193,24 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
     let Connection {
         server,
         settings,
-        client,
         activity,
+        ..
     } = connection;
-    let service = service_fn(|request| {
-        handle(
-            Arc::clone(&server.proxy),
-            client.clone(),
-            activity.begin_request(),
-            request,
-        )
-    });
+
+    let service = service_fn(|request| connection.start_request(request));
     let serving = http1::Builder::new()
         .preserve_header_case(true)
-        // Applies to headers whose original case is unknown. Some old clients match `Content-Type`
-        // case-sensitively.
+        // This applies to headers whose original case is unknown. Some old clients match
+        // `Content-Type` case-sensitively.
         .title_case_headers(true)
         // A half-closed client still receives its response. `Client` detects real disconnects.
         .half_close(true)
-        // hyper requires at least 8 KiB.
-        .max_buf_size(settings.max_header_bytes.max(8 * 1024))
+        .max_buf_size(settings.max_header_bytes.max(MIN_BUFFER_BYTES))
         .max_header_size(settings.max_header_bytes)
         .serve_connection(TokioIo::new(io), service)
         .with_upgrades();
     let mut timed = TimedConnection::new(serving, Arc::clone(activity));
+
     let reason = tokio::select! {
         // Poll the connection first, so that `is_blocked` below is true only if output could not be
         // flushed.
@@ -165,20 +220,23 @@ async fn serve_until_idle(connection: &Connection<'_>, io: Io) -> ServeResult {
         // gets 503 `draining` instead of a closed connection.
         () = server.drained.cancelled() => {
             if !activity.is_blocked() {
-                return ServeResult::Closed(StopReason::Idle);
+                return ServeResult::Closed(CloseReason::Idle);
             }
             timed.connection().graceful_shutdown();
             (&mut timed).await
         }
     };
-    // Park the connection only if `timed` reported it as open and idle.
-    if !matches!(reason, StopReason::Idle) {
-        return ServeResult::Closed(reason);
+    match reason {
+        StopReason::Closed(Ok(())) => return ServeResult::Closed(CloseReason::Finished),
+        StopReason::Closed(Err(error)) => return ServeResult::Closed(CloseReason::Failed(error)),
+        StopReason::TimedOut => return ServeResult::Closed(CloseReason::TimedOut),
+        StopReason::Idle => {}
     }
+
     // `into_parts` returns `None` only after an upgrade, and an upgraded connection is never
     // reported as idle.
     let Some(parts) = timed.into_inner().into_parts() else {
-        return ServeResult::Closed(StopReason::Idle);
+        return ServeResult::Closed(CloseReason::Idle);
     };
     let mut io = parts.io.into_inner();
     io.put_back(&parts.read_buf);
@@ -190,21 +248,28 @@ pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
     let Connection {
         server,
         settings,
-        client,
         activity,
+        ..
     } = connection;
     let shutdown = &server.proxy.shutdown;
-    let (is_late, late_request) = (shutdown.phase() > Phase::Running, Notify::new());
+
+    // A client is *late* if it connects during `server.shutdown_delay`, because its load balancer
+    // still sends it here. With an immediate GOAWAY, it could reconnect again and again without
+    // sending its request. It therefore gets the GOAWAY with its first request, or when draining
+    // starts.
+    let is_late = shutdown.phase() > Phase::Running;
+    let goaway_phase = if is_late {
+        Phase::Draining
+    } else {
+        Phase::NotReady
+    };
+    let late_request = Notify::new();
+
     let service = service_fn(|request| {
         if is_late {
             late_request.notify_one();
         }
-        handle(
-            Arc::clone(&server.proxy),
-            client.clone(),
-            activity.begin_request(),
-            request,
-        )
+        connection.start_request(request)
     });
     let executor = StreamExecutor {
         timeout: activity.stall_timeout(),
@@ -217,19 +282,21 @@ pub(super) async fn serve_http2(connection: &Connection<'_>, io: Io) {
         .max_send_buf_size(SEND_BUFFER_BYTES)
         .serve_connection(TokioIo::new(io), service);
     let mut timed = TimedConnection::new(serving, Arc::clone(activity));
+
     tokio::select! {
         _ = &mut timed => return,
-        () = shutdown.reached(if is_late { Phase::Draining } else { Phase::NotReady }) => {}
-        // A client that connects during `server.shutdown_delay` is still being sent here. With an
-        // immediate GOAWAY, it could reconnect again and again without sending its request.
+        () = shutdown.reached(goaway_phase) => {}
         () = late_request.notified() => {}
     }
+
+    // The client gets a GOAWAY, and its running requests continue.
     timed.connection().graceful_shutdown();
     tokio::select! {
         biased;
         _ = &mut timed => return,
         () = server.drained.cancelled() => {}
     }
+
     // All requests have ended. Stay open only to flush output that the client has not read yet.
     if activity.is_blocked() {
         let _ = timed.await;

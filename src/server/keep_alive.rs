@@ -21,14 +21,25 @@ use http_body::{Body, Frame, SizeHint};
 
 use super::timeouts::UploadGuard;
 
-/// Reports whether a request body ended unambiguously. Holds `None` if the body is not chunked.
+/// Reports whether a request body ended unambiguously.
 #[derive(Clone, Debug)]
-pub(super) struct KeepAliveCheck(Option<Arc<AtomicBool>>);
+pub(super) enum KeepAliveCheck {
+    /// The body has a known length or is an HTTP/2 stream, so its end is always unambiguous.
+    NotChunked,
+    /// The body is chunked.
+    Chunked {
+        /// Whether the body was read to its end and had no trailers.
+        is_safe: Arc<AtomicBool>,
+    },
+}
 
 impl KeepAliveCheck {
     /// Returns whether another request may be read from the connection.
     pub(super) fn is_safe(&self) -> bool {
-        self.0.as_ref().is_none_or(|safe| safe.load(Relaxed))
+        match self {
+            Self::NotChunked => true,
+            Self::Chunked { is_safe } => is_safe.load(Relaxed),
+        }
     }
 }
 
@@ -39,20 +50,30 @@ pub(super) struct KeepAliveBody<B> {
     body: B,
     keep_alive: KeepAliveCheck,
     has_trailers: bool,
-    uploading: Option<UploadGuard>,
+    /// `None` on HTTP/2, and when nothing of the body remains to be read.
+    upload_guard: Option<UploadGuard>,
 }
 
 impl<B: Body> KeepAliveBody<B> {
-    pub(super) fn new(body: B, version: Version, uploading: Option<UploadGuard>) -> Self {
+    pub(super) fn new(body: B, version: Version, upload_guard: Option<UploadGuard>) -> Self {
         let is_chunked = version != Version::HTTP_2 && body.size_hint().exact().is_none();
+        let keep_alive = if is_chunked {
+            KeepAliveCheck::Chunked {
+                is_safe: Arc::new(AtomicBool::new(false)),
+            }
+        } else {
+            KeepAliveCheck::NotChunked
+        };
+
         Self {
             body,
-            keep_alive: KeepAliveCheck(is_chunked.then(Arc::default)),
+            keep_alive,
             has_trailers: false,
-            uploading,
+            upload_guard,
         }
     }
 
+    /// Returns a check that stays usable after the body has been passed on.
     pub(super) fn keep_alive(&self) -> KeepAliveCheck {
         self.keep_alive.clone()
     }
@@ -67,15 +88,20 @@ impl<B: Body<Data = Bytes> + Unpin> Body for KeepAliveBody<B> {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let polled = ready!(Pin::new(&mut self.body).poll_frame(cx));
-        match (&polled, &self.keep_alive.0) {
-            (None, Some(safe)) => safe.store(!self.has_trailers, Relaxed),
-            (Some(Ok(frame)), _) => self.has_trailers |= frame.is_trailers(),
-            (Some(Err(_)) | None, _) => {}
+        match &polled {
+            Some(Ok(frame)) => self.has_trailers |= frame.is_trailers(),
+            Some(Err(_)) => {}
+            None => {
+                if let KeepAliveCheck::Chunked { is_safe } = &self.keep_alive {
+                    is_safe.store(!self.has_trailers, Relaxed);
+                }
+            }
         }
+
         // hyper does not poll a body of known length again after its last byte.
         let has_ended = polled.is_none() || self.body.is_end_stream();
-        if has_ended && let Some(uploading) = self.uploading.take() {
-            uploading.finish();
+        if has_ended && let Some(upload_guard) = self.upload_guard.take() {
+            upload_guard.finish();
         }
         Poll::Ready(polled)
     }

@@ -8,7 +8,7 @@ use std::{
     io,
     mem::MaybeUninit,
     pin::Pin,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -30,21 +30,45 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum amount of input to discard.
 const MAX_BYTES: usize = 256 << 20;
 
+/// The most input that one read discards.
+const READ_BUFFER_BYTES: usize = 64 << 10;
+
 /// Shuts down the write side, then discards input until the client closes or a limit is reached.
 pub(super) async fn close(mut io: impl AsyncRead + AsyncWrite + Unpin) {
-    if io.shutdown().await.is_err() {
+    let Ok(()) = io.shutdown().await else {
         return;
-    }
-    let discard_all = async {
-        let mut remaining = MAX_BYTES;
-        while remaining > 0 {
-            match timeout(READ_TIMEOUT, poll_fn(|cx| poll_discard(&mut io, cx))).await {
-                Ok(Ok(read @ 1..)) => remaining = remaining.saturating_sub(read),
-                Ok(Ok(0) | Err(_)) | Err(_) => return,
-            }
-        }
     };
-    let _ = timeout(MAX_DURATION, discard_all).await;
+    let _ = timeout(MAX_DURATION, discard_input(&mut io)).await;
+}
+
+/// Like [`close`], but stops [`SHUTDOWN_TIMEOUT`] after `drained` is cancelled.
+pub(super) async fn close_with_shutdown(
+    io: impl AsyncRead + AsyncWrite + Unpin,
+    drained: &CancellationToken,
+) {
+    let shutdown_deadline = async {
+        drained.cancelled().await;
+        sleep(SHUTDOWN_TIMEOUT).await;
+    };
+    tokio::select! {
+        () = close(io) => {}
+        () = shutdown_deadline => {}
+    }
+}
+
+/// Discards up to [`MAX_BYTES`] of input. Stops if the client closes, fails or stays silent.
+async fn discard_input(io: &mut (impl AsyncRead + Unpin)) {
+    let mut remaining = MAX_BYTES;
+    while remaining > 0 {
+        let discarding = poll_fn(|cx| poll_discard(io, cx));
+        let Ok(Ok(length)) = timeout(READ_TIMEOUT, discarding).await else {
+            return;
+        };
+        if length == 0 {
+            return;
+        }
+        remaining = remaining.saturating_sub(length);
+    }
 }
 
 /// Reads and discards one chunk. The buffer is on the stack so that waiting connections do not each
@@ -53,22 +77,10 @@ fn poll_discard(
     io: &mut (impl AsyncRead + Unpin),
     cx: &mut Context<'_>,
 ) -> Poll<io::Result<usize>> {
-    let mut buffer = [MaybeUninit::uninit(); 64 << 10];
-    let mut read = ReadBuf::uninit(&mut buffer);
-    Pin::new(io)
-        .poll_read(cx, &mut read)
-        .map_ok(|()| read.filled().len())
-}
-
-/// Like [`close`], but stops [`SHUTDOWN_TIMEOUT`] after `drained` is cancelled.
-pub(super) async fn close_with_shutdown(
-    io: impl AsyncRead + AsyncWrite + Unpin,
-    drained: &CancellationToken,
-) {
-    tokio::select! {
-        () = close(io) => {}
-        () = async { drained.cancelled().await; sleep(SHUTDOWN_TIMEOUT).await } => {}
-    }
+    let mut storage = [MaybeUninit::uninit(); READ_BUFFER_BYTES];
+    let mut buffer = ReadBuf::uninit(&mut storage);
+    ready!(Pin::new(io).poll_read(cx, &mut buffer))?;
+    Poll::Ready(Ok(buffer.filled().len()))
 }
 
 #[cfg(test)]
@@ -96,11 +108,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn close_duration_depends_on_client_activity() {
         let drained = CancellationToken::new();
+
         let (_silent, io) = duplex(64);
         assert_eq!(time_to_close(io, &drained).await, READ_TIMEOUT);
+
         let (client, io) = duplex(64);
         tokio::spawn(send_slowly(client));
         assert_eq!(time_to_close(io, &drained).await, MAX_DURATION);
+
         let (client, io) = duplex(64);
         drop(client);
         assert_eq!(time_to_close(io, &drained).await, Duration::ZERO);
@@ -112,6 +127,7 @@ mod tests {
         drained.cancel();
         let (client, io) = duplex(64);
         tokio::spawn(send_slowly(client));
+
         assert_eq!(time_to_close(io, &drained).await, SHUTDOWN_TIMEOUT);
     }
 }

@@ -5,10 +5,10 @@
 //! `connection`.
 
 use std::{
-    io,
+    fs, io,
     net::IpAddr,
     os::unix::fs::{FileTypeExt, PermissionsExt},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -17,8 +17,9 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, UnixListener, UnixSocket},
+    net::{TcpListener, UnixListener, UnixSocket, UnixStream},
     runtime::Handle,
+    time::{sleep, timeout},
 };
 
 use super::{
@@ -35,6 +36,21 @@ use crate::{
     tls::{self, server::Accepted},
     upstream::limit_unsent_bytes,
 };
+
+/// The requested length of the accept queue. Linux caps it at `net.core.somaxconn`.
+const ACCEPT_QUEUE_LENGTH: i32 = 16 * 1024;
+
+/// The permissions of a Unix socket file: only its owner and group can connect.
+const UNIX_SOCKET_MODE: u32 = 0o660;
+
+/// How long to wait after `accept` has failed for a reason that is not specific to one connection.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
+
+/// How often to look for stalled uploads while `server.max_connections` is reached.
+const SHED_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The first bytes that an HTTP/2 client sends (RFC 9113 §3.4).
+const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// A bound TCP or Unix socket listener.
 #[derive(Debug)]
@@ -53,9 +69,16 @@ impl Drop for Acceptor {
     fn drop(&mut self) {
         if let Self::Unix(_, path) = self {
             // The file may already have been removed.
-            let _ = std::fs::remove_file(path);
+            let _ = fs::remove_file(path);
         }
     }
+}
+
+/// A connection from which nothing has been read yet.
+struct NewConnection {
+    socket: Socket,
+    /// The client's address, or `None` on a Unix socket.
+    peer: Option<IpAddr>,
 }
 
 impl Listener {
@@ -65,37 +88,40 @@ impl Listener {
     /// Fails if the address is in use, is not local, or requires more privileges.
     pub async fn bind(listen: &ListenAddress) -> io::Result<Self> {
         match listen {
-            ListenAddress::Tcp(address) => {
-                let listener = TcpListener::bind(address.as_str()).await?;
-                // Lengthen tokio's default accept queue, if the OS allows it. A full queue drops
-                // SYNs, which clients resend only after a second.
-                let _ = rustix::net::listen(&listener, ACCEPT_QUEUE_LENGTH);
-                limit_unsent_bytes(&listener);
-                let local_address = listener.local_addr()?.to_string();
-                Ok(Self {
-                    acceptor: Acceptor::Tcp(listener),
-                    local_address,
-                })
-            }
-            ListenAddress::Unix(path) => {
-                let is_socket = std::fs::symlink_metadata(path)
-                    .is_ok_and(|found| found.file_type().is_socket());
-                if is_socket && tokio::net::UnixStream::connect(path).await.is_err() {
-                    std::fs::remove_file(path)?;
-                }
-                let socket = UnixSocket::new_stream()?;
-                socket.bind(path)?;
-                // Peers are trusted, so the umask must not decide who can connect. Nobody can
-                // before `listen`.
-                std::fs::set_permissions(path, PermissionsExt::from_mode(0o660))?;
-                let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
-                let local_address = format!("unix:{}", path.display());
-                Ok(Self {
-                    acceptor: Acceptor::Unix(listener, path.clone()),
-                    local_address,
-                })
-            }
+            ListenAddress::Tcp(address) => Self::bind_tcp(address.as_str()).await,
+            ListenAddress::Unix(path) => Self::bind_unix(path).await,
         }
+    }
+
+    async fn bind_tcp(address: &str) -> io::Result<Self> {
+        let listener = TcpListener::bind(address).await?;
+
+        // Lengthen tokio's default accept queue, if the OS allows it. A full queue drops SYNs,
+        // which clients resend only after a second.
+        let _ = rustix::net::listen(&listener, ACCEPT_QUEUE_LENGTH);
+        limit_unsent_bytes(&listener);
+
+        let local_address = listener.local_addr()?.to_string();
+        Ok(Self {
+            acceptor: Acceptor::Tcp(listener),
+            local_address,
+        })
+    }
+
+    async fn bind_unix(path: &Path) -> io::Result<Self> {
+        remove_stale_socket(path).await?;
+        let socket = UnixSocket::new_stream()?;
+        socket.bind(path)?;
+
+        // Clients on a Unix socket are trusted, so the umask must not decide who can connect.
+        // Nobody can connect before `listen`.
+        fs::set_permissions(path, fs::Permissions::from_mode(UNIX_SOCKET_MODE))?;
+        let listener = socket.listen(ACCEPT_QUEUE_LENGTH.unsigned_abs())?;
+
+        Ok(Self {
+            acceptor: Acceptor::Unix(listener, path.to_owned()),
+            local_address: format!("unix:{}", path.display()),
+        })
     }
 
     /// Returns the bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -103,73 +129,72 @@ impl Listener {
         &self.local_address
     }
 
-    /// Returns a connection and, on TCP, its peer's address.
+    /// Waits for the next connection.
     ///
-    /// The address must come from `accept`. `peer_addr` fails once the client has reset the
+    /// The peer's address must come from `accept`. `peer_addr` fails once the client has reset the
     /// connection, although its request is still readable, and a peer without an address would be
     /// trusted as a Unix socket client.
-    async fn accept(&self) -> io::Result<(Socket, Option<IpAddr>)> {
+    async fn accept(&self) -> io::Result<NewConnection> {
         match &self.acceptor {
             Acceptor::Tcp(listener) => {
-                let (stream, peer) = listener.accept().await?;
+                let (stream, address) = listener.accept().await?;
                 // Nagle's algorithm would delay small responses. If this fails because the client
                 // is gone, the first read fails too.
                 let _ = stream.set_nodelay(true);
-                Ok((Socket::Tcp(stream), Some(peer.ip().to_canonical())))
+                Ok(NewConnection {
+                    socket: Socket::Tcp(stream),
+                    peer: Some(address.ip().to_canonical()),
+                })
             }
-            Acceptor::Unix(listener, _) => Ok((Socket::Unix(listener.accept().await?.0), None)),
+            Acceptor::Unix(listener, _) => {
+                let (stream, _) = listener.accept().await?;
+                Ok(NewConnection {
+                    socket: Socket::Unix(stream),
+                    peer: None,
+                })
+            }
         }
     }
 }
 
-/// How often to look for stalled uploads while `server.max_connections` is reached.
-const SHED_INTERVAL: Duration = Duration::from_millis(250);
+/// Removes `path` if it is a socket file that does not accept connections, as after a crash.
+async fn remove_stale_socket(path: &Path) -> io::Result<()> {
+    let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());
+    if !is_socket {
+        return Ok(());
+    }
 
-/// Requested length of the accept queue. Linux caps it at `net.core.somaxconn`.
-const ACCEPT_QUEUE_LENGTH: i32 = 16 * 1024;
+    let is_in_use = UnixStream::connect(path).await.is_ok();
+    if is_in_use {
+        return Ok(());
+    }
+    fs::remove_file(path)
+}
 
 /// Accepts connections and spawns each on a worker, until draining starts.
 pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, workers: &Workers) {
+    let shutdown = &server.proxy.shutdown;
     let error_log = LogLimiter::<60>::new();
+
     loop {
         tokio::select! {
             () = wait_for_capacity(server) => {}
-            () = server.proxy.shutdown.reached(Phase::Draining) => return,
+            () = shutdown.reached(Phase::Draining) => return,
         }
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = server.proxy.shutdown.reached(Phase::Draining) => return,
+            () = shutdown.reached(Phase::Draining) => return,
         };
+
         match accepted {
-            Ok((socket, peer)) => {
-                let (server, token, worker) = (
-                    Arc::clone(server),
-                    server.connections.token(),
-                    workers.assign(),
-                );
-                // `None` selects the main runtime, where the socket is already registered.
-                let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
-                // Create the connection future inside the task. A future moved into an async block
-                // is stored twice.
-                runtime.spawn(async move {
-                    let socket = if worker.runtime.is_some() { socket.move_to_current_runtime() } else { Ok(socket) };
-                    match socket {
-                        Ok(socket) => serve_connection(&server, socket, peer).await,
-                        Err(error) => {
-                            tracing::warn!(%error, "failed to move a connection to its worker thread; closing it")
-                        }
-                    }
-                    drop((token, worker));
-                    server.capacity_changed.notify_one();
-                });
-            }
-            // No backoff here, or a client that resets many connections could delay all others.
+            Ok(connection) => spawn_connection(Arc::clone(server), connection, workers),
+            // A backoff here would let a client that resets many connections delay all others.
             Err(error) if is_connection_error(&error) => {
-                tracing::debug!(%error, "connection closed before it was accepted")
+                tracing::debug!(%error, "connection closed before it was accepted");
             }
+            // Usually the process is out of file descriptors. The backoff gives other connections
+            // time to close.
             Err(error) => {
-                // Usually the process is out of file descriptors. Back off so that other
-                // connections can close.
                 if error_log.allow() {
                     tracing::warn!(
                         %error,
@@ -177,7 +202,7 @@ pub(super) async fn accept_loop(server: &Arc<Server>, listener: &Listener, worke
                          server.max_connections (logged once per minute)"
                     );
                 }
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -188,10 +213,11 @@ async fn wait_for_capacity(server: &Server) {
     while server.connections.len() >= server.proxy.config.load().settings.max_connections {
         // Stalled uploads would otherwise keep their connections until `server.body_timeout`.
         server.proxy.memory.shed_stalled_uploads();
-        let _ = tokio::time::timeout(SHED_INTERVAL, server.capacity_changed.notified()).await;
+        let _ = timeout(SHED_INTERVAL, server.capacity_changed.notified()).await;
     }
 }
 
+/// Returns whether an error from `accept` concerns only one connection.
 fn is_connection_error(error: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     matches!(
@@ -200,19 +226,50 @@ fn is_connection_error(error: &io::Error) -> bool {
     )
 }
 
-const H2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// Serves a connection in a new task on the least loaded worker.
+fn spawn_connection(server: Arc<Server>, connection: NewConnection, workers: &Workers) {
+    let NewConnection { socket, peer } = connection;
+    let connection_token = server.connections.token();
+    let worker = workers.assign();
+    let runtime = worker.runtime.clone().unwrap_or_else(Handle::current);
 
+    // The connection's future is created inside the task, because a future that is moved into an
+    // async block is stored twice.
+    runtime.spawn(async move {
+        // `accept` has registered the socket with the main runtime.
+        let socket = if worker.runtime.is_some() {
+            socket.move_to_current_runtime()
+        } else {
+            Ok(socket)
+        };
+        match socket {
+            Ok(socket) => serve_connection(&server, socket, peer).await,
+            Err(error) => tracing::warn!(
+                %error,
+                "failed to move a connection to its worker thread; closing it"
+            ),
+        }
+
+        // The accept loop must not count this connection when it wakes.
+        drop(connection_token);
+        drop(worker);
+        server.capacity_changed.notify_one();
+    });
+}
+
+/// Negotiates TLS and the HTTP version, and then serves requests until the connection closes.
+///
+/// Each stage is boxed separately, so that an idle connection holds only the memory of its current
+/// stage.
 async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>) {
     let config = server.proxy.config.load_full();
     let settings = &config.settings;
     let socket = Arc::new(socket);
     let client = Client::new(Arc::clone(&socket), peer);
     let activity = Activity::start(settings.header_timeout, settings.idle_timeout);
-    let timeout = activity.shortest_timeout();
-    // Each stage is boxed separately, so that an idle connection holds only the memory of its
-    // current stage.
-    let negotiation = Box::pin(tokio::time::timeout(
-        timeout,
+
+    let negotiation = Box::pin(timeout(
+        activity.shortest_timeout(),
         negotiate(settings.tls.as_ref(), socket, client),
     ));
     let negotiated = tokio::select! {
@@ -222,13 +279,14 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
     };
     let Ok(Some(Negotiated {
         sniffed,
-        h2,
+        is_h2,
         io,
         client,
     })) = negotiated
     else {
         return;
     };
+
     let io = ActivityIo::new(sniffed, io, Arc::clone(&activity));
     let connection = Connection {
         server,
@@ -236,21 +294,19 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
         client: Arc::new(client),
         activity,
     };
-    let Connection {
-        client, activity, ..
-    } = &connection;
-    let serving = if h2 {
-        activity.set_h2();
+    let serving = if is_h2 {
+        connection.activity.set_h2();
         serve_http2(&connection, io).boxed()
     } else {
         serve_http1(&connection, io).boxed()
     };
+
+    let client = &connection.client;
     tokio::select! {
         biased;
         () = serving => {}
-        // Completes if the memory budget aborts an unread response that only closing the connection
-        // can free.
-        () = client.backlogs.monitor(&server.proxy, activity) => {
+        // The memory budget has shed an unread response that only closing the connection can free.
+        () = client.backlogs.monitor(&server.proxy, &connection.activity) => {
             // A normal close would leave the unread output in the kernel's memory.
             client.socket.reset_on_close();
             tracing::debug!("reset a client connection to free the memory of an unread response");
@@ -262,7 +318,7 @@ async fn serve_connection(server: &Server, socket: Socket, peer: Option<IpAddr>)
 struct Negotiated {
     /// Bytes already read to detect the HTTP version.
     sniffed: Bytes,
-    h2: bool,
+    is_h2: bool,
     io: Transport,
     client: Client,
 }
@@ -274,40 +330,59 @@ async fn negotiate(
     socket: Arc<Socket>,
     client: Client,
 ) -> Option<Negotiated> {
-    let Some(tls) = tls else {
-        let mut io = SocketIo(socket);
-        let sniffed = sniff(&mut io).await.ok()?;
-        return Some(Negotiated {
-            h2: sniffed == H2_PREFACE,
-            sniffed,
-            io: Transport::Left(io),
-            client,
-        });
+    match tls {
+        Some(tls) => negotiate_tls(tls, socket, client).await,
+        None => negotiate_plaintext(socket, client).await,
+    }
+}
+
+/// Without TLS, a client chooses HTTP/2 by starting with its preface.
+async fn negotiate_plaintext(socket: Arc<Socket>, client: Client) -> Option<Negotiated> {
+    let mut io = SocketIo(socket);
+    let sniffed = sniff(&mut io).await.ok()?;
+    Some(Negotiated {
+        is_h2: sniffed == H2_PREFACE,
+        sniffed,
+        io: Transport::Left(io),
+        client,
+    })
+}
+
+/// With TLS, the handshake chooses the HTTP version through ALPN (RFC 7301).
+async fn negotiate_tls(
+    tls: &tls::server::Server,
+    socket: Arc<Socket>,
+    client: Client,
+) -> Option<Negotiated> {
+    let Ok(Some(first_byte)) = socket.peek_first_byte().await else {
+        return None;
     };
-    let first = socket.peek_first_byte().await.ok()??;
     // An HTTP request starts with a method name, and a TLS handshake with the byte 0x16.
-    if first.is_ascii_uppercase() {
+    if first_byte.is_ascii_uppercase() {
         reject_plaintext(socket).await;
         return None;
     }
+
     let Accepted {
         mut stream,
-        h2,
+        is_h2,
         identity,
     } = match tls.accept(SocketIo(socket)).await {
         Ok(accepted) => accepted,
         Err(error) => {
             tracing::debug!(
-                %error, peer = client.peer.map(tracing::field::display),
+                %error,
+                peer = client.peer.map(tracing::field::display),
                 "TLS handshake with a client failed"
             );
             return None;
         }
     };
+
     let sniffed = sniff(&mut stream).await.ok()?;
     Some(Negotiated {
         sniffed,
-        h2,
+        is_h2,
         io: Transport::Right(stream),
         client: client.with_tls(identity.as_ref()),
     })
@@ -315,23 +390,29 @@ async fn negotiate(
 
 /// Sends a plaintext 400 to a client that used HTTP on the HTTPS port.
 async fn reject_plaintext(socket: Arc<Socket>) {
-    const RESPONSE: &[u8] =
-        b"HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain\r\nContent-Length: 33\r\n\
-        Connection: close\r\n\r\nThis port speaks HTTPS, not HTTP\n";
+    const RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\n\
+        Content-Type: text/plain\r\n\
+        Content-Length: 33\r\n\
+        Connection: close\r\n\
+        \r\n\
+        This port speaks HTTPS, not HTTP\n";
+
     let mut io = SocketIo(socket);
-    if io.write_all(RESPONSE).await.is_ok() {
+    let written = io.write_all(RESPONSE).await;
+    if written.is_ok() {
         lingering_close::close(io).await;
     }
 }
 
 /// Reads enough bytes to distinguish the HTTP/2 preface from an HTTP/1 request line.
 async fn sniff(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Bytes> {
-    let mut first = BytesMut::with_capacity(H2_PREFACE.len());
-    while H2_PREFACE.starts_with(&first) && first.len() < H2_PREFACE.len() {
-        let mut limited = io.take(u64::try_from(H2_PREFACE.len() - first.len()).unwrap_or(0));
-        if limited.read_buf(&mut first).await? == 0 {
+    let mut sniffed = BytesMut::with_capacity(H2_PREFACE.len());
+    while H2_PREFACE.starts_with(&sniffed) && sniffed.len() < H2_PREFACE.len() {
+        let missing = H2_PREFACE.len() - sniffed.len();
+        let read = io.take(missing as u64).read_buf(&mut sniffed).await?;
+        if read == 0 {
             break;
         }
     }
-    Ok(first.freeze())
+    Ok(sniffed.freeze())
 }

@@ -19,7 +19,10 @@ use hyper::body::Incoming;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
-    backlog::BacklogTracker, client::Client, keep_alive::KeepAliveBody, stall_timeout,
+    backlog::BacklogTracker,
+    client::Client,
+    keep_alive::{KeepAliveBody, KeepAliveCheck},
+    stall_timeout::{self, Trailers},
     timeouts::ActiveRequest,
 };
 use crate::{
@@ -30,7 +33,7 @@ use crate::{
         body::{Body, CheckedBody},
         reply, service,
     },
-    runtime::shutdown::Phase,
+    runtime::shutdown::{Phase, Shutdown},
 };
 
 /// Handles one request. Every error becomes a response. The future is boxed so that idle
@@ -43,81 +46,121 @@ pub(super) fn handle(
 ) -> Pin<Box<impl Future<Output = Result<Response<Body>, Infallible>> + Send>> {
     let version = request.version();
     let has_http1_body = version != Version::HTTP_2 && !request.body().is_end_stream();
-    let upload_guard = has_http1_body.then(|| active.begin_upload());
-    let access = AccessLog::new(&request, &proxy, client.peer);
+    let upload_guard = if has_http1_body {
+        Some(active.begin_upload())
+    } else {
+        None
+    };
     let mut guard = RequestGuard {
-        access,
+        access: AccessLog::new(&request, &proxy, client.peer),
         active,
         _running: proxy.requests.token(),
     };
-    // Read what the response needs now, because `service::prepare` consumes `proxy`, `client` and
-    // the request. Only HTTP/1.0 responses can be close-delimited and need the socket option set
-    // below.
-    let socket = (version == Version::HTTP_10).then(|| Arc::clone(&client.socket));
-    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2, so
-    // `track_progress` drops them.
-    let wants_trailers = version != Version::HTTP_2 || reply::wants_trailers(request.headers());
+
+    // `service::prepare` consumes `proxy`, `client` and the request, so take what the response
+    // needs from them first.
     let shutdown = proxy.shutdown.clone();
+    let backlogs = Arc::clone(&client.backlogs);
+    let is_tcp = client.peer.is_some();
+    // Only a close-delimited response needs the socket, and only HTTP/1.0 has such responses.
+    let socket = if version == Version::HTTP_10 {
+        Some(Arc::clone(&client.socket))
+    } else {
+        None
+    };
+    // hyper honours `TE: trailers` on HTTP/1.1, but always sends trailers on HTTP/2.
+    let trailers = if version == Version::HTTP_2 && !reply::wants_trailers(request.headers()) {
+        Trailers::Drop
+    } else {
+        Trailers::Keep
+    };
+
     let (parts, body) = request.into_parts();
-    // `keep_alive` forbids reusing the connection after a chunked body that has trailers or is not
-    // read to its end.
     let body = KeepAliveBody::new(body, version, upload_guard);
     let keep_alive = body.keep_alive();
     let body = CheckedBody::for_request(body, &parts);
-    let (backlogs, is_tcp) = (Arc::clone(&client.backlogs), client.peer.is_some());
     let (prepared, cors) = service::prepare(proxy, client, Request::from_parts(parts, body));
-    // An async block, because an `async fn` would store its arguments twice.
+
+    // This is an async block, because an `async fn` would store its arguments twice.
     Box::pin(async move {
         let mut response = service::respond(prepared, &mut guard.access).await;
         if let Some(cors) = cors {
             cors.apply(&mut response);
         }
-        // HTTP/1.0 has no chunked coding, so a body of unknown length ends when the connection
-        // closes (RFC 9112 §9.3).
-        let close_delimited = version == Version::HTTP_10
-            && response.body().size_hint().exact().is_none()
-            && !response.headers().contains_key(header::CONTENT_LENGTH);
-        // A load balancer moves only new connections away from a leaving instance, so make the
-        // client open one.
-        let is_leaving = shutdown.phase() > Phase::Running;
-        // hyper closes the connection if the response precedes the end of the request body. Send
-        // `Connection: close`, so that the client does not send another request that would get no
-        // response.
-        let must_close = (is_leaving || !keep_alive.is_safe() || guard.active.is_uploading())
-            && version != Version::HTTP_2;
+
+        let is_close_delimited = is_close_delimited(version, &response);
         if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            // Keep the response's `Connection: upgrade` header.
+            // The response keeps its `Connection: upgrade` header.
             guard.active.set_upgraded();
-        } else if must_close || close_delimited {
-            response
-                .headers_mut()
-                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+        } else if is_close_delimited || must_close(version, &shutdown, &keep_alive, &guard.active) {
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
         }
-        if close_delimited && let Some(socket) = socket {
+
+        if is_close_delimited && let Some(socket) = socket {
             guard.active.set_close_delimited();
             // Reset the connection on any failure, so that a truncated body does not appear
             // complete.
             socket.reset_on_close();
         }
         guard.access.record_response(response.status());
+
         // The memory budget may shed (abort) a protected response that the client does not read.
         // The exception is a close-delimited body on a Unix socket, which has no reset: the aborted
         // body would appear complete.
-        let may_shed = guard.access.is_protected() && (is_tcp || !close_delimited);
-        let backlog = may_shed.then(|| BacklogTracker::start(backlogs, &response));
-        let response = response.map(|body| {
-            GuardedBody {
+        let may_shed = guard.access.is_protected() && (is_tcp || !is_close_delimited);
+        let backlog = if may_shed {
+            Some(BacklogTracker::start(backlogs, &response))
+        } else {
+            None
+        };
+
+        Ok(response.map(|body| {
+            let guarded = GuardedBody {
                 body,
                 backlog,
                 deferred_error: None,
                 guard,
-            }
-            .boxed_unsync()
-        });
-        // Progress tracking must be outermost, so that the guards live until the last chunk is
-        // passed to hyper.
-        Ok(response.map(|body| stall_timeout::track_progress(body, wants_trailers)))
+            };
+            // Progress tracking must be outermost, so that the guard lives until the last chunk is
+            // passed to hyper.
+            stall_timeout::track_progress(guarded.boxed_unsync(), trailers)
+        }))
     })
+}
+
+/// Returns whether only closing the connection can mark the end of `response`. HTTP/1.0 has no
+/// chunked coding, so that applies to every body of unknown length (RFC 9112 §9.3).
+fn is_close_delimited(version: Version, response: &Response<Body>) -> bool {
+    version == Version::HTTP_10
+        && response.body().size_hint().exact().is_none()
+        && !response.headers().contains_key(header::CONTENT_LENGTH)
+}
+
+/// Returns whether the client must be told not to send another request on this connection.
+fn must_close(
+    version: Version,
+    shutdown: &Shutdown,
+    keep_alive: &KeepAliveCheck,
+    active: &ActiveRequest,
+) -> bool {
+    if version == Version::HTTP_2 {
+        return false;
+    }
+
+    // A load balancer moves only new connections away from an instance that is shutting down.
+    if shutdown.phase() > Phase::Running {
+        return true;
+    }
+
+    // A chunked body that ends ambiguously could hide another request.
+    if !keep_alive.is_safe() {
+        return true;
+    }
+
+    // hyper closes the connection if the response precedes the end of the request body, so another
+    // request would get no response.
+    active.is_uploading()
 }
 
 /// Keeps a request active for the access log, connection timeouts and shutdown until its response
@@ -151,15 +194,17 @@ impl http_body::Body for GuardedBody {
         if let Some(error) = self.deferred_error.take() {
             return Poll::Ready(Some(Err(error)));
         }
+
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             Some(Ok(frame)) => {
-                self.guard
-                    .access
-                    .record_body_bytes(frame.data_ref().map_or(0, Bytes::len));
-                Poll::Ready(Some(Ok(match &mut self.backlog {
+                let length = frame.data_ref().map_or(0, Bytes::len);
+                self.guard.access.record_body_bytes(length);
+
+                let frame = match &mut self.backlog {
                     Some(backlog) => frame.map_data(|data| backlog.track(data)),
                     None => frame,
-                })))
+                };
+                Poll::Ready(Some(Ok(frame)))
             }
             Some(Err(error)) => {
                 self.deferred_error = Some(error);

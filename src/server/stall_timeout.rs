@@ -53,6 +53,7 @@ pub(super) struct StreamProgress {
     /// Whether hyper has taken a chunk and not yet asked for the next one.
     is_waiting: AtomicBool,
     last_chunk: AtomicInstant,
+    /// The stream's task. It is set as soon as the task has been spawned.
     task: OnceLock<AbortHandle>,
 }
 
@@ -79,25 +80,30 @@ impl StreamProgress {
         self.task.get().is_none_or(AbortHandle::is_finished)
     }
 
+    /// Records that hyper has asked for the next chunk.
     fn chunk_consumed(&self) {
         self.is_waiting.store(false, Relaxed);
     }
 
+    /// Records that hyper has taken a chunk.
     fn chunk_offered(&self) {
         self.last_chunk.touch();
         self.is_waiting.store(true, Relaxed);
     }
 
+    /// Returns when the current wait reaches `timeout`, or `None` if the stream is not waiting.
     fn deadline(&self, timeout: Duration) -> Option<Instant> {
-        self.is_waiting
-            .load(Relaxed)
-            .then(|| self.last_chunk.last() + timeout)
+        if !self.is_waiting.load(Relaxed) {
+            return None;
+        }
+        Some(self.last_chunk() + timeout)
     }
 }
 
 /// A hyper executor that spawns each HTTP/2 stream with a stall timeout.
 #[derive(Clone, Debug)]
 pub(super) struct StreamExecutor {
+    /// How long a client may take to accept a chunk.
     pub(super) timeout: Duration,
     pub(super) activity: Arc<Activity>,
 }
@@ -108,9 +114,9 @@ where
 {
     fn execute(&self, stream: F) {
         let progress = Arc::<StreamProgress>::default();
-        let timed = self
-            .clone()
-            .limit_stalls(Box::pin(stream), Arc::clone(&progress));
+        let executor = self.clone();
+        let timed = executor.limit_stalls(Box::pin(stream), Arc::clone(&progress));
+
         let task = tokio::spawn(PROGRESS.scope(Arc::clone(&progress), timed));
         progress.task.get_or_init(|| task.abort_handle());
     }
@@ -124,12 +130,14 @@ impl StreamExecutor {
         mut stream: Pin<Box<impl Future>>,
         progress: Arc<StreamProgress>,
     ) -> impl Future<Output = ()> {
-        // Created lazily, because most streams never wait.
+        // The timer is created lazily, because most streams never wait.
         let mut timer: Option<Pin<Box<Sleep>>> = None;
+
         poll_fn(move |cx| {
             if stream.as_mut().poll(cx).is_ready() {
                 return Poll::Ready(());
             }
+
             loop {
                 // The body updates `progress` during the poll above.
                 let Some(mut deadline) = progress.deadline(self.timeout) else {
@@ -146,6 +154,7 @@ impl StreamExecutor {
                     );
                     return Poll::Ready(());
                 }
+
                 let timer =
                     timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
                 // Deadlines only move later, so a running timer is left alone and is reset when it
@@ -159,27 +168,36 @@ impl StreamExecutor {
     }
 }
 
-/// Wraps an HTTP/2 response body to report progress, and to drop trailers that the client does not
-/// want. Returns an HTTP/1 body unchanged, since hyper filters those trailers itself.
-pub(super) fn track_progress(body: Body, wants_trailers: bool) -> Body {
-    match StreamProgress::current() {
-        Some(progress) => ProgressBody {
-            body,
-            rest: Bytes::new(),
-            progress,
-            wants_trailers,
-        }
-        .boxed_unsync(),
-        None => body,
-    }
+/// What [`track_progress`] does with the trailers of an HTTP/2 response.
+#[derive(Clone, Copy)]
+pub(super) enum Trailers {
+    Keep,
+    Drop,
 }
 
+/// Wraps an HTTP/2 response body to report progress, and to drop trailers that the client does not
+/// want. Returns an HTTP/1 body unchanged, since hyper filters those trailers itself.
+pub(super) fn track_progress(body: Body, trailers: Trailers) -> Body {
+    let Some(progress) = StreamProgress::current() else {
+        return body;
+    };
+
+    let tracked = ProgressBody {
+        body,
+        rest: Bytes::new(),
+        progress,
+        trailers,
+    };
+    tracked.boxed_unsync()
+}
+
+/// A response body that passes its frames to hyper in chunks, and records when hyper takes each.
 struct ProgressBody {
     body: Body,
     /// The part of the current frame that has not been passed to hyper.
     rest: Bytes,
     progress: Arc<StreamProgress>,
-    wants_trailers: bool,
+    trailers: Trailers,
 }
 
 impl http_body::Body for ProgressBody {
@@ -191,28 +209,32 @@ impl http_body::Body for ProgressBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         self.progress.chunk_consumed();
+
         let is_new_frame = self.rest.is_empty();
         if is_new_frame {
-            match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
-                Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => self.rest = data,
-                    Err(trailers) => {
-                        return Poll::Ready(self.wants_trailers.then_some(Ok(trailers)));
-                    }
-                },
-                end => return Poll::Ready(end),
+            let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+                Some(Ok(frame)) => frame,
+                end_or_error => return Poll::Ready(end_or_error),
+            };
+            match (frame.into_data(), self.trailers) {
+                (Ok(data), _) => self.rest = data,
+                (Err(trailers), Trailers::Keep) => return Poll::Ready(Some(Ok(trailers))),
+                (Err(_), Trailers::Drop) => return Poll::Ready(None),
             }
         }
+
         // hyper accepts a chunk as soon as part of it fits the window, and the stream task ends
         // after the last chunk. Sending a frame's last byte separately keeps the task and its stall
         // timeout running until the rest fits.
         let remaining = self.rest.len();
-        let send_all = remaining == 1 || (is_new_frame && remaining <= MAX_UNSPLIT_BYTES);
-        let length = if send_all {
+        let is_last_byte = remaining == 1;
+        let is_small_frame = is_new_frame && remaining <= MAX_UNSPLIT_BYTES;
+        let length = if is_last_byte || is_small_frame {
             remaining
         } else {
             (remaining - 1).min(CHUNK_BYTES)
         };
+
         let chunk = self.rest.split_to(length);
         self.progress.chunk_offered();
         Poll::Ready(Some(Ok(Frame::data(chunk))))
@@ -244,100 +266,108 @@ mod tests {
             .boxed_unsync()
     }
 
-    /// Simulates hyper by reading one more chunk for each message on `window`. The returned
-    /// receiver yields the chunk lengths.
-    fn reader(
-        body: Body,
-        mut window: mpsc::UnboundedReceiver<()>,
-    ) -> (impl Future<Output = ()>, mpsc::UnboundedReceiver<usize>) {
-        let (sender, chunk_lengths) = mpsc::unbounded_channel();
-        let reading = async move {
-            let mut body = track_progress(body, true);
-            while let Some(Ok(frame)) = body.frame().await {
-                sender.send(frame.data_ref().map_or(0, Bytes::len)).unwrap();
-                if window.recv().await.is_none() {
-                    std::future::pending::<()>().await;
+    /// Simulates hyper and a client that reads one response.
+    struct Reader {
+        /// Each message lets the stream read one more chunk.
+        window: mpsc::UnboundedSender<()>,
+        /// Yields the length of each chunk, and closes when the stream is dropped.
+        chunk_lengths: mpsc::UnboundedReceiver<usize>,
+    }
+
+    impl Reader {
+        /// Starts a stream that reads the first chunk of `body`, and then waits for the window.
+        fn start(body: Body) -> Self {
+            let (window, mut window_updates) = mpsc::unbounded_channel();
+            let (length_sender, chunk_lengths) = mpsc::unbounded_channel();
+            let executor = StreamExecutor {
+                timeout: TIMEOUT,
+                activity: Activity::start(TIMEOUT, TIMEOUT),
+            };
+
+            executor.execute(async move {
+                let mut body = track_progress(body, Trailers::Keep);
+                while let Some(Ok(frame)) = body.frame().await {
+                    let length = frame.data_ref().map_or(0, Bytes::len);
+                    length_sender.send(length).unwrap();
+                    window_updates.recv().await;
                 }
+            });
+            Self {
+                window,
+                chunk_lengths,
             }
-        };
-        (reading, chunk_lengths)
+        }
+
+        fn open_window(&self) {
+            self.window.send(()).unwrap();
+        }
+
+        async fn next_length(&mut self) -> Option<usize> {
+            self.chunk_lengths.recv().await
+        }
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_reader_continues_and_stalled_reader_is_reset() {
-        let (open, window) = mpsc::unbounded_channel();
-        let (reading, mut chunk_lengths) = reader(body_of_length(5 * CHUNK_BYTES + 1), window);
-        StreamExecutor {
-            timeout: TIMEOUT,
-            activity: Activity::start(TIMEOUT, TIMEOUT),
-        }
-        .execute(reading);
+        let mut reader = Reader::start(body_of_length(5 * CHUNK_BYTES + 1));
+
+        // The client accepts each chunk just before the timeout.
         for _ in 0..3 {
-            assert_eq!(chunk_lengths.recv().await, Some(CHUNK_BYTES));
+            assert_eq!(reader.next_length().await, Some(CHUNK_BYTES));
             tokio::time::sleep(TIMEOUT - Duration::from_millis(10)).await;
-            open.send(()).unwrap();
+            reader.open_window();
         }
-        assert_eq!(chunk_lengths.recv().await, Some(CHUNK_BYTES));
-        let before = Instant::now();
+        assert_eq!(reader.next_length().await, Some(CHUNK_BYTES));
+
+        // The client stops reading.
+        let stalled_at = Instant::now();
         assert_eq!(
-            chunk_lengths.recv().await,
+            reader.next_length().await,
             None,
             "the stalled stream and its body must be dropped"
         );
-        assert!(
-            before.elapsed() >= TIMEOUT && before.elapsed() < TIMEOUT * 2,
-            "{:?}",
-            before.elapsed()
-        );
+        let waited = stalled_at.elapsed();
+        assert!(waited >= TIMEOUT && waited < TIMEOUT * 2, "{waited:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_upstream_is_not_a_client_stall() {
-        let slow = stream::unfold(0, |sent| async move {
+        const EVENT: &[u8] = b"event";
+        let slow_events = stream::unfold(0, |sent| async move {
             tokio::time::sleep(TIMEOUT * 5).await;
-            (sent < 3).then(|| {
-                (
-                    Ok::<_, BoxError>(Frame::data(Bytes::from_static(b"event"))),
-                    sent + 1,
-                )
-            })
+            if sent == 3 {
+                return None;
+            }
+            let frame = Frame::data(Bytes::from_static(EVENT));
+            Some((Ok::<_, BoxError>(frame), sent + 1))
         });
-        let (open, window) = mpsc::unbounded_channel();
-        let (reading, mut chunk_lengths) = reader(StreamBody::new(slow).boxed_unsync(), window);
-        StreamExecutor {
-            timeout: TIMEOUT,
-            activity: Activity::start(TIMEOUT, TIMEOUT),
-        }
-        .execute(reading);
+        let mut reader = Reader::start(StreamBody::new(slow_events).boxed_unsync());
+
         for _ in 0..3 {
-            open.send(()).unwrap();
-            assert_eq!(chunk_lengths.recv().await, Some(5));
+            reader.open_window();
+            assert_eq!(reader.next_length().await, Some(EVENT.len()));
         }
-        assert_eq!(chunk_lengths.recv().await, None);
+        assert_eq!(reader.next_length().await, None);
     }
 
     #[tokio::test]
     async fn chunking_preserves_length_and_size_hint() {
-        let body = body_of_length(2 * CHUNK_BYTES + 5);
+        let total = 2 * CHUNK_BYTES + 5;
         let mut tracked = ProgressBody {
-            body,
+            body: body_of_length(total),
             rest: Bytes::new(),
             progress: Arc::<StreamProgress>::default(),
-            wants_trailers: true,
+            trailers: Trailers::Keep,
         };
-        assert_eq!(
-            tracked.size_hint().exact(),
-            Some(2 * CHUNK_BYTES as u64 + 5)
-        );
+        assert_eq!(tracked.size_hint().exact(), Some(total as u64));
+
         let first = tracked.frame().await.unwrap().unwrap().into_data().unwrap();
-        assert_eq!(
-            (first.len(), tracked.size_hint().exact()),
-            (CHUNK_BYTES, Some(CHUNK_BYTES as u64 + 5))
-        );
+        let remaining = total - CHUNK_BYTES;
+        assert_eq!(first.len(), CHUNK_BYTES);
+        assert_eq!(tracked.size_hint().exact(), Some(remaining as u64));
         assert!(!tracked.is_end_stream());
-        assert_eq!(
-            tracked.collect().await.unwrap().to_bytes().len(),
-            CHUNK_BYTES + 5
-        );
+
+        let rest = tracked.collect().await.unwrap().to_bytes();
+        assert_eq!(rest.len(), remaining);
     }
 }

@@ -26,8 +26,8 @@ use tokio::{
 /// A client that reads nothing for this multiple of `idle_timeout` is disconnected.
 const STALL_TIMEOUT_FACTOR: u32 = 4;
 
-/// A keep-alive connection that is idle for this long is parked, which frees its buffers. Resuming
-/// takes microseconds.
+/// A keep-alive connection that is idle for this long is *parked*: it stays open, but its buffers
+/// are freed. Resuming takes microseconds.
 const PARK_AFTER: Duration = Duration::from_secs(1);
 
 /// What a connection is doing. Other modules also use it to decide how to close the connection.
@@ -72,6 +72,7 @@ enum Head {
     None,
     /// The head is incomplete, or hyper has rejected it.
     Partial,
+    /// hyper has parsed the head and passed the request on.
     Complete,
 }
 
@@ -100,19 +101,23 @@ impl State {
     /// Returns when to free the buffers of an idle HTTP/1.1 keep-alive connection, or `None` for
     /// any other connection.
     fn park_deadline(&self) -> Option<Instant> {
-        let is_busy = self.active_requests > 0
-            || self.has_partial_request()
-            || self.is_blocked
-            || self.has_http_ended;
-        // Require a pending read, because hyper sometimes yields to other tasks while unread input
-        // remains.
-        let is_idle =
-            self.head == Head::Complete && self.is_read_pending && !self.is_h2 && !is_busy;
-        is_idle.then(|| self.last_progress + PARK_AFTER)
+        let is_between_requests =
+            self.head == Head::Complete && self.active_requests == 0 && !self.has_partial_request();
+        // hyper sometimes yields to other tasks while unread input remains, so only a pending read
+        // shows that there is none.
+        let has_no_io = self.is_read_pending && !self.is_blocked;
+        let can_be_resumed = !self.is_h2 && !self.has_http_ended;
+
+        if is_between_requests && has_no_io && can_be_resumed {
+            Some(self.last_progress + PARK_AFTER)
+        } else {
+            None
+        }
     }
 }
 
 impl Activity {
+    /// Starts tracking a connection that has just been accepted.
     pub(super) fn start(header_timeout: Duration, idle_timeout: Duration) -> Arc<Self> {
         let now = Instant::now();
         let state = Mutex::new(State {
@@ -158,15 +163,19 @@ impl Activity {
         if state.is_blocked {
             return Some(state.blocked_since + self.stall_timeout());
         }
+        if state.active_requests > 0 {
+            return None;
+        }
+
         let timeout = match state.head {
             Head::None => self.shortest_timeout(),
             Head::Partial => self.header_timeout,
             Head::Complete => self.idle_timeout,
         };
-        (state.active_requests == 0).then(|| state.last_progress + timeout)
+        Some(state.last_progress + timeout)
     }
 
-    /// Marks the connection as HTTP/2. Must precede the first read.
+    /// Marks the connection as HTTP/2. The caller must do this before the first read.
     pub(super) fn set_h2(&self) {
         self.state().is_h2 = true;
     }
@@ -180,10 +189,13 @@ impl Activity {
         ActiveRequest(Arc::clone(self))
     }
 
+    /// Returns whether the client has closed its write side or the connection was upgraded to
+    /// another protocol.
     pub(super) fn has_http_ended(&self) -> bool {
         self.state().has_http_ended
     }
 
+    /// Returns whether closing the connection marks the end of the response.
     pub(super) fn is_close_delimited(&self) -> bool {
         self.state().is_close_delimited
     }
@@ -216,6 +228,7 @@ impl Activity {
         self.state().blocked_since
     }
 
+    /// Records whether a write or flush had to wait for the client, and returns its result.
     fn record_write<T>(&self, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         let mut state = self.state();
         if state.is_blocked && written.is_ready() {
@@ -231,10 +244,13 @@ impl Activity {
     /// send one after a body.
     fn record_read(&self, bytes: &[u8]) {
         let mut state = self.state();
-        let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
         if state.upload == Upload::Receiving {
             state.last_progress = Instant::now();
-        } else if awaits_head && bytes.iter().any(|byte| !is_cr_or_lf(*byte)) {
+            return;
+        }
+
+        let awaits_head = !state.is_h2 && state.active_requests == 0 && state.head != Head::Partial;
+        if awaits_head && !bytes.iter().copied().all(is_cr_or_lf) {
             state.head = Head::Partial;
             state.last_progress = Instant::now();
         }
@@ -251,6 +267,7 @@ impl Activity {
 
 /// Marks a request as active, from its complete head to the end of its response.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct ActiveRequest(Arc<Activity>);
 
 impl ActiveRequest {
@@ -269,6 +286,7 @@ impl ActiveRequest {
         self.0.state().upload != Upload::Done
     }
 
+    /// Records that the request has a body. The returned guard must live as long as its reader.
     pub(super) fn begin_upload(&self) -> UploadGuard {
         self.0.state().upload = Upload::Receiving;
         UploadGuard {
@@ -289,12 +307,14 @@ impl Drop for ActiveRequest {
 /// Tracks a request body. Dropping it without calling `finish` leaves the upload marked as
 /// incomplete.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct UploadGuard {
     activity: Arc<Activity>,
     state_on_drop: Upload,
 }
 
 impl UploadGuard {
+    /// Records that the body was read to its end.
     pub(super) fn finish(mut self) {
         self.state_on_drop = Upload::Done;
     }
@@ -306,8 +326,9 @@ impl Drop for UploadGuard {
     }
 }
 
-/// Wraps a connection's I/O and reports it to [`Activity`]. Reads return `buffered` bytes first.
+/// Wraps a connection's I/O and reports it to [`Activity`].
 pub(super) struct ActivityIo<I> {
+    /// Input that was read from `io` but not parsed. Reads return it first.
     buffered: Bytes,
     io: I,
     activity: Arc<Activity>,
@@ -323,18 +344,62 @@ impl<I: AsyncRead + Unpin> ActivityIo<I> {
     }
 
     /// Queues unparsed bytes to be read again, skipping leading empty lines.
-    pub(super) fn put_back(&mut self, read: &[u8]) {
-        let leading_newlines = read.iter().take_while(|byte| is_cr_or_lf(**byte)).count();
-        // Copy, because a slice would keep hyper's whole read buffer allocated.
-        self.buffered = [&read[leading_newlines..], &self.buffered].concat().into();
+    pub(super) fn put_back(&mut self, unparsed: &[u8]) {
+        let leading_newlines = unparsed
+            .iter()
+            .take_while(|byte| is_cr_or_lf(**byte))
+            .count();
+        let unparsed = &unparsed[leading_newlines..];
+
+        // The bytes are copied, because a slice would keep hyper's whole read buffer allocated.
+        self.buffered = [unparsed, &self.buffered].concat().into();
     }
 
     pub(super) fn has_buffered_bytes(&self) -> bool {
         !self.buffered.is_empty()
     }
 
-    /// Treats a missing TLS `close_notify` as a normal end of stream. HTTP framing already detects
-    /// truncated requests (RFC 9112 §9.8).
+    /// Reads from the connection, and records what arrived.
+    fn poll_read_new(
+        &mut self,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let filled_before = buf.filled().len();
+        let read = self.poll_io(cx, buf);
+        self.activity.state().is_read_pending = read.is_pending();
+        ready!(read)?;
+
+        let received = &buf.filled()[filled_before..];
+        if received.is_empty() {
+            self.activity.state().has_http_ended = true;
+        } else {
+            self.activity.record_read(received);
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    /// Returns buffered bytes, followed by any input that is available without waiting.
+    fn read_buffered(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> io::Result<()> {
+        let length = self.buffered.len().min(buf.remaining());
+        let bytes = &self.buffered[..length];
+        buf.put_slice(bytes);
+        self.activity.record_read(bytes);
+        self.buffered.advance(length);
+
+        if buf.remaining() == 0 {
+            return Ok(());
+        }
+
+        // Fill the rest of `buf` now. A second read would make hyper grow its buffer permanently.
+        match self.poll_io(cx, buf) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Ok(()),
+        }
+    }
+
+    /// Reads from the connection, and treats a missing TLS `close_notify` as a normal end of
+    /// stream. HTTP framing already detects truncated requests (RFC 9112 §9.8).
     fn poll_io(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match ready!(Pin::new(&mut self.io).poll_read(cx, buf)) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
@@ -354,28 +419,10 @@ impl<I: AsyncRead + Unpin> AsyncRead for ActivityIo<I> {
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.buffered.is_empty() {
-            let before = buf.filled().len();
-            let read = self.poll_io(cx, buf);
-            self.activity.state().is_read_pending = read.is_pending();
-            ready!(read)?;
-            match &buf.filled()[before..] {
-                [] => self.activity.state().has_http_ended = true,
-                bytes => self.activity.record_read(bytes),
-            }
+            self.poll_read_new(cx, buf)
         } else {
-            let length = self.buffered.len().min(buf.remaining());
-            buf.put_slice(&self.buffered[..length]);
-            self.activity.record_read(&self.buffered[..length]);
-            self.buffered.advance(length);
-            // Fill the rest of `buf` now. A second read would make hyper grow its buffer
-            // permanently.
-            if buf.remaining() > 0
-                && let Poll::Ready(Err(error)) = self.poll_io(cx, buf)
-            {
-                return Poll::Ready(Err(error));
-            }
+            Poll::Ready(self.read_buffered(cx, buf))
         }
-        Poll::Ready(Ok(()))
     }
 }
 
@@ -430,6 +477,7 @@ impl<C> TimedConnection<C> {
         }
     }
 
+    /// Returns the hyper connection and discards the timer.
     pub(super) fn into_inner(self) -> C
     where
         C: Unpin,
@@ -437,7 +485,7 @@ impl<C> TimedConnection<C> {
         *Pin::into_inner(self.connection)
     }
 
-    /// Returns the hyper connection, for example to start a graceful shutdown.
+    /// Borrows the hyper connection, for example to start a graceful shutdown.
     pub(super) fn connection(&mut self) -> Pin<&mut C> {
         self.connection.as_mut()
     }
@@ -448,6 +496,7 @@ impl<C> TimedConnection<C> {
 pub(super) enum StopReason {
     /// The connection ended. Without an error, all output was sent.
     Closed(hyper::Result<()>),
+    /// The header, idle or write-stall timeout has expired.
     TimedOut,
     /// The connection is still open, but has been idle long enough to free its buffers.
     Idle,
@@ -460,32 +509,33 @@ impl<C: Future<Output = hyper::Result<()>>> Future for TimedConnection<C> {
         if let Poll::Ready(result) = self.connection.as_mut().poll(cx) {
             return Poll::Ready(StopReason::Closed(result));
         }
-        // Check deadlines after the poll above, which updates `activity`. The timer is reset only
-        // when it fires or the deadline moves earlier, so most requests never touch it.
+
+        // The deadlines are checked after the poll above, because it updates `activity`.
         loop {
-            // Fast path: no timeout applies while a request is being served. Continue only to reset
-            // a timer that fired.
+            // No timeout applies while a request is being served, so there is nothing to do unless
+            // the timer has fired and must be reset.
             if self.activity.state().is_serving() {
                 ready!(self.timer.as_mut().poll(cx));
             }
+
             let now = Instant::now();
-            let deadline = self.activity.deadline();
-            if deadline.is_some_and(|deadline| deadline <= now) {
+            let time_out_at = self.activity.deadline();
+            if time_out_at.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(StopReason::TimedOut);
             }
             let park_at = self.activity.state().park_deadline();
-            if park_at.is_some_and(|park_at| park_at <= now) {
+            if park_at.is_some_and(|deadline| deadline <= now) {
                 return Poll::Ready(StopReason::Idle);
             }
-            // Without a deadline, check again after the shortest timeout.
-            let next_check = now + self.activity.shortest_timeout();
-            let next = [deadline, park_at]
-                .into_iter()
-                .flatten()
-                .min()
-                .unwrap_or(next_check);
-            if self.timer.is_elapsed() || next < self.timer.deadline() {
-                self.timer.as_mut().reset(next);
+
+            let next_check = match (time_out_at, park_at) {
+                (Some(time_out_at), Some(park_at)) => time_out_at.min(park_at),
+                (Some(deadline), None) | (None, Some(deadline)) => deadline,
+                (None, None) => now + self.activity.shortest_timeout(),
+            };
+            // A timer that fires too early is left running, so most requests never reset it.
+            if self.timer.is_elapsed() || next_check < self.timer.deadline() {
+                self.timer.as_mut().reset(next_check);
             }
             ready!(self.timer.as_mut().poll(cx));
         }

@@ -1,7 +1,9 @@
 //! Reads the validity period and identity from an X.509 certificate, without verifying it.
 
 use rustls::pki_types::CertificateDer;
-use x509_parser::{certificate::X509Certificate, extensions::GeneralName, prelude::FromDer};
+use x509_parser::{
+    certificate::X509Certificate, extensions::GeneralName, prelude::FromDer, x509::X509Name,
+};
 
 /// A certificate's validity period, in Unix seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,13 +33,13 @@ impl Validity {
     /// Returns the status at `now`, in Unix seconds.
     pub fn status_at(self, now: i64) -> ExpiryStatus {
         let remaining = self.not_after.saturating_sub(now);
+        let period = self.not_after.saturating_sub(self.not_before);
+
         if now < self.not_before {
             ExpiryStatus::NotYetValid
         } else if remaining < 0 {
             ExpiryStatus::Expired
-        } else if remaining < EXPIRY_WARNING_SECONDS
-            && remaining < self.not_after.saturating_sub(self.not_before) / 3
-        {
+        } else if remaining < EXPIRY_WARNING_SECONDS && remaining < period / 3 {
             ExpiryStatus::ExpiringSoon
         } else {
             ExpiryStatus::Valid
@@ -66,6 +68,7 @@ impl Identity {
             bytes.extend(u64::try_from(text.len()).unwrap_or(u64::MAX).to_be_bytes());
             bytes.extend(text);
         };
+
         match self {
             Self::Uri(uri) => {
                 append(b"uri");
@@ -96,31 +99,44 @@ pub(super) fn validity(certificate: &CertificateDer<'_>) -> Option<Validity> {
 /// Returns the identity, or `None` if the certificate has none or cannot be parsed.
 pub(super) fn identity(certificate: &CertificateDer<'_>) -> Option<Identity> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
-    // A duplicate or malformed `subjectAltName` extension yields no identity.
-    if let Some(names) = certificate.subject_alternative_name().ok()? {
-        let uri = names.value.general_names.iter().find_map(|name| {
-            if let GeneralName::URI(uri) = name {
-                Some((*uri).to_owned())
-            } else {
-                None
-            }
-        });
-        if let Some(uri) = uri.filter(|uri| !uri.is_empty()) {
-            return Some(Identity::Uri(uri));
+
+    let Ok(alternative_names) = certificate.subject_alternative_name() else {
+        // The extension is repeated or malformed.
+        return None;
+    };
+    if let Some(extension) = alternative_names
+        && let Some(uri) = first_uri(&extension.value.general_names)
+        && !uri.is_empty()
+    {
+        return Some(Identity::Uri(uri.to_owned()));
+    }
+
+    subject_identity(certificate.subject())
+}
+
+fn first_uri<'a>(names: &[GeneralName<'a>]) -> Option<&'a str> {
+    for name in names {
+        if let GeneralName::URI(uri) = name {
+            return Some(uri);
         }
     }
-    // Use the decoded text, because a CA may choose another ASN.1 string type on renewal.
-    let value = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| match attribute.as_str()
-    {
-        Ok(text) => text.as_bytes().to_vec(),
-        Err(_) => attribute.attr_value().data.to_vec(),
-    };
-    let attributes: Vec<_> = certificate
-        .subject()
-        .iter_attributes()
-        .map(|attribute| (attribute.attr_type().to_id_string(), value(attribute)))
-        .collect();
-    (!attributes.is_empty()).then_some(Identity::Subject(attributes))
+    None
+}
+
+/// Returns the identity of `subject`, or `None` if it is empty.
+fn subject_identity(subject: &X509Name<'_>) -> Option<Identity> {
+    let mut attributes = Vec::new();
+    for attribute in subject.iter_attributes() {
+        let oid = attribute.attr_type().to_id_string();
+        // The value omits its ASN.1 string type, because a CA may choose another one on renewal.
+        let value = attribute.attr_value().data.to_vec();
+        attributes.push((oid, value));
+    }
+
+    if attributes.is_empty() {
+        return None;
+    }
+    Some(Identity::Subject(attributes))
 }
 
 #[cfg(test)]
@@ -130,10 +146,9 @@ mod tests {
     /// Record IDs are derived from these bytes.
     #[test]
     fn encoded_identity_is_stable_across_versions() {
-        assert_eq!(
-            Identity::Uri("u".into()).encoded(),
-            b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u"
-        );
+        let uri = Identity::Uri("u".into()).encoded();
+        assert_eq!(uri, b"\0\0\0\0\0\0\0\x03uri\0\0\0\0\0\0\0\x01u");
+
         let subject = Identity::Subject(vec![("2.5".into(), b"v".to_vec())]).encoded();
         assert_eq!(
             subject,

@@ -15,9 +15,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 use super::{
-    ALPN_H1, ALPN_H2, Setting, SettingsError,
+    ALPN_H1, ALPN_H2, Credentials, Setting, SettingsError,
     certificate::{self, Identity, Validity},
-    certificates, private_key, provider,
+    provider, roots,
 };
 
 /// Whether clients must present a certificate.
@@ -42,16 +42,18 @@ pub struct Pem {
 }
 
 impl Pem {
+    /// Reads the file again. Inline text is returned unchanged.
     fn reload(&self) -> Result<Self, ReloadError> {
         let Some(file) = &self.file else {
             return Ok(self.clone());
         };
-        let unreadable = |error| ReloadError {
+
+        let bytes = std::fs::read(file).map_err(|error| ReloadError {
             file: file.clone(),
             reason: format!("cannot read the file: {error}"),
-        };
+        })?;
         Ok(Self {
-            bytes: std::fs::read(file).map_err(unreadable)?,
+            bytes,
             file: Some(file.clone()),
         })
     }
@@ -68,6 +70,36 @@ pub struct ServerSettings {
     pub client_ca: Option<Pem>,
     /// Whether clients must present a certificate.
     pub client_auth: ClientAuth,
+}
+
+impl ServerSettings {
+    /// Returns these settings with the current contents of their files.
+    fn reload(&self) -> Result<Self, ReloadError> {
+        Ok(Self {
+            cert: self.cert.reload()?,
+            key: self.key.reload()?,
+            client_ca: self.client_ca.as_ref().map(Pem::reload).transpose()?,
+            client_auth: self.client_auth,
+        })
+    }
+
+    /// Returns the file to report if `setting` is invalid after a reload.
+    fn file_of(&self, setting: Setting) -> PathBuf {
+        let pem = match setting {
+            Setting::Ca => self.client_ca.as_ref(),
+            Setting::Key => Some(&self.key),
+            Setting::Cert | Setting::ServerName => Some(&self.cert),
+        };
+        if let Some(pem) = pem
+            && let Some(file) = &pem.file
+        {
+            return file.clone();
+        }
+
+        // Inline PEM has not changed, so an error in it, such as a key mismatch, is reported for
+        // the certificate.
+        self.cert.file.clone().unwrap_or_default()
+    }
 }
 
 /// A validated TLS server configuration, cheap to clone. Two servers are equal if their settings
@@ -103,7 +135,7 @@ pub struct Accepted<S> {
     /// The TLS stream.
     pub stream: Box<TlsStream<S>>,
     /// Whether ALPN selected HTTP/2.
-    pub h2: bool,
+    pub is_h2: bool,
     /// The identity in the verified client certificate. `None` if there is no certificate or it has
     /// no name.
     pub identity: Option<Identity>,
@@ -116,33 +148,24 @@ impl Server {
     /// Fails if a setting is missing or cannot be parsed, or the key does not match the
     /// certificate.
     pub fn new(settings: ServerSettings) -> Result<Self, SettingsError> {
-        let invalid = |setting, reason: String| SettingsError { setting, reason };
-        let chain =
-            certificates(&settings.cert.bytes).map_err(|reason| invalid(Setting::Cert, reason))?;
-        let validity = chain.first().and_then(|leaf| certificate::validity(leaf));
-        let key =
-            private_key(&settings.key.bytes).map_err(|reason| invalid(Setting::Key, reason))?;
-        let verifier = verifier(&settings)?;
+        let credentials = Credentials::parse(&settings.cert.bytes, &settings.key.bytes)?;
+        let validity = credentials.validity();
+        let verifier = client_verifier(&settings)?;
+
         let mut config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
-            .map_err(|error| invalid(Setting::Cert, error.to_string()))?
+            .map_err(|error| SettingsError::new(Setting::Cert, error))?
             .with_client_cert_verifier(verifier)
-            .with_single_cert(chain, key)
-            .map_err(|error| {
-                if matches!(error, rustls::Error::InconsistentKeys(_)) {
-                    invalid(
-                        Setting::Key,
-                        "the private key does not match the certificate".to_owned(),
-                    )
-                } else {
-                    invalid(Setting::Cert, error.to_string())
-                }
-            })?;
+            .with_single_cert(credentials.chain, credentials.key)
+            .map_err(credentials_error)?;
         config.alpn_protocols = vec![ALPN_H2.to_vec(), ALPN_H1.to_vec()];
+
+        // A resumed session would skip the verification of the client's certificate.
         if settings.client_auth != ClientAuth::None {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;
         }
+
         Ok(Self {
             settings: Arc::new(settings),
             validity,
@@ -161,40 +184,18 @@ impl Server {
     /// # Errors
     /// Fails if a file is unreadable or invalid, or the key does not match the certificate.
     pub fn reload(&self) -> Result<Option<Self>, ReloadError> {
-        let ServerSettings {
-            cert,
-            key,
-            client_ca,
-            client_auth,
-        } = &*self.settings;
-        let settings = ServerSettings {
-            cert: cert.reload()?,
-            key: key.reload()?,
-            client_ca: client_ca.as_ref().map(Pem::reload).transpose()?,
-            client_auth: *client_auth,
-        };
+        let settings = self.settings.reload()?;
         if settings == *self.settings {
             return Ok(None);
         }
-        let files = self.settings.clone();
-        Self::new(settings)
-            .map(Some)
-            .map_err(|SettingsError { setting, reason }| {
-                let pem = match setting {
-                    Setting::Ca => files.client_ca.as_ref(),
-                    Setting::Key => Some(&files.key),
-                    Setting::Cert | Setting::ServerName => Some(&files.cert),
-                };
-                // Inline PEM has not changed, so an error in it, such as a key mismatch, is
-                // reported for the certificate.
-                let file = pem
-                    .and_then(|pem| pem.file.clone())
-                    .or_else(|| files.cert.file.clone());
-                ReloadError {
-                    file: file.unwrap_or_default(),
-                    reason,
-                }
-            })
+
+        match Self::new(settings) {
+            Ok(server) => Ok(Some(server)),
+            Err(error) => Err(ReloadError {
+                file: self.settings.file_of(error.setting),
+                reason: error.reason,
+            }),
+        }
     }
 
     /// Performs the TLS handshake on `stream`. The caller must apply a timeout.
@@ -205,56 +206,75 @@ impl Server {
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let stream = Box::new(
-            TlsAcceptor::from(Arc::clone(&self.config))
-                .accept(stream)
-                .await?,
-        );
-        let session = stream.get_ref().1;
-        let h2 = session.alpn_protocol() == Some(ALPN_H2);
-        let leaf = session.peer_certificates().and_then(|chain| chain.first());
-        let identity = leaf.and_then(|leaf| certificate::identity(leaf));
+        let acceptor = TlsAcceptor::from(Arc::clone(&self.config));
+        let stream = Box::new(acceptor.accept(stream).await?);
+
+        let (_, session) = stream.get_ref();
+        let is_h2 = session.alpn_protocol() == Some(ALPN_H2);
+        let identity = match session.peer_certificates() {
+            Some([leaf, ..]) => certificate::identity(leaf),
+            Some([]) | None => None,
+        };
         Ok(Accepted {
             stream,
-            h2,
+            is_h2,
             identity,
         })
     }
 }
 
-fn verifier(settings: &ServerSettings) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
-    let invalid = |reason: String| SettingsError {
-        setting: Setting::Ca,
-        reason,
+/// Returns the verifier of client certificates that `settings` require.
+fn client_verifier(
+    settings: &ServerSettings,
+) -> Result<Arc<dyn ClientCertVerifier>, SettingsError> {
+    let is_optional = match settings.client_auth {
+        ClientAuth::None => return Ok(Arc::new(NoClientAuth)),
+        ClientAuth::Optional => true,
+        ClientAuth::Required => false,
     };
-    if settings.client_auth == ClientAuth::None {
-        return Ok(Arc::new(NoClientAuth));
+    let Some(ca) = &settings.client_ca else {
+        let reason = "`client_ca` is required to verify client certificates";
+        return Err(SettingsError::new(Setting::Ca, reason));
+    };
+
+    let roots = Arc::new(roots(&ca.bytes)?);
+    let mut builder = WebPkiClientVerifier::builder_with_provider(roots, provider());
+    if is_optional {
+        builder = builder.allow_unauthenticated();
     }
-    let missing = || invalid("`client_ca` is required to verify client certificates".to_owned());
-    let ca = settings.client_ca.as_ref().ok_or_else(missing)?;
-    let roots = super::roots(Some(&ca.bytes))?;
-    let builder = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider());
-    let builder = if settings.client_auth == ClientAuth::Optional {
-        builder.allow_unauthenticated()
+    builder
+        .build()
+        .map_err(|error| SettingsError::new(Setting::Ca, error))
+}
+
+/// Converts the error with which rustls rejects the server's certificate or key.
+fn credentials_error(error: rustls::Error) -> SettingsError {
+    if let rustls::Error::InconsistentKeys(_) = error {
+        SettingsError::new(
+            Setting::Key,
+            "the private key does not match the certificate",
+        )
     } else {
-        builder
-    };
-    builder.build().map_err(|error| invalid(error.to_string()))
+        SettingsError::new(Setting::Cert, error)
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::tls::Identity;
+    use rcgen::{CertificateParams, DistinguishedName, DnType, DnValue, KeyPair, SanType};
 
-    fn self_signed(change: impl FnOnce(&mut rcgen::CertificateParams)) -> (Vec<u8>, Vec<u8>) {
-        let mut params = rcgen::CertificateParams::new(vec!["api.test".to_owned()]).unwrap();
-        change(&mut params);
-        let key = rcgen::KeyPair::generate().unwrap();
-        (
-            params.self_signed(&key).unwrap().pem().into_bytes(),
-            key.serialize_pem().into_bytes(),
-        )
+    use super::*;
+    use crate::tls::certificates;
+
+    fn params() -> CertificateParams {
+        CertificateParams::new(vec!["api.test".to_owned()]).unwrap()
+    }
+
+    /// Returns a certificate and its private key, as PEM.
+    fn self_signed(params: CertificateParams) -> (Vec<u8>, Vec<u8>) {
+        let key = KeyPair::generate().unwrap();
+        let cert = params.self_signed(&key).unwrap();
+        (cert.pem().into_bytes(), key.serialize_pem().into_bytes())
     }
 
     fn inline(bytes: &[u8]) -> Pem {
@@ -273,134 +293,146 @@ mod tests {
         }
     }
 
+    fn invalid_setting(settings: ServerSettings) -> Setting {
+        Server::new(settings).unwrap_err().setting
+    }
+
     #[test]
     fn error_identifies_invalid_setting() {
-        let (cert, key) = self_signed(|_| {});
-        let other = self_signed(|_| {}).1;
-        let invalid_setting = |settings| Server::new(settings).unwrap_err().setting;
+        let (cert, key) = self_signed(params());
+        let (_, other_key) = self_signed(params());
+
         Server::new(settings(&cert, &key)).unwrap();
         assert_eq!(invalid_setting(settings(b"hello", &key)), Setting::Cert);
         assert_eq!(invalid_setting(settings(&key, &key)), Setting::Cert);
         assert_eq!(invalid_setting(settings(&cert, &cert)), Setting::Key);
-        assert_eq!(invalid_setting(settings(&cert, &other)), Setting::Key);
+        assert_eq!(invalid_setting(settings(&cert, &other_key)), Setting::Key);
+
         for client_auth in [ClientAuth::Optional, ClientAuth::Required] {
-            let with = |ca: Option<&[u8]>| ServerSettings {
+            let with_ca = |ca: Option<&[u8]>| ServerSettings {
                 client_ca: ca.map(inline),
                 client_auth,
                 ..settings(&cert, &key)
             };
-            Server::new(with(Some(&cert))).unwrap();
-            assert_eq!(invalid_setting(with(None)), Setting::Ca);
-            assert_eq!(invalid_setting(with(Some(b"hello"))), Setting::Ca);
+            Server::new(with_ca(Some(&cert))).unwrap();
+            assert_eq!(invalid_setting(with_ca(None)), Setting::Ca);
+            assert_eq!(invalid_setting(with_ca(Some(b"hello"))), Setting::Ca);
         }
-        assert!(!format!("{:?}", Server::new(settings(&cert, &key))).contains("PRIVATE"));
+    }
+
+    #[test]
+    fn debug_output_redacts_private_key() {
+        let (cert, key) = self_signed(params());
+        let server = Server::new(settings(&cert, &key)).unwrap();
+
+        assert!(!format!("{server:?}").contains("PRIVATE"));
     }
 
     #[test]
     fn reload_detects_changes_and_reports_invalid_file() {
         let dir = tempfile::tempdir().unwrap();
+        let path = |name: &str| dir.path().join(name);
         let write = |name: &str, bytes: &[u8]| {
-            let file = dir.path().join(name);
-            std::fs::write(&file, bytes).unwrap();
+            std::fs::write(path(name), bytes).unwrap();
             Pem {
                 bytes: bytes.to_vec(),
-                file: Some(file),
+                file: Some(path(name)),
             }
         };
-        let (cert, key) = self_signed(|_| {});
-        let server = Server::new(ServerSettings {
-            cert: write("c", &cert),
-            key: write("k", &key),
-            client_ca: Some(write("a", &cert)),
+
+        let (cert, key) = self_signed(params());
+        let settings = ServerSettings {
+            cert: write("cert", &cert),
+            key: write("key", &key),
+            client_ca: Some(write("ca", &cert)),
             client_auth: ClientAuth::Optional,
-        })
-        .unwrap();
+        };
+        let server = Server::new(settings).unwrap();
         assert_eq!(server.reload(), Ok(None));
-        let (cert, key) = self_signed(|_| {});
-        write("c", &cert);
+
+        // The certificate is replaced before its key.
+        let (new_cert, new_key) = self_signed(params());
+        write("cert", &new_cert);
         let error = server.reload().unwrap_err();
+        assert_eq!(error.file, path("key"));
         assert_eq!(
-            (error.file, &*error.reason),
-            (
-                dir.path().join("k"),
-                "the private key does not match the certificate"
-            )
+            error.reason,
+            "the private key does not match the certificate"
         );
-        write("k", &key);
-        let new = server.reload().unwrap().unwrap();
-        assert!(new != server && new.reload() == Ok(None));
-        write("a", b"hello");
-        assert_eq!(new.reload().unwrap_err().file, dir.path().join("a"));
-        std::fs::remove_file(dir.path().join("c")).unwrap();
-        assert_eq!(new.reload().unwrap_err().file, dir.path().join("c"));
+
+        write("key", &new_key);
+        let reloaded = server.reload().unwrap().unwrap();
+        assert_ne!(reloaded, server);
+        assert_eq!(reloaded.reload(), Ok(None));
+
+        write("ca", b"hello");
+        assert_eq!(reloaded.reload().unwrap_err().file, path("ca"));
+
+        std::fs::remove_file(path("cert")).unwrap();
+        assert_eq!(reloaded.reload().unwrap_err().file, path("cert"));
     }
 
-    fn identity_of(change: impl FnOnce(&mut rcgen::CertificateParams)) -> Option<Identity> {
-        certificate::identity(&certificates(&self_signed(change).0).unwrap()[0])
+    fn identity_of(params: CertificateParams) -> Option<Identity> {
+        let (cert, _) = self_signed(params);
+        let chain = certificates(&cert).unwrap();
+        certificate::identity(&chain[0])
     }
 
-    fn subject(attributes: &[(&str, &str)]) -> Option<Identity> {
-        let owned = |(kind, value): &(&str, &str)| ((*kind).to_owned(), value.as_bytes().to_vec());
-        Some(Identity::Subject(attributes.iter().map(owned).collect()))
+    /// Returns the parameters for the subject `O=Org, CN=common_name`.
+    fn with_common_name(common_name: DnValue) -> CertificateParams {
+        let mut subject = DistinguishedName::new();
+        subject.push(DnType::OrganizationName, "Org");
+        subject.push(DnType::CommonName, common_name);
+
+        let mut params = params();
+        params.distinguished_name = subject;
+        params
+    }
+
+    /// Returns the identity of the subject `O=Org, CN=common_name`.
+    fn subject_identity(common_name: &str) -> Option<Identity> {
+        let organization = ("2.5.4.10".to_owned(), b"Org".to_vec());
+        let common_name = ("2.5.4.3".to_owned(), common_name.as_bytes().to_vec());
+        Some(Identity::Subject(vec![organization, common_name]))
     }
 
     #[test]
     fn identity_is_first_uri_or_subject() {
-        use rcgen::{DistinguishedName, DnType, DnValue, SanType};
         let uri = |text: &str| SanType::URI(text.try_into().unwrap());
-        let with_uris = |params: &mut rcgen::CertificateParams| {
-            params
-                .subject_alt_names
-                .extend([uri("spiffe://a/one"), uri("spiffe://a/two")]);
-        };
-        assert_eq!(
-            identity_of(with_uris),
-            Some(Identity::Uri("spiffe://a/one".to_owned()))
-        );
-        let cn = |value: DnValue| {
-            move |params: &mut rcgen::CertificateParams| {
-                params.distinguished_name = DistinguishedName::new();
-                params
-                    .distinguished_name
-                    .push(DnType::OrganizationName, "Org");
-                params.distinguished_name.push(DnType::CommonName, value);
-            }
-        };
-        let expected = subject(&[("2.5.4.10", "Org"), ("2.5.4.3", "me")]);
-        assert_eq!(
-            identity_of(cn(DnValue::Utf8String("me".to_owned()))),
-            expected
-        );
+        let mut with_uris = params();
+        with_uris.subject_alt_names.push(uri("spiffe://a/one"));
+        with_uris.subject_alt_names.push(uri("spiffe://a/two"));
+        let first_uri = Identity::Uri("spiffe://a/one".to_owned());
+        assert_eq!(identity_of(with_uris), Some(first_uri));
+
         // The ASN.1 string type does not affect the identity.
-        assert_eq!(
-            identity_of(cn(DnValue::PrintableString("me".try_into().unwrap()))),
-            expected
-        );
+        let utf8 = with_common_name(DnValue::Utf8String("me".to_owned()));
+        let printable = with_common_name(DnValue::PrintableString("me".try_into().unwrap()));
+        assert_eq!(identity_of(utf8), subject_identity("me"));
+        assert_eq!(identity_of(printable), subject_identity("me"));
+
         // A value containing `, CN=` must not be split into two attributes.
-        let crafted = identity_of(cn(DnValue::Utf8String("me, CN=you".to_owned())));
-        assert_eq!(
-            crafted,
-            subject(&[("2.5.4.10", "Org"), ("2.5.4.3", "me, CN=you")])
-        );
-        assert_eq!(
-            identity_of(|params| params.distinguished_name = DistinguishedName::new()),
-            None
-        );
+        let crafted = with_common_name(DnValue::Utf8String("me, CN=you".to_owned()));
+        assert_eq!(identity_of(crafted), subject_identity("me, CN=you"));
+
+        let mut without_subject = params();
+        without_subject.distinguished_name = DistinguishedName::new();
+        assert_eq!(identity_of(without_subject), None);
     }
 
     #[test]
     fn validity_period_is_parsed() {
-        let (cert, key) = self_signed(|params| {
-            params.not_before = rcgen::date_time_ymd(2020, 1, 1);
-            params.not_after = rcgen::date_time_ymd(2021, 1, 1);
-        });
+        let mut params = params();
+        params.not_before = rcgen::date_time_ymd(2020, 1, 1);
+        params.not_after = rcgen::date_time_ymd(2021, 1, 1);
+        let (cert, key) = self_signed(params);
+
         let server = Server::new(settings(&cert, &key)).unwrap();
-        assert_eq!(
-            server.validity(),
-            Some(Validity {
-                not_before: 1_577_836_800,
-                not_after: 1_609_459_200
-            })
-        );
+
+        let expected = Validity {
+            not_before: 1_577_836_800,
+            not_after: 1_609_459_200,
+        };
+        assert_eq!(server.validity(), Some(expected));
     }
 }

@@ -21,6 +21,8 @@ use x509_parser::{
     x509::X509Version,
 };
 
+use super::{Setting, SettingsError, certificates, provider, roots};
+
 /// How a client verifies the server's certificate. In every case, the server must prove that it
 /// holds the key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,14 +41,39 @@ pub enum Verification {
 /// Implements every [`Verification`] but the standard one.
 #[derive(Debug)]
 pub(super) struct Verifier {
-    pub(super) verification: Verification,
-    /// The trusted certificates, and the same as trust anchors.
-    pub(super) trusted: Vec<CertificateDer<'static>>,
-    pub(super) roots: RootCertStore,
-    pub(super) algorithms: WebPkiSupportedAlgorithms,
+    verification: Verification,
+    /// The configured certificates.
+    trusted: Vec<CertificateDer<'static>>,
+    /// The same certificates as trust anchors, for verifying chains.
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl Verifier {
+    /// Creates a verifier that trusts the certificates in the PEM text `ca`, or none without it.
+    ///
+    /// # Errors
+    /// Fails if `ca` has no certificate or an invalid one.
+    pub(super) fn new(
+        verification: Verification,
+        ca: Option<&[u8]>,
+    ) -> Result<Self, SettingsError> {
+        let mut verifier = Self {
+            verification,
+            trusted: Vec::new(),
+            roots: RootCertStore::empty(),
+            algorithms: provider().signature_verification_algorithms,
+        };
+
+        if let Some(ca) = ca {
+            verifier.trusted =
+                certificates(ca).map_err(|reason| SettingsError::new(Setting::Ca, reason))?;
+            verifier.roots = roots(ca)?;
+        }
+        Ok(verifier)
+    }
+
+    /// Verifies by the rules of the web that `chain` leads from `leaf` to a trusted certificate.
     fn verify_chain(
         &self,
         leaf: &CertificateDer<'_>,
@@ -72,19 +99,41 @@ impl Verifier {
         leaf: &X509Certificate<'_>,
         now: UnixTime,
     ) -> bool {
-        let is_issuer = |ca: X509Certificate<'_>| {
-            matches!(ca.name_constraints(), Ok(None))
-                // A v1 certificate has no extensions, so there is nothing to check but its
-                // signature.
-                && (leaf.version() == X509Version::V1 || self.verify_chain(der, &[], now).is_ok())
-                && is_signed_by(&ca, self.algorithms.all, leaf.tbs_certificate.as_ref(), &leaf.signature_value.data)
+        let Ok(time) = ASN1Time::from_timestamp(now.as_secs().cast_signed()) else {
+            return false;
         };
-        let time = ASN1Time::from_timestamp(now.as_secs().cast_signed());
-        time.is_ok_and(|time| leaf.validity().is_valid_at(time))
-            && self
-                .trusted
-                .iter()
-                .any(|ca| ca == der || parse(ca).is_ok_and(is_issuer))
+        if !leaf.validity().is_valid_at(time) {
+            return false;
+        }
+
+        self.trusted
+            .iter()
+            .any(|trusted| trusted == der || self.is_unconstrained_issuer(trusted, der, leaf, now))
+    }
+
+    /// Returns whether `ca` has no name constraints and has signed `leaf`, whose encoding is `der`.
+    fn is_unconstrained_issuer(
+        &self,
+        ca: &CertificateDer<'_>,
+        der: &CertificateDer<'_>,
+        leaf: &X509Certificate<'_>,
+        now: UnixTime,
+    ) -> bool {
+        let Ok(ca) = parse(ca) else {
+            return false;
+        };
+        let Ok(None) = ca.name_constraints() else {
+            return false;
+        };
+
+        // A v1 certificate has no extensions, so there is nothing to check but its signature.
+        if leaf.version() != X509Version::V1 && self.verify_chain(der, &[], now).is_err() {
+            return false;
+        }
+
+        let signed_part = leaf.tbs_certificate.as_ref();
+        let signature = &leaf.signature_value.data;
+        is_signed_by(&ca, self.algorithms.all, signed_part, signature)
     }
 }
 
@@ -94,21 +143,25 @@ impl ServerCertVerifier for Verifier {
         der: &CertificateDer<'_>,
         chain: &[CertificateDer<'_>],
         host: &ServerName<'_>,
-        _: &[u8],
+        _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if self.verification == Verification::None {
             return Ok(ServerCertVerified::assertion());
         }
+
         let leaf = parse(der)?;
         let is_direct = self.is_trusted_directly(der, &leaf, now);
         if !is_direct {
             self.verify_chain(der, chain, now)?;
         }
-        let has_name = ParsedCertificate::try_from(der)
-            .is_ok_and(|leaf| verify_server_name(&leaf, host).is_ok())
+        if self.verification == Verification::Issuer {
+            return Ok(ServerCertVerified::assertion());
+        }
+
+        let has_name = has_alternative_name(der, host)
             || (is_direct && has_common_name(&leaf, &host.to_str()));
-        if has_name || self.verification == Verification::Issuer {
+        if has_name {
             Ok(ServerCertVerified::assertion())
         } else {
             Err(CertificateError::NotValidForName.into())
@@ -122,15 +175,14 @@ impl ServerCertVerifier for Verifier {
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
         let signer = parse(certificate)?;
-        let is_valid = self.algorithms.mapping.iter().any(|(scheme, algorithms)| {
-            *scheme == signed.scheme
-                && is_signed_by(&signer, algorithms, message, signed.signature())
-        });
-        if is_valid {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
+        let signature = signed.signature();
+
+        for (scheme, algorithms) in self.algorithms.mapping {
+            if *scheme == signed.scheme && is_signed_by(&signer, algorithms, message, signature) {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
         }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn verify_tls13_signature(
@@ -139,12 +191,9 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature_with_raw_key(
-            message,
-            &parse(certificate)?.public_key().raw.into(),
-            signed,
-            &self.algorithms,
-        )
+        let signer = parse(certificate)?;
+        let public_key = signer.public_key().raw.into();
+        verify_tls13_signature_with_raw_key(message, &public_key, signed, &self.algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -153,11 +202,13 @@ impl ServerCertVerifier for Verifier {
 }
 
 fn parse<'c>(der: &'c CertificateDer<'_>) -> Result<X509Certificate<'c>, Error> {
-    X509Certificate::from_der(der)
-        .map(|(_, certificate)| certificate)
-        .map_err(|_| CertificateError::BadEncoding.into())
+    match X509Certificate::from_der(der) {
+        Ok((_, certificate)) => Ok(certificate),
+        Err(_) => Err(CertificateError::BadEncoding.into()),
+    }
 }
 
+/// Returns whether the key of `signer` made `signature` for `message` with one of `algorithms`.
 fn is_signed_by(
     signer: &X509Certificate<'_>,
     algorithms: &[&dyn SignatureVerificationAlgorithm],
@@ -170,33 +221,53 @@ fn is_signed_by(
         .any(|algorithm| algorithm.verify_signature(key, message, signature).is_ok())
 }
 
+/// Returns whether a `subjectAltName` matches `host`, by the rules of the web.
+fn has_alternative_name(der: &CertificateDer<'_>, host: &ServerName<'_>) -> bool {
+    let Ok(leaf) = ParsedCertificate::try_from(der) else {
+        return false;
+    };
+    verify_server_name(&leaf, host).is_ok()
+}
+
 /// Returns whether the common name matches `host`, and no alternative name of the host's type
-/// overrides it (RFC 6125, section 6.4.4). A leading `*` stands for one label.
+/// overrides it (RFC 6125 §6.4.4).
 fn has_common_name(leaf: &X509Certificate<'_>, host: &str) -> bool {
-    let is_address = host.parse::<IpAddr>().is_ok();
-    let overrides = |name: &GeneralName<'_>| {
-        if is_address {
-            matches!(name, GeneralName::IPAddress(_))
-        } else {
-            matches!(name, GeneralName::DNSName(_))
-        }
-    };
-    let Ok(alternatives) = leaf.subject_alternative_name() else {
+    let Some(common_name) = first_common_name(leaf) else {
         return false;
     };
-    let Some(Ok(name)) = leaf
-        .subject()
-        .iter_common_name()
-        .next()
-        .map(|name| name.as_str())
-    else {
-        return false;
+    let alternatives = match leaf.subject_alternative_name() {
+        Ok(Some(extension)) => extension.value.general_names.as_slice(),
+        Ok(None) => &[],
+        Err(_) => return false,
     };
-    let is_match = match (name.strip_prefix("*."), host.split_once('.')) {
-        (Some(domain), Some((_, parent))) if !is_address => domain.eq_ignore_ascii_case(parent),
-        _ => name.eq_ignore_ascii_case(host),
-    };
-    is_match && !alternatives.is_some_and(|names| names.value.general_names.iter().any(overrides))
+
+    if host.parse::<IpAddr>().is_ok() {
+        let is_overridden = alternatives
+            .iter()
+            .any(|name| matches!(name, GeneralName::IPAddress(_)));
+        !is_overridden && common_name.eq_ignore_ascii_case(host)
+    } else {
+        let is_overridden = alternatives
+            .iter()
+            .any(|name| matches!(name, GeneralName::DNSName(_)));
+        !is_overridden && matches_dns_name(common_name, host)
+    }
+}
+
+/// Returns the subject's first common name, or `None` if it is absent or is not UTF-8 text.
+fn first_common_name<'c>(certificate: &'c X509Certificate<'_>) -> Option<&'c str> {
+    let attribute = certificate.subject().iter_common_name().next()?;
+    attribute.as_str().ok()
+}
+
+/// Returns whether `host` matches `pattern`, in which a leading `*` stands for one label.
+fn matches_dns_name(pattern: &str, host: &str) -> bool {
+    if let Some(pattern_parent) = pattern.strip_prefix("*.")
+        && let Some((_, host_parent)) = host.split_once('.')
+    {
+        return pattern_parent.eq_ignore_ascii_case(host_parent);
+    }
+    pattern.eq_ignore_ascii_case(host)
 }
 
 #[cfg(test)]
@@ -205,44 +276,51 @@ mod tests {
 
     use super::*;
 
-    /// Returns whether a trusted, self-signed certificate with these names is accepted for `host`.
-    fn accepts(common_name: &str, alternatives: &[&str], expiry_year: i32, host: &str) -> bool {
-        let mut params =
-            CertificateParams::new(Vec::from_iter(alternatives.iter().map(|&name| name.into())))
-                .unwrap();
+    /// Returns the parameters of an unexpired certificate with these names.
+    fn named(common_name: &str, alternatives: &[&str]) -> CertificateParams {
+        let alternatives: Vec<_> = alternatives.iter().map(ToString::to_string).collect();
+        let mut params = CertificateParams::new(alternatives).unwrap();
         params
             .distinguished_name
             .push(DnType::CommonName, common_name);
-        params.not_after = rcgen::date_time_ymd(expiry_year, 1, 1);
-        let der = params
-            .self_signed(&KeyPair::generate().unwrap())
-            .unwrap()
-            .der()
-            .clone();
+        params.not_after = rcgen::date_time_ymd(4000, 1, 1);
+        params
+    }
+
+    /// Returns whether a trusted, self-signed certificate is accepted for `host`.
+    fn accepts(params: CertificateParams, host: &str) -> bool {
+        let key = KeyPair::generate().unwrap();
+        let certificate = params.self_signed(&key).unwrap();
         let verifier = Verifier {
             verification: Verification::IssuerAndName,
-            trusted: vec![der.clone()],
+            trusted: vec![certificate.der().clone()],
             roots: RootCertStore::empty(),
-            algorithms: crate::tls::provider().signature_verification_algorithms,
+            algorithms: provider().signature_verification_algorithms,
         };
-        verifier
-            .verify_server_cert(&der, &[], &host.try_into().unwrap(), &[], UnixTime::now())
-            .is_ok()
+
+        let host = ServerName::try_from(host).unwrap();
+        let result =
+            verifier.verify_server_cert(certificate.der(), &[], &host, &[], UnixTime::now());
+        result.is_ok()
     }
 
     #[test]
     fn common_name_counts_unless_an_alternative_name_overrides_it() {
-        assert!(accepts("DB.test", &[], 4000, "db.test"));
-        assert!(accepts("*.db.test", &[], 4000, "a.db.test"));
-        assert!(accepts("other.test", &["db.test"], 4000, "db.test"));
-        assert!(accepts("10.0.0.1", &["db.test"], 4000, "10.0.0.1"));
-        assert!(!accepts("*.db.test", &[], 4000, "a.b.db.test"));
-        assert!(!accepts("*.0.0.1", &[], 4000, "10.0.0.1"));
-        assert!(!accepts("db.test", &["other.test"], 4000, "db.test"));
+        assert!(accepts(named("DB.test", &[]), "db.test"));
+        assert!(accepts(named("*.db.test", &[]), "a.db.test"));
+        assert!(accepts(named("other.test", &["db.test"]), "db.test"));
+        assert!(accepts(named("10.0.0.1", &["db.test"]), "10.0.0.1"));
+
+        assert!(!accepts(named("*.db.test", &[]), "a.b.db.test"));
+        assert!(!accepts(named("*.0.0.1", &[]), "10.0.0.1"));
+        assert!(!accepts(named("db.test", &["other.test"]), "db.test"));
     }
 
     #[test]
     fn trusted_certificate_expires() {
-        assert!(!accepts("db.test", &["db.test"], 2000, "db.test"));
+        let mut expired = named("db.test", &["db.test"]);
+        expired.not_after = rcgen::date_time_ymd(2000, 1, 1);
+
+        assert!(!accepts(expired, "db.test"));
     }
 }
