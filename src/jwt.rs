@@ -2,8 +2,8 @@
 //!
 //! [`Verifier`] is the entry point. It checks the signature, issuer, audience and validity period.
 //! `key_set` parses the issuer's keys, `refresh` keeps them up to date, and `verify` checks a token
-//! against them. [`oncegate_core::idempotency::identity::caller`] derives the caller from the verified
-//! claims.
+//! against them. [`oncegate_core::idempotency::identity::caller`] derives the caller from the
+//! verified claims.
 //!
 //! For the CLI, [`unverified_claims`] and [`certificate_name`] read a caller's token or certificate
 //! without any check.
@@ -30,7 +30,10 @@ use crate::tls;
 /// # Errors
 /// Fails if `pem` contains no certificate.
 pub(crate) fn certificate_name(pem: &[u8]) -> Result<Option<CertificateName>, String> {
-    Ok(tls::identity(pem)?.map(|identity| CertificateName(identity.encoded().into())))
+    let Some(identity) = tls::identity(pem)? else {
+        return Ok(None);
+    };
+    Ok(Some(CertificateName(identity.encoded().into())))
 }
 
 /// The validated `[jwt]` section.
@@ -101,6 +104,7 @@ impl Verifier {
         if settings.jwks != self.settings.jwks {
             return Self::new(settings);
         }
+
         self.cache.refresh_now();
         Arc::new(Self {
             settings,
@@ -121,19 +125,17 @@ impl Verifier {
     /// # Errors
     /// Fails if the token is invalid or the keys are unavailable.
     pub async fn verify(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
-        let Some(cached) = self.cache.cached() else {
-            return Err(VerifyError::KeysUnavailable);
-        };
+        let cached = self.cached_keys()?;
         match self.verify_with(token, &cached) {
+            Ok(verified) => return Ok(verified),
             Err(rejection) if rejection.needs_key_refresh() => {}
-            result => return result.map_err(VerifyError::Rejected),
+            Err(rejection) => return Err(VerifyError::Rejected(rejection)),
         }
+
         // Verify again with the current keys, whether or not the refresh succeeded.
         let _ = self.cache.refresh_on_demand(&cached).await;
-        let Some(cached) = self.cache.cached() else {
-            return Err(VerifyError::KeysUnavailable);
-        };
-        match self.verify_with(token, &cached) {
+        let refreshed = self.cached_keys()?;
+        match self.verify_with(token, &refreshed) {
             // The token may be signed by a new key that could not be fetched.
             Err(rejection) if rejection.needs_key_refresh() && self.cache.is_failing() => {
                 Err(VerifyError::KeysUnavailable)
@@ -149,7 +151,7 @@ impl Verifier {
     /// Fails if the token is invalid. If its signing key is not cached, its validity is unknown,
     /// and the error is [`VerifyError::KeysUnavailable`].
     pub fn verify_cached(&self, token: &[u8]) -> Result<VerifiedToken, VerifyError> {
-        let cached = self.cache.cached().ok_or(VerifyError::KeysUnavailable)?;
+        let cached = self.cached_keys()?;
 
         match self.verify_with(token, &cached) {
             Err(rejection) if rejection.needs_key_refresh() => {
@@ -161,6 +163,10 @@ impl Verifier {
         }
     }
 
+    fn cached_keys(&self) -> Result<Arc<CachedKeys>, VerifyError> {
+        self.cache.cached().ok_or(VerifyError::KeysUnavailable)
+    }
+
     fn verify_with(&self, token: &[u8], cached: &CachedKeys) -> Result<VerifiedToken, TokenError> {
         verify(token, &cached.keys, &self.settings.rules)
     }
@@ -170,7 +176,10 @@ impl Verifier {
     /// # Errors
     /// Returns [`NO_KEYS`] if the cache is empty or has expired.
     pub fn readiness(&self) -> Result<(), &'static str> {
-        self.cache.cached().map(|_| ()).ok_or(NO_KEYS)
+        match self.cache.cached() {
+            Some(_) => Ok(()),
+            None => Err(NO_KEYS),
+        }
     }
 
     /// Waits for the first JWKS load, with a timeout, and returns whether keys are available.

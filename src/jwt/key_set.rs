@@ -1,10 +1,15 @@
 //! Parses a JSON Web Key Set (RFC 7517) and determines which algorithms each key may be used with.
 
+use std::ops::RangeInclusive;
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{
     Algorithm::{self, ES256, ES384, EdDSA, PS256, RS256},
     DecodingKey,
-    jwk::{AlgorithmParameters, EllipticCurve, Jwk, KeyOperations, PublicKeyUse},
+    jwk::{
+        AlgorithmParameters, CommonParameters, EllipticCurve, EllipticCurveKeyParameters, Jwk,
+        KeyOperations, OctetKeyPairParameters, PublicKeyUse, RSAKeyParameters,
+    },
 };
 use serde::Deserialize as _;
 use serde_json::Value;
@@ -15,6 +20,13 @@ pub(super) const ALGORITHMS: [Algorithm; 5] = [ES256, ES384, RS256, PS256, EdDSA
 /// Maximum number of keys in a JWKS. It limits CPU use, because a token without a key ID (`kid`) is
 /// checked against every key of the right type.
 const MAX_KEYS: usize = 100;
+
+/// The size of one coordinate of a P-256 key.
+const P256_COORDINATE_BYTES: usize = 32;
+/// The size of one coordinate of a P-384 key.
+const P384_COORDINATE_BYTES: usize = 48;
+const ED25519_KEY_BYTES: usize = 32;
+const RSA_MODULUS_BITS: RangeInclusive<usize> = 2048..=8192;
 
 /// The usable public keys of a JWKS.
 #[derive(Debug)]
@@ -41,8 +53,10 @@ pub(crate) enum KeySetError {
     TooManyKeys,
 }
 
+/// A public key for verifying signatures.
 #[derive(Debug)]
 pub(super) struct Key {
+    /// The ID by which a token can select this key.
     kid: Option<String>,
     /// The algorithms that the key's type and its `alg` member allow. This prevents algorithm
     /// confusion through the untrusted `alg` header of a token.
@@ -64,6 +78,7 @@ impl KeySet {
         if listed.len() > MAX_KEYS {
             return Err(KeySetError::TooManyKeys);
         }
+
         let keys: Vec<Key> = listed.iter().filter_map(Key::from_jwk).collect();
         if keys.is_empty() {
             return Err(KeySetError::NoUsableKeys);
@@ -90,84 +105,127 @@ impl KeySet {
 impl Key {
     /// Returns `None` unless the JWK is a supported signature verification key.
     fn from_jwk(json: &Value) -> Option<Self> {
-        let Jwk {
-            common,
-            algorithm: parameters,
-        } = Jwk::deserialize(json).ok()?;
-        if common
-            .public_key_use
-            .is_some_and(|usage| usage != PublicKeyUse::Signature)
-            || common
-                .key_operations
-                .is_some_and(|operations| !operations.contains(&KeyOperations::Verify))
-        {
+        let jwk = Jwk::deserialize(json).ok()?;
+        if !is_for_verification(&jwk.common) {
             return None;
         }
-        let (public_key, mut algorithms) = public_key(&parameters)?;
-        if let Some(declared) = common.key_algorithm {
+
+        let mut key = Self::from_parameters(&jwk.algorithm)?;
+        key.kid = jwk.common.key_id;
+
+        if let Some(declared) = jwk.common.key_algorithm {
             // jsonwebtoken does not recognize the name that RFC 9864 introduced.
             let declared = if json["alg"] == "Ed25519" {
                 EdDSA
             } else {
                 Algorithm::try_from(declared).ok()?
             };
-            algorithms.retain(|&algorithm| algorithm == declared);
+            if !key.algorithms.contains(&declared) {
+                return None;
+            }
+            key.algorithms = vec![declared];
         }
-        (!algorithms.is_empty()).then_some(Self {
-            kid: common.key_id,
-            algorithms,
-            public_key,
+        Some(key)
+    }
+
+    /// Returns a key without an ID that allows every algorithm for its type. Unlike
+    /// [`DecodingKey::from_jwk`], this rejects shared secrets and checks curves and key sizes.
+    #[expect(
+        clippy::wildcard_enum_match_arm,
+        reason = "all other key types are unsupported, including future ones"
+    )]
+    fn from_parameters(parameters: &AlgorithmParameters) -> Option<Self> {
+        match parameters {
+            AlgorithmParameters::EllipticCurve(parameters) => Self::ecdsa(parameters),
+            AlgorithmParameters::OctetKeyPair(parameters) => Self::ed25519(parameters),
+            AlgorithmParameters::RSA(parameters) => Self::rsa(parameters),
+            _ => None,
+        }
+    }
+
+    /// Parses an elliptic curve key (RFC 7518 §6.2.1).
+    fn ecdsa(parameters: &EllipticCurveKeyParameters) -> Option<Self> {
+        let (algorithm, coordinate_bytes) = if parameters.curve == EllipticCurve::P256 {
+            (ES256, P256_COORDINATE_BYTES)
+        } else if parameters.curve == EllipticCurve::P384 {
+            (ES384, P384_COORDINATE_BYTES)
+        } else {
+            return None;
+        };
+
+        for coordinate in [&parameters.x, &parameters.y] {
+            if decode_base64(coordinate)?.len() != coordinate_bytes {
+                return None;
+            }
+        }
+
+        Some(Self {
+            kid: None,
+            algorithms: vec![algorithm],
+            public_key: DecodingKey::from_ec_components(&parameters.x, &parameters.y).ok()?,
+        })
+    }
+
+    /// Parses an Ed25519 key (RFC 8037 §2).
+    fn ed25519(parameters: &OctetKeyPairParameters) -> Option<Self> {
+        let bytes = decode_base64(&parameters.x)?;
+        if parameters.curve != EllipticCurve::Ed25519 || bytes.len() != ED25519_KEY_BYTES {
+            return None;
+        }
+
+        Some(Self {
+            kid: None,
+            algorithms: vec![EdDSA],
+            public_key: DecodingKey::from_ed_components(&parameters.x).ok()?,
+        })
+    }
+
+    /// Parses an RSA key (RFC 7518 §6.3.1).
+    fn rsa(parameters: &RSAKeyParameters) -> Option<Self> {
+        let padded_modulus = decode_base64(&parameters.n)?;
+        let exponent = decode_base64(&parameters.e)?;
+
+        // Some issuers include the leading zero byte of the DER encoding.
+        let padding = padded_modulus.iter().take_while(|&&byte| byte == 0).count();
+        let modulus = &padded_modulus[padding..];
+        let modulus_bits = modulus.len() * 8;
+        if !RSA_MODULUS_BITS.contains(&modulus_bits) {
+            return None;
+        }
+
+        Some(Self {
+            kid: None,
+            algorithms: vec![RS256, PS256],
+            public_key: DecodingKey::from_rsa_raw_components(modulus, &exponent),
         })
     }
 }
 
-/// Returns a public key and the algorithms for its type. Unlike [`DecodingKey::from_jwk`], this
-/// rejects shared secrets and checks curves and key sizes.
-#[expect(
-    clippy::wildcard_enum_match_arm,
-    reason = "all other key types are unsupported, including future ones"
-)]
-fn public_key(parameters: &AlgorithmParameters) -> Option<(DecodingKey, Vec<Algorithm>)> {
-    let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
-    match parameters {
-        AlgorithmParameters::EllipticCurve(key) => {
-            // Both coordinates must have the curve's size, in bytes.
-            let algorithm = match (&key.curve, decode(&key.x)?.len(), decode(&key.y)?.len()) {
-                (EllipticCurve::P256, 32, 32) => ES256,
-                (EllipticCurve::P384, 48, 48) => ES384,
-                _ => return None,
-            };
-            Some((
-                DecodingKey::from_ec_components(&key.x, &key.y).ok()?,
-                vec![algorithm],
-            ))
-        }
-        AlgorithmParameters::OctetKeyPair(key)
-            if key.curve == EllipticCurve::Ed25519 && decode(&key.x)?.len() == 32 =>
-        {
-            Some((DecodingKey::from_ed_components(&key.x).ok()?, vec![EdDSA]))
-        }
-        AlgorithmParameters::RSA(key) => {
-            // Some issuers include the leading zero byte of the DER encoding.
-            let modulus: Vec<u8> = decode(&key.n)?
-                .into_iter()
-                .skip_while(|&byte| byte == 0)
-                .collect();
-            let key = DecodingKey::from_rsa_raw_components(&modulus, &decode(&key.e)?);
-            let modulus_bits = modulus.len() * 8;
-            (2048..=8192)
-                .contains(&modulus_bits)
-                .then(|| (key, vec![RS256, PS256]))
-        }
-        _ => None,
+/// Returns whether the optional members `use` and `key_ops` allow a key to verify signatures
+/// (RFC 7517 §4.2, §4.3).
+fn is_for_verification(key: &CommonParameters) -> bool {
+    if let Some(usage) = &key.public_key_use
+        && *usage != PublicKeyUse::Signature
+    {
+        return false;
     }
+    if let Some(operations) = &key.key_operations
+        && !operations.contains(&KeyOperations::Verify)
+    {
+        return false;
+    }
+    true
+}
+
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
+    URL_SAFE_NO_PAD.decode(text).ok()
 }
 
 #[cfg(test)]
 mod tests {
     use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
     use proptest::prelude::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::{KeySet, KeySetError};
 
@@ -175,14 +233,24 @@ mod tests {
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
+    fn parse(keys: &[Value]) -> Result<KeySet, KeySetError> {
+        let document = json!({"keys": keys}).to_string();
+        KeySet::parse(document.as_bytes())
+    }
+
+    fn usable_key() -> Value {
+        json!({"kty": "OKP", "crv": "Ed25519", "x": encode([7; 32])})
+    }
+
+    /// Returns the usable key with one member added or replaced.
+    fn with(name: &str, value: Value) -> Value {
+        let mut key = usable_key();
+        key[name] = value;
+        key
+    }
+
     #[test]
     fn key_set_skips_unusable_keys() {
-        let good = json!({"kty": "OKP", "crv": "Ed25519", "x": encode([7; 32])});
-        let with = |name: &str, value: serde_json::Value| {
-            let mut key = good.clone();
-            key[name] = value;
-            key
-        };
         let unusable = [
             with("x", json!(encode([7; 31]))),
             with("x", json!("=")),
@@ -205,37 +273,49 @@ mod tests {
             json!(7),
         ];
         for key in &unusable {
-            let parsed = KeySet::parse(json!({"keys": [key]}).to_string().as_bytes());
-            assert_eq!(parsed.map(drop), Err(KeySetError::NoUsableKeys), "{key}");
+            let parsed = parse(std::slice::from_ref(key));
+            assert_eq!(parsed.err(), Some(KeySetError::NoUsableKeys), "{key}");
         }
-        let mut all = unusable.to_vec();
-        all.extend([
-            good.clone(),
+
+        let modulus_with_leading_zero = [&[0][..], &[255; 256]].concat();
+        let usable = [
+            usable_key(),
             with("use", json!("sig")),
             with("key_ops", json!(["verify"])),
             with("alg", json!("EdDSA")),
             with("alg", json!("Ed25519")),
-        ]);
-        all.push(json!({"kty": "RSA", "n": encode([&[0][..], &[255; 256]].concat()), "e": "AQAB"}));
-        let keys = KeySet::parse(json!({"keys": all}).to_string().as_bytes()).unwrap();
-        assert_eq!((keys.count(), keys.skipped), (6, unusable.len()));
-        for document in ["", "[]", "{}", "{\"keys\":{}}", "null"] {
-            assert_eq!(
-                KeySet::parse(document.as_bytes()).map(drop),
-                Err(KeySetError::Malformed),
-                "{document}"
-            );
-        }
-        let many = vec![good; 101];
-        assert_eq!(
-            KeySet::parse(json!({"keys": many}).to_string().as_bytes()).map(drop),
-            Err(KeySetError::TooManyKeys)
-        );
+            json!({"kty": "RSA", "n": encode(modulus_with_leading_zero), "e": "AQAB"}),
+        ];
+        let keys = parse(&[&unusable[..], &usable].concat()).unwrap();
+        assert_eq!(keys.count(), usable.len());
+        assert_eq!(keys.skipped, unusable.len());
     }
+
+    #[test]
+    fn document_without_a_keys_array_is_malformed() {
+        for document in ["", "[]", "{}", r#"{"keys":{}}"#, "null"] {
+            let parsed = KeySet::parse(document.as_bytes());
+            assert_eq!(parsed.err(), Some(KeySetError::Malformed), "{document}");
+        }
+    }
+
+    #[test]
+    fn key_set_has_at_most_100_keys() {
+        let parsed = parse(&vec![usable_key(); 101]);
+        assert_eq!(parsed.err(), Some(KeySetError::TooManyKeys));
+    }
+
+    /// A pattern for sets of one key, which has up to six plausible members.
+    const KEY_SET_LIKE: &str = concat!(
+        r#"\{"keys":\[\{("#,
+        r#""(kty|crv|x|y|n|e|use|alg|kid)":"#,
+        r#"("(EC|RSA|OKP|P-256|Ed25519|sig|AQAB|[A-Za-z0-9_-]{0,50})"|[0-9]),?"#,
+        r#"){0,6}\}\]\}"#,
+    );
 
     proptest! {
         #[test]
-        fn key_set_parser_never_panics(text in r#"\{"keys":\[\{("(kty|crv|x|y|n|e|use|alg|kid)":("(EC|RSA|OKP|P-256|Ed25519|sig|AQAB|[A-Za-z0-9_-]{0,50})"|[0-9]),?){0,6}\}\]\}"#) {
+        fn key_set_parser_never_panics(text in KEY_SET_LIKE) {
             let _ = KeySet::parse(text.as_bytes());
         }
     }

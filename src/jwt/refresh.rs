@@ -52,6 +52,7 @@ const MAX_TTL_SECS: u64 = 10 * 60;
 /// How long cached keys stay in use without a successful refresh.
 const MAX_KEY_AGE: Duration = Duration::from_secs(24 * 3600);
 
+/// How often a JWKS file is read again.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Minimum interval between refreshes triggered by tokens with an unknown key.
@@ -75,6 +76,7 @@ pub(super) struct KeyCache {
     _task: AbortOnDropHandle<()>,
 }
 
+/// The state that the cache shares with the tasks that load the JWKS.
 #[derive(Debug)]
 struct Shared {
     source: JwksSource,
@@ -97,6 +99,13 @@ struct RefreshState {
     error_log: LogLimiter<3600>,
     /// The last valid JWKS document, so that reloading an unchanged one is not logged.
     document: Vec<u8>,
+}
+
+/// A JWKS that has been read or downloaded, but not parsed.
+struct Document {
+    json: Vec<u8>,
+    /// The time until it should be loaded again.
+    ttl: Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -132,16 +141,7 @@ impl KeyCache {
             refresh_requested: Notify::new(),
             loads: watch::Sender::new(0),
         });
-        let task_shared = Arc::clone(&shared);
-        let task = tokio::spawn(async move {
-            loop {
-                let refresh_after = task_shared.load(&mut *task_shared.state.lock().await).await;
-                tokio::select! {
-                    () = sleep(refresh_after) => {}
-                    () = task_shared.refresh_requested.notified() => {}
-                }
-            }
-        });
+        let task = tokio::spawn(Arc::clone(&shared).refresh_periodically());
         Arc::new(Self {
             shared,
             _task: AbortOnDropHandle::new(task),
@@ -150,10 +150,11 @@ impl KeyCache {
 
     /// Returns the cached keys, unless they are older than [`MAX_KEY_AGE`].
     pub(super) fn cached(&self) -> Option<Arc<CachedKeys>> {
-        self.shared
-            .cached
-            .load_full()
-            .filter(|cached| cached.loaded_at.elapsed() <= MAX_KEY_AGE)
+        let cached = self.shared.cached.load_full()?;
+        if cached.loaded_at.elapsed() > MAX_KEY_AGE {
+            return None;
+        }
+        Some(cached)
     }
 
     /// Returns whether the last load failed.
@@ -172,23 +173,9 @@ impl KeyCache {
     /// last such refresh. Runs in its own task so that cancelling one request does not abort a load
     /// that other requests are waiting for.
     pub(super) fn refresh_on_demand(&self, previous: &Arc<CachedKeys>) -> JoinHandle<()> {
-        let (shared, previous) = (Arc::clone(&self.shared), Arc::clone(previous));
-        tokio::spawn(async move {
-            let mut state = shared.state.lock().await;
-            let already_refreshed = shared
-                .cached
-                .load()
-                .as_ref()
-                .is_some_and(|cached| !Arc::ptr_eq(cached, &previous));
-            let is_too_soon = state
-                .last_on_demand
-                .is_some_and(|last| last.elapsed() < ON_DEMAND_INTERVAL);
-            if already_refreshed || is_too_soon {
-                return;
-            }
-            state.last_on_demand = Some(Instant::now());
-            shared.load(&mut state).await;
-        })
+        let shared = Arc::clone(&self.shared);
+        let previous = Arc::clone(previous);
+        tokio::spawn(async move { shared.load_on_demand(&previous).await })
     }
 
     /// Waits until the first load has succeeded or failed.
@@ -199,127 +186,181 @@ impl KeyCache {
 }
 
 impl Shared {
+    /// Loads the JWKS now, and again whenever that is due or requested.
+    async fn refresh_periodically(self: Arc<Self>) {
+        loop {
+            let mut state = self.state.lock().await;
+            let refresh_after = self.load(&mut state).await;
+            drop(state);
+
+            tokio::select! {
+                () = sleep(refresh_after) => {}
+                () = self.refresh_requested.notified() => {}
+            }
+        }
+    }
+
+    /// Implements [`KeyCache::refresh_on_demand`].
+    async fn load_on_demand(&self, previous: &Arc<CachedKeys>) {
+        let mut state = self.state.lock().await;
+
+        // Another load may have finished while this one waited for the lock.
+        if let Some(current) = self.cached.load().as_ref()
+            && !Arc::ptr_eq(current, previous)
+        {
+            return;
+        }
+        if let Some(last) = state.last_on_demand
+            && last.elapsed() < ON_DEMAND_INTERVAL
+        {
+            return;
+        }
+
+        state.last_on_demand = Some(Instant::now());
+        self.load(&mut state).await;
+    }
+
     /// Loads the JWKS once and returns the delay until the next load.
     async fn load(&self, state: &mut RefreshState) -> Duration {
-        let loaded = match &self.source {
-            JwksSource::File(path) => read_file(path)
-                .await
-                .map(|document| (document, FILE_POLL_INTERVAL)),
-            JwksSource::Url(url) => download(url).await,
-        };
-        let loaded =
-            loaded.and_then(|(document, ttl)| Ok((KeySet::parse(&document)?, document, ttl)));
-        let refresh_after = match loaded {
-            Ok((keys, document, refresh_after)) => {
-                if state.document != document || state.failures > 0 {
-                    let (count, skipped) = (keys.count(), keys.skipped);
-                    tracing::info!(
-                        source = self.source.location(),
-                        count,
-                        skipped,
-                        "JWKS loaded"
-                    );
-                }
-                (state.document, state.failures) = (document, 0);
-                state.error_log.reset();
-                self.cached.store(Some(Arc::new(CachedKeys {
-                    keys,
-                    loaded_at: Instant::now(),
-                })));
-                refresh_after
-            }
+        let refresh_after = match self.update_keys(state).await {
+            Ok(ttl) => ttl,
             Err(error) => {
-                if matches!(error, LoadError::Parse(KeySetError::NoUsableKeys)) {
-                    // The issuer has revoked its keys. Stop using them, and log that even if an
-                    // error was just logged.
-                    let had_keys = self.cached.swap(None).is_some();
-                    if had_keys {
-                        state.error_log.reset();
-                    }
-                }
-                if state.error_log.allow() {
-                    let has_cached_keys = self.cached.load().is_some();
-                    let error = with_sources(&error);
-                    let source = self.source.location();
-                    tracing::error!(
-                        source,
-                        has_cached_keys,
-                        error,
-                        "cannot load the JWKS, check jwt.jwks; cached keys stay in use for up to \
-                         24 hours"
-                    );
-                }
-                state.failures = state.failures.saturating_add(1);
-                let backoff = INITIAL_BACKOFF.saturating_mul(1 << (state.failures - 1).min(16));
-                backoff.min(MAX_BACKOFF)
+                self.record_failure(state, &error);
+                backoff(state.failures)
             }
         };
+
         self.failing.store(state.failures > 0, Relaxed);
         self.loads.send_modify(|loads| *loads += 1);
         refresh_after
     }
+
+    /// Replaces the cached keys with those of the source, and returns their cache lifetime.
+    async fn update_keys(&self, state: &mut RefreshState) -> Result<Duration, LoadError> {
+        let document = match &self.source {
+            JwksSource::File(path) => Document {
+                json: read_file(path).await?,
+                ttl: FILE_POLL_INTERVAL,
+            },
+            JwksSource::Url(url) => download(url).await?,
+        };
+        let keys = KeySet::parse(&document.json)?;
+
+        if state.document != document.json || state.failures > 0 {
+            tracing::info!(
+                source = self.source.location(),
+                count = keys.count(),
+                skipped = keys.skipped,
+                "JWKS loaded"
+            );
+        }
+        state.document = document.json;
+        state.failures = 0;
+        state.error_log.reset();
+
+        let cached = CachedKeys {
+            keys,
+            loaded_at: Instant::now(),
+        };
+        self.cached.store(Some(Arc::new(cached)));
+        Ok(document.ttl)
+    }
+
+    /// Counts and logs a failed load. Clears the cache if the issuer has revoked its keys.
+    fn record_failure(&self, state: &mut RefreshState, error: &LoadError) {
+        if let LoadError::Parse(KeySetError::NoUsableKeys) = error {
+            let had_keys = self.cached.swap(None).is_some();
+            // The revocation is logged even if another error was just logged.
+            if had_keys {
+                state.error_log.reset();
+            }
+        }
+
+        if state.error_log.allow() {
+            tracing::error!(
+                source = self.source.location(),
+                has_cached_keys = self.cached.load().is_some(),
+                error = with_sources(error),
+                "cannot load the JWKS, check jwt.jwks; cached keys stay in use for up to 24 hours"
+            );
+        }
+        state.failures = state.failures.saturating_add(1);
+    }
 }
 
-/// Returns the unparsed JWKS, and the time until it should be downloaded again.
-async fn download(url: &JwksUrl) -> Result<(Vec<u8>, Duration), LoadError> {
-    let client = HttpClient::new(
-        url.tls.as_ref(),
-        Limits {
-            timeout: FETCH_TIMEOUT,
-            max_body_bytes: MAX_JWKS_BYTES,
-        },
-    );
-    let request = Request::get(&url.text)
-        .header(header::ACCEPT, "application/jwk-set+json, application/json");
-    let (head, body) = match client
-        .send(request.body(Bytes::new()).map_err(RequestError::from)?)
-        .await
-    {
-        Err(error @ RequestError::Tls(_)) => return Err(LoadError::Tls(error)),
-        result => result?.into_parts(),
+/// Returns the delay after `failures` consecutive failed loads.
+fn backoff(failures: u32) -> Duration {
+    let doublings = failures.saturating_sub(1);
+    let factor = 2_u32.saturating_pow(doublings);
+    INITIAL_BACKOFF.saturating_mul(factor).min(MAX_BACKOFF)
+}
+
+async fn download(url: &JwksUrl) -> Result<Document, LoadError> {
+    let limits = Limits {
+        timeout: FETCH_TIMEOUT,
+        max_body_bytes: MAX_JWKS_BYTES,
     };
+    let client = HttpClient::new(url.tls.as_ref(), limits);
+    let request = Request::get(&url.text)
+        .header(header::ACCEPT, "application/jwk-set+json, application/json")
+        .body(Bytes::new())
+        .map_err(RequestError::from)?;
+
+    let response = match client.send(request).await {
+        Ok(response) => response,
+        Err(error @ RequestError::Tls(_)) => return Err(LoadError::Tls(error)),
+        Err(error) => return Err(LoadError::Request(error)),
+    };
+
+    let (head, body) = response.into_parts();
     match head.status {
-        StatusCode::OK => Ok((body.into(), cache_ttl(&head.headers))),
+        StatusCode::OK => Ok(Document {
+            json: body.into(),
+            ttl: cache_ttl(&head.headers),
+        }),
         status if status.is_redirection() => Err(LoadError::Redirect(status)),
         status => Err(LoadError::Status(status)),
     }
 }
 
 /// Returns the response's lowest `max-age` (RFC 9111 §5.2.2.1), clamped to the allowed range.
-/// `no-cache` and `no-store` count as zero.
 fn cache_ttl(headers: &HeaderMap) -> Duration {
     let lines = headers
         .get_all(header::CACHE_CONTROL)
         .iter()
         .filter_map(|line| line.to_str().ok());
-    let directives = lines
-        .flat_map(|line| line.split(','))
-        .map(|directive| directive.trim().to_ascii_lowercase());
-    let ages = directives.filter_map(|directive| {
-        match directive.split_once('=').unwrap_or((&directive, "")) {
-            ("no-store" | "no-cache", "") => Some(0),
-            ("max-age", seconds) => seconds.trim_matches('"').parse::<u64>().ok(),
-            _ => None,
-        }
-    });
-    ages.min().map_or(DEFAULT_TTL, |seconds| {
-        Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS))
-    })
+    let directives = lines.flat_map(|line| line.split(','));
+
+    match directives.filter_map(max_age).min() {
+        Some(seconds) => Duration::from_secs(seconds.clamp(MIN_TTL_SECS, MAX_TTL_SECS)),
+        None => DEFAULT_TTL,
+    }
+}
+
+/// Returns the seconds to which a `Cache-Control` directive limits caching, if it does. `no-cache`
+/// and `no-store` count as zero.
+fn max_age(directive: &str) -> Option<u64> {
+    let directive = directive.trim().to_ascii_lowercase();
+    let (name, argument) = directive.split_once('=').unwrap_or((&directive, ""));
+    match name {
+        "no-store" | "no-cache" if argument.is_empty() => Some(0),
+        "max-age" => argument.trim_matches('"').parse().ok(),
+        _ => None,
+    }
 }
 
 async fn read_file(path: &Path) -> Result<Vec<u8>, LoadError> {
-    let limit = u64::try_from(MAX_JWKS_BYTES).unwrap_or(u64::MAX);
+    let file = tokio::fs::File::open(path).await?;
+
+    // One extra byte shows whether the file exceeds the limit.
+    let mut limited = file.take(MAX_JWKS_BYTES as u64 + 1);
     let mut document = Vec::new();
-    tokio::fs::File::open(path)
-        .await?
-        .take(limit + 1)
-        .read_to_end(&mut document)
-        .await?;
+    limited.read_to_end(&mut document).await?;
+
     if document.len() > MAX_JWKS_BYTES {
-        Err(LoadError::TooLarge)
-    } else {
-        Ok(document)
+        return Err(LoadError::TooLarge);
     }
+    Ok(document)
 }
 
 #[cfg(test)]
@@ -332,10 +373,19 @@ mod tests {
 
     use super::*;
 
-    const JWKS: &str = r#"{"keys":[{"kty":"OKP","crv":"Ed25519","kid":"a","x":"BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc"}]}"#;
+    const JWKS: &str = r#"{"keys": [{
+        "kty": "OKP",
+        "crv": "Ed25519",
+        "kid": "a",
+        "x": "BwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwcHBwc"
+    }]}"#;
 
-    fn start_cache(dir: &TempDir) -> Arc<KeyCache> {
-        KeyCache::start(JwksSource::File(dir.path().join("jwks.json")))
+    /// Returns a cache that has loaded [`JWKS`] from a file in `dir`.
+    async fn start_cache(dir: &TempDir) -> Arc<KeyCache> {
+        write(dir, JWKS);
+        let cache = KeyCache::start(JwksSource::File(dir.path().join("jwks.json")));
+        cache.wait_for_first_load().await;
+        cache
     }
 
     fn write(dir: &TempDir, text: &str) {
@@ -353,13 +403,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn cached_keys_expire_after_a_day_without_refresh() {
         let dir = tempfile::tempdir().unwrap();
-        write(&dir, JWKS);
-        let cache = start_cache(&dir);
-        cache.wait_for_first_load().await;
+        let cache = start_cache(&dir).await;
         assert!(cache.cached().is_some() && !cache.is_failing());
+
         std::fs::remove_file(dir.path().join("jwks.json")).unwrap();
         refresh(&cache).await;
         assert!(cache.is_failing());
+
         // Hold the lock so that no load runs while the clock advances.
         let state = cache.shared.state.lock().await;
         tokio::time::advance(MAX_KEY_AGE - Duration::from_secs(60)).await;
@@ -367,6 +417,7 @@ mod tests {
         tokio::time::advance(Duration::from_secs(120)).await;
         assert!(cache.cached().is_none());
         drop(state);
+
         write(&dir, JWKS);
         refresh(&cache).await;
         assert!(cache.cached().is_some() && !cache.is_failing());
@@ -375,21 +426,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn on_demand_refresh_is_rate_limited() {
         let dir = tempfile::tempdir().unwrap();
-        write(&dir, JWKS);
-        let cache = start_cache(&dir);
-        cache.wait_for_first_load().await;
+        let cache = start_cache(&dir).await;
         let first = cache.cached().unwrap();
+
         // Stop periodic refreshes.
         cache._task.abort();
         tokio::task::yield_now().await;
+
         cache.refresh_on_demand(&first).await.unwrap();
         let second = cache.cached().unwrap();
         assert!(!Arc::ptr_eq(&first, &second));
+
         for _ in 0..3 {
             cache.refresh_on_demand(&first).await.unwrap();
             cache.refresh_on_demand(&second).await.unwrap();
             assert!(Arc::ptr_eq(&cache.cached().unwrap(), &second));
         }
+
         tokio::time::advance(ON_DEMAND_INTERVAL).await;
         cache.refresh_on_demand(&second).await.unwrap();
         assert!(!Arc::ptr_eq(&cache.cached().unwrap(), &second));
@@ -400,8 +453,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("jwks.json");
         let padded = |length: usize| format!("{JWKS}{}", " ".repeat(length - JWKS.len()));
+
         write(&dir, &padded(MAX_JWKS_BYTES));
         assert_eq!(read_file(&path).await.unwrap().len(), MAX_JWKS_BYTES);
+
         write(&dir, &padded(MAX_JWKS_BYTES + 1));
         assert!(matches!(read_file(&path).await, Err(LoadError::TooLarge)));
     }
@@ -409,12 +464,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn empty_jwks_clears_cache_but_malformed_jwks_does_not() {
         let dir = tempfile::tempdir().unwrap();
-        write(&dir, JWKS);
-        let cache = start_cache(&dir);
-        cache.wait_for_first_load().await;
+        let cache = start_cache(&dir).await;
+
         write(&dir, "half a fi");
         refresh(&cache).await;
         assert!(cache.cached().is_some() && cache.is_failing());
+
         write(&dir, &json!({"keys": []}).to_string());
         refresh(&cache).await;
         assert!(cache.cached().is_none() && cache.is_failing());

@@ -28,25 +28,29 @@ pub struct ClaimRules {
 }
 
 impl ClaimRules {
-    /// Sets every check explicitly. By default, jsonwebtoken ignores `nbf` and accepts a missing
-    /// `iss` or `aud`.
+    /// Returns the checks for a token that is signed with `algorithm`. Each is set explicitly,
+    /// because by default jsonwebtoken ignores `nbf` and accepts a missing `iss` or `aud`.
     fn validation(&self, algorithm: Algorithm) -> Validation {
         let mut validation = Validation::new(algorithm);
         let mut required = vec!["exp"];
+
         validation.validate_exp = true;
         validation.validate_nbf = true;
         validation.leeway = LEEWAY_SECS;
         // A token is invalid at `exp`, not only after it (RFC 7519 §4.1.4).
         validation.reject_tokens_expiring_in_less_than = 1;
+
         if let Some(issuer) = &self.issuer {
             validation.set_issuer(&[issuer]);
             required.push("iss");
         }
+
         validation.validate_aud = !self.audience.is_empty();
         if validation.validate_aud {
             validation.set_audience(&self.audience);
             required.push("aud");
         }
+
         validation.set_required_spec_claims(&required);
         validation
     }
@@ -138,34 +142,36 @@ pub(crate) fn verify(
     rules: &ClaimRules,
 ) -> Result<VerifiedToken, TokenError> {
     // Keys supplied by the token itself (`jwk`, `jku`, `x5c`) are ignored.
-    let Header { alg, kid, .. } = parse_header(token)?;
-    let kid = kid.as_deref();
+    let header = parse_header(token)?;
+    let kid = header.kid.as_deref();
+
     let candidates: Vec<_> = keys
         .matching(kid)
-        .filter(|key| key.algorithms.contains(&alg))
+        .filter(|key| key.algorithms.contains(&header.alg))
         .collect();
     if candidates.is_empty() {
-        let is_known = kid.is_some() && keys.matching(kid).next().is_some();
-        return Err(if is_known {
-            TokenError::AlgorithmMismatch
-        } else {
-            TokenError::UnknownKey
-        });
+        let is_known_kid = kid.is_some() && keys.matching(kid).next().is_some();
+        if is_known_kid {
+            return Err(TokenError::AlgorithmMismatch);
+        }
+        return Err(TokenError::UnknownKey);
     }
-    let validation = rules.validation(alg);
+
+    let validation = rules.validation(header.alg);
     for key in candidates {
-        match jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation)
-            .map_err(TokenError::from)
-        {
+        let decoded = jsonwebtoken::decode::<Claims>(token, &key.public_key, &validation);
+        match decoded.map_err(TokenError::from) {
+            Ok(decoded) => return decoded.claims.into_identity(),
+            // Another candidate may have signed the token.
             Err(TokenError::InvalidSignature) => {}
-            result => return result?.claims.into_identity(),
+            Err(error) => return Err(error),
         }
     }
-    Err(if kid.is_some() {
-        TokenError::InvalidSignature
-    } else {
-        TokenError::NoMatchingKey
-    })
+
+    match kid {
+        Some(_) => Err(TokenError::InvalidSignature),
+        None => Err(TokenError::NoMatchingKey),
+    }
 }
 
 /// Returns the claims of `token` without verifying it. Use them only to compute a record ID, never
@@ -176,13 +182,16 @@ pub(crate) fn verify(
 /// Fails if the token cannot be parsed.
 pub(crate) fn unverified_claims(token: &[u8]) -> Result<VerifiedToken, TokenError> {
     parse_header(token)?;
-    jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token)?.into_identity()
+    let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token)?;
+    claims.into_identity()
 }
 
+/// Returns the token's header, unless the token is too long or needs something unsupported.
 fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
     if token.len() > MAX_TOKEN_BYTES {
         return Err(TokenError::Malformed);
     }
+
     let header = jsonwebtoken::decode_header(token)?;
     if !ALGORITHMS.contains(&header.alg) {
         return Err(TokenError::UnsupportedAlgorithm);
@@ -200,8 +209,7 @@ fn parse_header(token: &[u8]) -> Result<Header, TokenError> {
 struct Claims(BTreeMap<String, Value>);
 
 impl Claims {
-    /// Returns the issuer and the claims that can identify a caller: non-empty strings and
-    /// integers. Other values have no canonical form or are not unique to a caller.
+    /// Returns the issuer and the claims that can identify a caller.
     fn into_identity(self) -> Result<VerifiedToken, TokenError> {
         let issuer = match self.0.get("iss") {
             None => String::new(),
@@ -209,22 +217,29 @@ impl Claims {
             // jsonwebtoken also accepts an array of issuers.
             Some(_) => return Err(TokenError::Malformed),
         };
-        let claims = self.0.into_iter().filter_map(|(name, value)| match value {
-            Value::String(text) if !text.is_empty() => Some((name, ClaimValue::Text(text))),
-            Value::Number(number) if !number.is_f64() => {
-                Some((name, ClaimValue::Integer(number.to_string())))
+
+        let mut claims = Vec::new();
+        for (name, value) in self.0 {
+            if let Some(value) = identifying_value(value) {
+                claims.push((name, value));
             }
-            Value::String(_)
-            | Value::Number(_)
-            | Value::Null
-            | Value::Bool(_)
-            | Value::Array(_)
-            | Value::Object(_) => None,
-        });
-        Ok(VerifiedToken {
-            issuer,
-            claims: claims.collect(),
-        })
+        }
+        Ok(VerifiedToken { issuer, claims })
+    }
+}
+
+/// Returns `value` if it is a non-empty string or an integer. Other values have no canonical form
+/// or are not unique to a caller.
+fn identifying_value(value: Value) -> Option<ClaimValue> {
+    match value {
+        Value::String(text) if !text.is_empty() => Some(ClaimValue::Text(text)),
+        Value::Number(number) if !number.is_f64() => Some(ClaimValue::Integer(number.to_string())),
+        Value::String(_)
+        | Value::Number(_)
+        | Value::Null
+        | Value::Bool(_)
+        | Value::Array(_)
+        | Value::Object(_) => None,
     }
 }
 
@@ -237,13 +252,14 @@ impl<'de> Deserialize<'de> for Claims {
 impl<'de> Visitor<'de> for Claims {
     type Value = Self;
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object")
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<Self, A::Error> {
         while let Some((name, value)) = map.next_entry()? {
-            if self.0.insert(name, value).is_some() {
+            let previous = self.0.insert(name, value);
+            if previous.is_some() {
                 return Err(A::Error::custom("duplicate claim"));
             }
         }
@@ -261,7 +277,7 @@ mod tests {
     use jsonwebtoken::get_current_timestamp;
     use oncegate_core::idempotency::identity::caller::ClaimValue;
     use proptest::prelude::*;
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::{ClaimRules, TokenError, unverified_claims, verify};
     use crate::jwt::key_set::KeySet;
@@ -269,17 +285,26 @@ mod tests {
     /// An expiry time in the year 2286.
     const FUTURE: u64 = 10_000_000_000;
 
+    /// The header of a token that is signed with the key from [`generate_keys`].
+    const HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
+
     fn encode(bytes: impl AsRef<[u8]>) -> String {
         URL_SAFE_NO_PAD.encode(bytes)
+    }
+
+    fn key_set(keys: &[Value]) -> KeySet {
+        let document = json!({"keys": keys}).to_string();
+        KeySet::parse(document.as_bytes()).unwrap()
     }
 
     /// Returns a new key pair and a key set containing its public key.
     fn generate_keys() -> (Ed25519KeyPair, KeySet) {
         let pkcs8 = Ed25519KeyPair::generate_pkcs8(&SystemRandom::new()).unwrap();
         let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
-        let set = json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": encode(pair.public_key().as_ref())}]});
-        let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
-        (pair, keys)
+
+        let public_key = encode(pair.public_key());
+        let jwk = json!({"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": public_key});
+        (pair, key_set(&[jwk]))
     }
 
     fn sign(pair: &Ed25519KeyPair, header: &str, claims: &str) -> String {
@@ -288,43 +313,67 @@ mod tests {
         format!("{signed}.{}", encode(signature.as_ref()))
     }
 
-    const HEADER: &str = r#"{"alg":"EdDSA","kid":"k"}"#;
+    fn unexpired_claims() -> String {
+        json!({"exp": FUTURE}).to_string()
+    }
+
+    fn deeply_nested_array() -> String {
+        "[".repeat(5000) + &"]".repeat(5000)
+    }
+
+    /// Verifies `token`, with any issuer and audience allowed.
+    fn check_token(token: &str, keys: &KeySet) -> Result<(), TokenError> {
+        verify(token.as_bytes(), keys, &ClaimRules::default()).map(drop)
+    }
 
     /// Signs a token with a trusted key and verifies it.
     fn check_signed(header: &str, claims: &str, rules: &ClaimRules) -> Result<(), TokenError> {
         let (pair, keys) = generate_keys();
-        verify(sign(&pair, header, claims).as_bytes(), &keys, rules).map(drop)
+        let token = sign(&pair, header, claims);
+        verify(token.as_bytes(), &keys, rules).map(drop)
+    }
+
+    /// Verifies a correctly signed token, with any issuer and audience allowed.
+    fn check_claims(claims: &str) -> Result<(), TokenError> {
+        check_signed(HEADER, claims, &ClaimRules::default())
+    }
+
+    /// Like [`check_claims`], for claims that depend on the current Unix time.
+    fn check_now(claims_at: fn(u64) -> Value) -> Result<(), TokenError> {
+        // jsonwebtoken reads the system clock, so a result counts only if the second did not change
+        // during the check.
+        loop {
+            let now = get_current_timestamp();
+            let result = check_claims(&claims_at(now).to_string());
+            if get_current_timestamp() == now {
+                return result;
+            }
+        }
     }
 
     #[test]
     fn exp_and_nbf_allow_30_seconds_of_skew() {
-        // jsonwebtoken reads the system clock, so a result counts only if the second did not change
-        // during the check.
-        let check = |claims: fn(u64) -> serde_json::Value| loop {
-            let now = get_current_timestamp();
-            let result = check_signed(HEADER, &claims(now).to_string(), &ClaimRules::default());
-            if get_current_timestamp() == now {
-                return result;
-            }
-        };
-        assert_eq!(check(|now| json!({"exp": now - 29})), Ok(()));
+        assert_eq!(check_now(|now| json!({"exp": now - 29})), Ok(()));
+        assert_eq!(check_now(|now| json!({"exp": now as f64 - 29.5})), Ok(()));
         assert_eq!(
-            check(|now| json!({"exp": now - 30})),
+            check_now(|now| json!({"exp": now - 30})),
             Err(TokenError::Expired)
         );
-        assert_eq!(check(|now| json!({"exp": now as f64 - 29.5})), Ok(()));
-        assert_eq!(check(|_| json!({})), Err(TokenError::Expired));
-        assert_eq!(check(|now| json!({"exp": FUTURE, "nbf": now + 30})), Ok(()));
+        assert_eq!(check_now(|_| json!({})), Err(TokenError::Expired));
+
         assert_eq!(
-            check(|now| json!({"exp": FUTURE, "nbf": now + 31})),
+            check_now(|now| json!({"exp": FUTURE, "nbf": now + 30})),
+            Ok(())
+        );
+        assert_eq!(
+            check_now(|now| json!({"exp": FUTURE, "nbf": now + 31})),
             Err(TokenError::NotYetValid)
         );
     }
 
     #[test]
     fn extreme_and_mistyped_times_do_not_overflow() {
-        let check = |claims: String| check_signed(HEADER, &claims, &ClaimRules::default());
-        let nested = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
+        let nested = deeply_nested_array();
         let invalid = [
             "-1",
             "-1e300",
@@ -338,16 +387,19 @@ mod tests {
             "{}",
             &nested,
         ];
+
         for exp in invalid.into_iter().chain(["0", "0.4", "1"]) {
-            assert!(check(format!(r#"{{"exp":{exp}}}"#)).is_err(), "{exp}");
+            let claims = format!(r#"{{"exp":{exp}}}"#);
+            assert!(check_claims(&claims).is_err(), "{exp}");
         }
+
         for nbf in invalid.into_iter().chain(["18446744073709551615"]) {
-            assert!(
-                check(format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#)).is_err(),
-                "{nbf}"
-            );
+            let claims = format!(r#"{{"exp":{FUTURE},"nbf":{nbf}}}"#);
+            assert!(check_claims(&claims).is_err(), "{nbf}");
         }
-        assert_eq!(check(format!(r#"{{"exp":{},"nbf":0}}"#, u64::MAX)), Ok(()));
+
+        let longest_period = json!({"exp": u64::MAX, "nbf": 0});
+        assert_eq!(check_claims(&longest_period.to_string()), Ok(()));
     }
 
     #[test]
@@ -356,6 +408,8 @@ mod tests {
             issuer: Some("i".to_owned()),
             audience: vec!["a".to_owned()],
         };
+        let repeated_claim = r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#;
+
         for (members, expected) in [
             (r#""iss":"i","aud":"a""#, Ok(())),
             (r#""aud":"a""#, Err(TokenError::WrongIssuer)),
@@ -365,159 +419,137 @@ mod tests {
             (r#""iss":"i""#, Err(TokenError::WrongAudience)),
             (r#""iss":"i","aud":[]"#, Err(TokenError::WrongAudience)),
             (r#""iss":"i","aud":1"#, Err(TokenError::WrongAudience)),
-            (
-                r#""iss":"i","aud":"a","tenant":"x","\u0074enant":"y""#,
-                Err(TokenError::Malformed),
-            ),
+            (repeated_claim, Err(TokenError::Malformed)),
         ] {
-            assert_eq!(
-                check_signed(HEADER, &format!(r#"{{"exp":{FUTURE},{members}}}"#), &rules),
-                expected,
-                "{members}"
-            );
+            let claims = format!(r#"{{"exp":{FUTURE},{members}}}"#);
+            assert_eq!(check_signed(HEADER, &claims, &rules), expected, "{members}");
         }
     }
 
     #[test]
     fn unsupported_headers_are_rejected() {
-        let check = |header: &str| {
-            check_signed(
-                header,
-                &format!(r#"{{"exp":{FUTURE}}}"#),
-                &ClaimRules::default(),
-            )
-        };
+        let claims = unexpired_claims();
+        let check = |header: &str| check_signed(header, &claims, &ClaimRules::default());
+
         for alg in ["none", "HS256", "RS512", "ES512", "Ed25519"] {
+            let header = json!({"alg": alg}).to_string();
             assert_eq!(
-                check(&json!({"alg": alg}).to_string()),
+                check(&header),
                 Err(TokenError::UnsupportedAlgorithm),
                 "{alg}"
             );
         }
-        assert_eq!(
-            check(r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#),
-            Err(TokenError::UnsupportedExtension)
-        );
-        let nested = format!(
-            r#"{{"alg":"EdDSA","jwk":{{"x":{}{}}}}}"#,
-            "[".repeat(5000),
-            "]".repeat(5000)
-        );
-        assert_eq!(check(&nested), Err(TokenError::Malformed));
+
+        let with_extension = r#"{"alg":"EdDSA","crit":["b64"],"b64":true}"#;
+        assert_eq!(check(with_extension), Err(TokenError::UnsupportedExtension));
+
+        let nested = deeply_nested_array();
+        let with_nested_key = format!(r#"{{"alg":"EdDSA","jwk":{{"x":{nested}}}}}"#);
+        assert_eq!(check(&with_nested_key), Err(TokenError::Malformed));
     }
 
     /// Record IDs are derived from these values, so they must never change.
     #[test]
     fn identity_consists_of_strings_and_integers() {
         let (pair, keys) = generate_keys();
-        let claims = r#"{"sub":-7,"iss":"\u0069","exp":1e10,"id":18446744073709551615,"a":"","b":1.0,"c":["x"]}"#;
+        let claims = r#"{
+            "sub": -7, "iss": "\u0069", "exp": 1e10, "id": 18446744073709551615,
+            "a": "", "b": 1.0, "c": ["x"]
+        }"#;
         let token = sign(&pair, HEADER, claims);
+
+        let verified = verify(token.as_bytes(), &keys, &ClaimRules::default()).unwrap();
+        let unverified = unverified_claims(token.as_bytes()).unwrap();
+
+        let integer = |digits: &str| ClaimValue::Integer(digits.to_owned());
         let expected = [
-            (
-                "id".to_owned(),
-                ClaimValue::Integer("18446744073709551615".to_owned()),
-            ),
+            ("id".to_owned(), integer("18446744073709551615")),
             ("iss".to_owned(), ClaimValue::Text("i".to_owned())),
-            ("sub".to_owned(), ClaimValue::Integer("-7".to_owned())),
+            ("sub".to_owned(), integer("-7")),
         ];
-        for identity in [
-            verify(token.as_bytes(), &keys, &ClaimRules::default()),
-            unverified_claims(token.as_bytes()),
-        ] {
-            assert!(
-                identity
-                    .is_ok_and(|identity| identity.issuer == "i" && identity.claims == expected)
-            );
+        for identity in [verified, unverified] {
+            assert_eq!(identity.issuer, "i");
+            assert!(identity.claims == expected);
         }
     }
 
     #[test]
     fn degenerate_keys_and_signatures_do_not_panic() {
-        let rsa = |n: u8, e: &[u8]| json!({"kty": "RSA", "n": encode([n; 256]), "e": encode(e)});
-        let set = json!({"keys": [
-            rsa(255, &[]), rsa(255, &[0]), rsa(255, &[1]), rsa(255, &[255; 4096]), rsa(254, &[1, 0, 1]),
-            {"kty": "EC", "crv": "P-256", "x": encode([0; 32]), "y": encode([0; 32])},
-            {"kty": "EC", "crv": "P-384", "x": encode([255; 48]), "y": encode([255; 48])},
-            {"kty": "OKP", "crv": "Ed25519", "x": encode([255; 32])},
-        ]});
-        let keys = KeySet::parse(set.to_string().as_bytes()).unwrap();
+        let rsa = |modulus_byte: u8, exponent: &[u8]| {
+            let modulus = [modulus_byte; 256];
+            json!({"kty": "RSA", "n": encode(modulus), "e": encode(exponent)})
+        };
+        let keys = key_set(&[
+            rsa(255, &[]),
+            rsa(255, &[0]),
+            rsa(255, &[1]),
+            rsa(255, &[255; 4096]),
+            rsa(254, &[1, 0, 1]),
+            json!({"kty": "EC", "crv": "P-256", "x": encode([0; 32]), "y": encode([0; 32])}),
+            json!({"kty": "EC", "crv": "P-384", "x": encode([255; 48]), "y": encode([255; 48])}),
+            json!({"kty": "OKP", "crv": "Ed25519", "x": encode([255; 32])}),
+        ]);
+
         for alg in ["RS256", "PS256", "ES256", "ES384", "EdDSA"] {
             for length in [0, 1, 64, 96, 256] {
-                let parts = [
-                    json!({"alg": alg}).to_string(),
-                    json!({"exp": FUTURE}).to_string(),
-                    "\0".repeat(length),
-                ];
-                let result = verify(
-                    parts.map(encode).join(".").as_bytes(),
-                    &keys,
-                    &ClaimRules::default(),
-                );
-                assert_eq!(
-                    result.map(drop),
-                    Err(TokenError::NoMatchingKey),
-                    "{alg} {length}"
-                );
+                let header = json!({"alg": alg}).to_string();
+                let signature = "\0".repeat(length);
+                let token = [header, unexpired_claims(), signature]
+                    .map(encode)
+                    .join(".");
+
+                let result = check_token(&token, &keys);
+
+                assert_eq!(result, Err(TokenError::NoMatchingKey), "{alg} {length}");
             }
         }
     }
 
     #[test]
     fn kid_selects_key_and_unknown_key_needs_refresh() {
-        let (pair, keys) = generate_keys();
-        let claims = format!(r#"{{"exp":{FUTURE}}}"#);
-        let check = |pair: &Ed25519KeyPair, header: &str| {
-            verify(
-                sign(pair, header, &claims).as_bytes(),
-                &keys,
-                &ClaimRules::default(),
-            )
-            .map(drop)
-        };
+        use TokenError::{AlgorithmMismatch, InvalidSignature, NoMatchingKey, UnknownKey};
+        const WITHOUT_KID: &str = r#"{"alg":"EdDSA"}"#;
+
+        let (trusted, keys) = generate_keys();
         let (untrusted, _) = generate_keys();
-        assert_eq!(check(&pair, HEADER), Ok(()));
-        assert_eq!(check(&pair, r#"{"alg":"EdDSA"}"#), Ok(()));
-        for (rejection, needs_refresh, header) in [
-            (TokenError::UnknownKey, true, r#"{"alg":"EdDSA","kid":"l"}"#),
-            (TokenError::UnknownKey, true, r#"{"alg":"ES256"}"#),
-            (
-                TokenError::AlgorithmMismatch,
-                false,
-                r#"{"alg":"ES256","kid":"k"}"#,
-            ),
+        let check = |signer: &Ed25519KeyPair, header: &str| {
+            let token = sign(signer, header, &unexpired_claims());
+            check_token(&token, &keys)
+        };
+
+        assert_eq!(check(&trusted, HEADER), Ok(()));
+        assert_eq!(check(&trusted, WITHOUT_KID), Ok(()));
+
+        for (signer, header, rejection) in [
+            (&trusted, r#"{"alg":"EdDSA","kid":"l"}"#, UnknownKey),
+            (&trusted, r#"{"alg":"ES256"}"#, UnknownKey),
+            (&trusted, r#"{"alg":"ES256","kid":"k"}"#, AlgorithmMismatch),
+            (&untrusted, HEADER, InvalidSignature),
+            (&untrusted, WITHOUT_KID, NoMatchingKey),
         ] {
-            assert_eq!(check(&pair, header), Err(rejection), "{header}");
-            assert_eq!(rejection.needs_key_refresh(), needs_refresh);
+            assert_eq!(check(signer, header), Err(rejection), "{header}");
         }
-        assert_eq!(check(&untrusted, HEADER), Err(TokenError::InvalidSignature));
-        assert_eq!(
-            check(&untrusted, r#"{"alg":"EdDSA"}"#),
-            Err(TokenError::NoMatchingKey)
-        );
-        assert!(
-            TokenError::NoMatchingKey.needs_key_refresh()
-                && !TokenError::InvalidSignature.needs_key_refresh()
-        );
+
+        assert!(UnknownKey.needs_key_refresh());
+        assert!(NoMatchingKey.needs_key_refresh());
+        assert!(!AlgorithmMismatch.needs_key_refresh());
+        assert!(!InvalidSignature.needs_key_refresh());
     }
 
     /// Generates token-shaped strings with corrupted JSON and separators.
     fn token_like() -> impl Strategy<Value = String> {
         let json =
             r#"\{?("(alg|kid|crit|exp|aud|iss|sub)"|"EdDSA"|"k"|[:,{}"\[\]0-9a-z\\.e-]){0,12}\}?"#;
-        (
-            json,
-            json,
-            prop::collection::vec(any::<u8>(), 0..80),
-            "[.=]{0,2}",
-        )
-            .prop_map(|(header, claims, signature, extra)| {
-                format!(
-                    "{}.{}{extra}.{}",
-                    encode(header),
-                    encode(claims),
-                    encode(signature)
-                )
-            })
+        let signature = prop::collection::vec(any::<u8>(), 0..80);
+        let extra_separators = "[.=]{0,2}";
+
+        let parts = (json, json, signature, extra_separators);
+        parts.prop_map(|(header, claims, signature, extra)| {
+            let header = encode(header);
+            let claims = encode(claims);
+            let signature = encode(signature);
+            format!("{header}.{claims}{extra}.{signature}")
+        })
     }
 
     proptest! {
@@ -541,9 +573,11 @@ mod tests {
             let (pair, keys) = generate_keys();
             let claims = format!(r#"{{"exp":{FUTURE},"sub":"alice"}}"#);
             let mut token = sign(&pair, HEADER, &claims).into_bytes();
+
             let index = index % token.len();
             prop_assume!(token[index] != replacement);
             token[index] = replacement;
+
             prop_assert!(verify(&token, &keys, &ClaimRules::default()).is_err());
         }
     }
@@ -551,8 +585,9 @@ mod tests {
     #[test]
     fn rejects_non_canonical_encoding() {
         let (pair, keys) = generate_keys();
-        let good = sign(&pair, HEADER, &format!(r#"{{"exp":{FUTURE}}}"#));
-        assert!(verify(good.as_bytes(), &keys, &ClaimRules::default()).is_ok());
+        let good = sign(&pair, HEADER, &unexpired_claims());
+        assert_eq!(check_token(&good, &keys), Ok(()));
+
         for malformed in [
             format!("{good}="),
             format!(" {good}"),
@@ -560,11 +595,8 @@ mod tests {
             format!(".{good}"),
             format!("{good}\n"),
         ] {
-            assert_eq!(
-                verify(malformed.as_bytes(), &keys, &ClaimRules::default()).map(drop),
-                Err(TokenError::Malformed),
-                "{malformed:?}"
-            );
+            let result = check_token(&malformed, &keys);
+            assert_eq!(result, Err(TokenError::Malformed), "{malformed:?}");
         }
     }
 }
