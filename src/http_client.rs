@@ -4,7 +4,7 @@
 //! The client does not follow redirects and never sends a request twice. If a pooled connection
 //! turns out to be closed, the request moves to a new connection only if none of it was written.
 
-use std::{error::Error, iter, sync::Arc, time::Duration};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderValue, Request, Response, StatusCode, header};
@@ -12,7 +12,7 @@ use http_body_util::{BodyExt as _, Full, LengthLimitError, Limited};
 use hyper_rustls::HttpsConnector;
 use hyper_util::{
     client::legacy::{
-        Client,
+        self, Client,
         connect::{HttpConnector, capture_connection},
     },
     rt::TokioExecutor,
@@ -20,6 +20,8 @@ use hyper_util::{
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::tls;
+
+const USER_AGENT: &str = concat!("oncegate/", env!("CARGO_PKG_VERSION"));
 
 /// The limits for one request.
 #[derive(Clone, Copy, Debug)]
@@ -58,6 +60,19 @@ pub(crate) enum RequestError {
     Response(String),
 }
 
+impl RequestError {
+    /// Classifies an error that occurred before the response head arrived.
+    fn from_client_error(error: legacy::Error) -> Self {
+        if !error.is_connect() {
+            return Self::Response(root_cause(&error));
+        }
+        match tls::find_tls_error(&error) {
+            Some(cause) => Self::Tls(cause.clone()),
+            None => Self::Connect(root_cause(&error)),
+        }
+    }
+}
+
 /// A client that buffers responses. Dropping it closes its idle connections.
 #[derive(Debug)]
 pub(crate) struct HttpClient {
@@ -69,23 +84,18 @@ impl HttpClient {
     /// Creates a client. Without `tls`, it trusts no certificate and so works only for `http://`
     /// URLs.
     pub(crate) fn new(tls: Option<&tls::Client>, limits: Limits) -> Self {
-        let config = tls.map_or_else(
-            || {
-                Arc::new(
-                    ClientConfig::builder()
-                        .with_root_certificates(RootCertStore::empty())
-                        .with_no_client_auth(),
-                )
-            },
-            tls::Client::config,
-        );
+        let tls_config = match tls {
+            Some(tls) => tls.config(),
+            None => Arc::new(config_that_trusts_nothing()),
+        };
+
+        // By default, the TCP connector rejects `https://` URLs.
         let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false); // Also accept `https://` URLs.
-        Self {
-            client: Client::builder(TokioExecutor::new())
-                .build(HttpsConnector::from((tcp, config))),
-            limits,
-        }
+        tcp.enforce_http(false);
+
+        let connector = HttpsConnector::from((tcp, tls_config));
+        let client = Client::builder(TokioExecutor::new()).build(connector);
+        Self { client, limits }
     }
 
     /// Sends a request with an absolute URL and returns the response, whatever its status. Dropping
@@ -97,35 +107,30 @@ impl HttpClient {
         &self,
         mut request: Request<Bytes>,
     ) -> Result<Response<Bytes>, RequestError> {
-        let agent = HeaderValue::from_static(concat!("oncegate/", env!("CARGO_PKG_VERSION")));
         request
             .headers_mut()
             .entry(header::USER_AGENT)
-            .or_insert(agent);
-        // The metadata is set once a connection exists, which tells a response timeout from a
-        // connect timeout.
+            .or_insert(HeaderValue::from_static(USER_AGENT));
         let connection = capture_connection(&mut request);
-        match tokio::time::timeout(self.limits.timeout, self.exchange(request)).await {
-            Ok(result) => result,
-            Err(_) if connection.connection_metadata().is_some() => {
-                Err(RequestError::Timeout(self.limits.timeout))
-            }
-            Err(_) => Err(RequestError::Connect("connection timed out".to_owned())),
+
+        let timeout = self.limits.timeout;
+        if let Ok(result) = tokio::time::timeout(timeout, self.exchange(request)).await {
+            return result;
+        }
+
+        let was_connected = connection.connection_metadata().is_some();
+        if was_connected {
+            Err(RequestError::Timeout(timeout))
+        } else {
+            Err(RequestError::Connect("connection timed out".to_owned()))
         }
     }
 
+    /// Sends `request` and reads the whole response, without a timeout.
     async fn exchange(&self, request: Request<Bytes>) -> Result<Response<Bytes>, RequestError> {
-        let response =
-            self.client
-                .request(request.map(Full::new))
-                .await
-                .map_err(
-                    |error| match (error.is_connect(), tls::find_tls_error(&error)) {
-                        (true, Some(cause)) => RequestError::Tls(cause.clone()),
-                        (true, None) => RequestError::Connect(root_cause(&error)),
-                        (false, _) => RequestError::Response(root_cause(&error)),
-                    },
-                )?;
+        let result = self.client.request(request.map(Full::new)).await;
+        let response = result.map_err(RequestError::from_client_error)?;
+
         let (head, body) = response.into_parts();
         let limit = self.limits.max_body_bytes;
         match Limited::new(body, limit).collect().await {
@@ -139,13 +144,19 @@ impl HttpClient {
     }
 }
 
+fn config_that_trusts_nothing() -> ClientConfig {
+    ClientConfig::builder()
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth()
+}
+
 /// Returns the message of the innermost error. The outer ones are generic, such as
 /// `client error (Connect)`.
-fn root_cause(error: &(dyn Error + 'static)) -> String {
-    iter::successors(Some(error), |&error| error.source())
-        .last()
-        .unwrap_or(error)
-        .to_string()
+fn root_cause(mut error: &(dyn Error + 'static)) -> String {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
 }
 
 #[cfg(test)]
@@ -164,6 +175,10 @@ mod tests {
         max_body_bytes: 1024,
     };
 
+    /// A response that lacks the last byte of its body.
+    const TRUNCATED_RESPONSE: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx";
+
+    /// Returns a listener on a free port, and its URL.
     async fn listen() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -187,33 +202,31 @@ mod tests {
 
     /// Returns the length of the response body, or the error message.
     async fn post(client: &HttpClient, url: &str) -> Result<usize, String> {
-        let result = client
-            .send(Request::post(url).body(Bytes::new()).unwrap())
-            .await;
-        result
-            .map(|response| response.body().len())
-            .map_err(|error| error.to_string())
+        let request = Request::post(url).body(Bytes::new()).unwrap();
+        match client.send(request).await {
+            Ok(response) => Ok(response.body().len()),
+            Err(error) => Err(error.to_string()),
+        }
     }
 
     #[tokio::test]
     async fn post_is_not_resent_when_a_reused_connection_closes() {
-        let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-        let (first, mut stream) = tokio::join!(
-            post(&client, &url),
-            respond(&listener, "HTTP/1.1 204 No Content\r\n\r\n")
-        );
+        let client = HttpClient::new(None, LIMITS);
+        let (listener, url) = listen().await;
+        let serve_first = respond(&listener, "HTTP/1.1 204 No Content\r\n\r\n");
+        let (first, mut stream) = tokio::join!(post(&client, &url), serve_first);
         assert_eq!(first, Ok(0));
-        let (second, ()) =
-            tokio::join!(
-                post(&client, &url),
-                async move { read_head(&mut stream).await }
-            );
+
+        let read_and_close = async move { read_head(&mut stream).await };
+        let (second, ()) = tokio::join!(post(&client, &url), read_and_close);
+
         assert_eq!(
             second.unwrap_err(),
             "connection closed before message completed"
         );
+        let next_connection = listener.into_std().unwrap().accept();
         assert!(
-            listener.into_std().unwrap().accept().is_err(),
+            next_connection.is_err(),
             "the client opened another connection"
         );
     }
@@ -221,6 +234,8 @@ mod tests {
     #[tokio::test]
     async fn invalid_response_error_names_the_cause() {
         let with_body = |length| format!("HTTP/1.1 404 Not Found\r\n\r\n{}", "x".repeat(length));
+
+        // Each row has a response, and the expected body length or error.
         for (response, expected) in [
             (with_body(1024).as_str(), Ok(1024)),
             (
@@ -228,28 +243,32 @@ mod tests {
                 Err("the response (404 Not Found) is larger than 1 KiB"),
             ),
             (
-                "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx",
+                TRUNCATED_RESPONSE,
                 Err("end of file before message length reached"),
             ),
             ("SSH-2.0-hello\r\n", Err("invalid HTTP version parsed")),
         ] {
-            let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-            let (result, ()) = tokio::join!(post(&client, &url), async {
-                drop(respond(&listener, response).await)
-            });
+            let client = HttpClient::new(None, LIMITS);
+            let (listener, url) = listen().await;
+            let respond_and_close = async { drop(respond(&listener, response).await) };
+
+            let (result, ()) = tokio::join!(post(&client, &url), respond_and_close);
+
             assert_eq!(result, expected.map_err(str::to_owned));
         }
     }
 
     #[tokio::test]
     async fn connect_error_names_the_cause() {
-        // Bound but not listening: connections are refused, and no other test can take the port.
+        // A socket that is bound but not listening refuses connections, and no other test can take
+        // its port.
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}/", socket.local_addr().unwrap());
-        let error = post(&HttpClient::new(None, LIMITS), &url)
-            .await
-            .unwrap_err();
+        let client = HttpClient::new(None, LIMITS);
+
+        let error = post(&client, &url).await.unwrap_err();
+
         assert!(
             error.starts_with("cannot connect: Connection refused"),
             "{error}"
@@ -258,24 +277,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn timeout_covers_the_tls_handshake() {
-        let (client, (_listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-        assert_eq!(
-            post(&client, &url.replace("http", "https"))
-                .await
-                .unwrap_err(),
-            "cannot connect: connection timed out"
-        );
+        let client = HttpClient::new(None, LIMITS);
+        let (_silent_listener, url) = listen().await;
+
+        let result = post(&client, &url.replace("http", "https")).await;
+
+        assert_eq!(result.unwrap_err(), "cannot connect: connection timed out");
     }
 
     #[tokio::test]
     async fn timeout_covers_the_body_and_closes_the_connection() {
-        let (client, (listener, url)) = (HttpClient::new(None, LIMITS), listen().await);
-        let (result, ()) = tokio::join!(post(&client, &url), async {
-            let mut stream =
-                respond(&listener, "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nx").await;
+        let client = HttpClient::new(None, LIMITS);
+        let (listener, url) = listen().await;
+        let stall_until_closed = async {
+            let mut stream = respond(&listener, TRUNCATED_RESPONSE).await;
             tokio::time::pause();
             assert!(stream.read_u8().await.is_err());
-        });
+        };
+
+        let (result, ()) = tokio::join!(post(&client, &url), stall_until_closed);
+
         assert_eq!(result.unwrap_err(), "no complete response within 60 s");
     }
 }

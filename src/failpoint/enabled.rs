@@ -8,6 +8,7 @@ use std::{io::Write, sync::LazyLock};
 
 use oncegate_core::idempotency::WriteKind;
 use parking_lot::Mutex;
+use rustix::process::{Signal, getpid, kill_process};
 use strum::IntoEnumIterator;
 
 use super::Point;
@@ -44,6 +45,7 @@ pub(crate) const VERSION: &str = concat!(
     " built with the `failpoints` feature: for tests only"
 );
 
+/// The name of each store operation, from which the names of its failpoints are derived.
 const OPERATIONS: [(&str, WriteKind); 9] = [
     ("claim", WriteKind::Claim),
     ("takeover", WriteKind::Takeover),
@@ -67,13 +69,26 @@ struct Plan {
     defect: Option<Defect>,
 }
 
-/// Determines when to crash or panic: after each `(point, count)` step, in order, has been hit
-/// `count` times.
+/// Determines when to crash or panic: when all of its steps have been completed in order.
 #[derive(Debug, Default)]
 struct Trigger {
-    steps: Vec<(Point, usize)>,
-    /// The number of completed steps, and the hits so far on the current step.
-    progress: Mutex<(usize, usize)>,
+    steps: Vec<Step>,
+    progress: Mutex<Progress>,
+}
+
+/// A step is complete when `point` has been hit `count` times.
+#[derive(derive_more::Debug)]
+#[debug("({point:?}, {count})")]
+struct Step {
+    point: Point,
+    count: usize,
+}
+
+#[derive(Debug, Default)]
+struct Progress {
+    completed_steps: usize,
+    /// The hits so far on the current step.
+    hits: usize,
 }
 
 /// Logs a warning that this is a test build. Exits with code 2 if a failpoint or defect name is
@@ -82,7 +97,9 @@ pub(crate) fn announce() {
     match &*PLAN {
         Ok(plan) => {
             tracing::warn!(
-                crash = ?plan.crash.steps, panic = ?plan.panic.steps, defect = ?plan.defect,
+                crash = ?plan.crash.steps,
+                panic = ?plan.panic.steps,
+                defect = ?plan.defect,
                 "this binary was built with the `failpoints` feature; do not use it in production"
             );
         }
@@ -96,15 +113,16 @@ pub(crate) fn announce() {
 /// Marks a failpoint. Kills the process or panics if the environment selects this point.
 pub(crate) fn hit(point: Point) {
     let Ok(plan) = &*PLAN else { return };
+
     if plan.crash.fires_at(point) {
         print_stderr(&format!("crashing at {}", point_name(point)));
         // SIGKILL ensures that no destructor runs and no buffer is flushed.
-        let _ =
-            rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::KILL);
+        let _ = kill_process(getpid(), Signal::KILL);
         loop {
             std::thread::park();
         }
     }
+
     if plan.panic.fires_at(point) {
         print_stderr(&format!("panicking at {}", point_name(point)));
         std::panic::panic_any("failpoint");
@@ -118,24 +136,25 @@ pub(crate) fn is_injected(defect: Defect) -> bool {
 
 /// Returns the names of all failpoints.
 pub fn names() -> impl Iterator<Item = String> {
-    named_points().map(|(name, _)| name)
+    named_points().into_iter().map(|(name, _)| name)
 }
 
-fn named_points() -> impl Iterator<Item = (String, Point)> {
-    let store = OPERATIONS.into_iter().flat_map(|(name, operation)| {
-        [
-            (
-                format!("before-{name}"),
-                Point::Store(operation, Stage::Before),
-            ),
-            (format!("{name}-sent"), Point::Store(operation, Stage::Sent)),
-            (
-                format!("after-{name}"),
-                Point::Store(operation, Stage::After),
-            ),
-        ]
-    });
-    store.chain(Point::iter().map(|point| (<&str>::from(point).to_owned(), point)))
+/// Returns every failpoint with its name.
+fn named_points() -> Vec<(String, Point)> {
+    let mut points = Vec::new();
+    for (name, operation) in OPERATIONS {
+        let at = |stage| Point::Store(operation, stage);
+        points.push((format!("before-{name}"), at(Stage::Before)));
+        points.push((format!("{name}-sent"), at(Stage::Sent)));
+        points.push((format!("after-{name}"), at(Stage::After)));
+    }
+
+    // `Point::iter` omits `Point::Store`.
+    for point in Point::iter() {
+        let name: &str = point.into();
+        points.push((name.to_owned(), point));
+    }
+    points
 }
 
 /// Writes directly to stderr, because queued log lines are lost when the process is killed.
@@ -144,71 +163,92 @@ fn print_stderr(text: &str) {
 }
 
 impl Plan {
-    fn parse(variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
-        let trigger = |name: &str| {
-            variable(name).map_or(Ok(Trigger::default()), |text| Trigger::parse(name, &text))
+    /// Parses the environment variables, whose values `read_variable` returns.
+    fn parse(read_variable: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let trigger = |variable: &str| match read_variable(variable) {
+            Some(text) => Trigger::parse(variable, &text),
+            None => Ok(Trigger::default()),
         };
-        let defect = |text: String| {
-            text.parse()
-                .map_err(|_| format!("ONCEGATE_DEFECT: unknown defect {text:?}"))
+        let crash = trigger("ONCEGATE_CRASH_AT")?;
+        let panic = trigger("ONCEGATE_PANIC_AT")?;
+
+        let defect = match read_variable("ONCEGATE_DEFECT") {
+            Some(name) => Some(parse_defect(&name)?),
+            None => None,
         };
         Ok(Self {
-            crash: trigger("ONCEGATE_CRASH_AT")?,
-            panic: trigger("ONCEGATE_PANIC_AT")?,
-            defect: variable("ONCEGATE_DEFECT").map(defect).transpose()?,
+            crash,
+            panic,
+            defect,
         })
     }
 }
 
 impl Trigger {
+    /// Parses `text`, the value of the environment variable that errors name as `variable`.
     fn parse(variable: &str, text: &str) -> Result<Self, String> {
-        let step = |label: &str| {
-            let (name, times) = label.split_once(':').unwrap_or((label, "1"));
-            let point = parse_point(name)
-                .ok_or_else(|| format!("{variable}: unknown failpoint {name:?}"))?;
-            match times.parse() {
-                Ok(times @ 1..) => Ok((point, times)),
-                Ok(_) | Err(_) => Err(format!(
-                    "{variable}: the count in {label:?} must be a positive integer"
-                )),
-            }
-        };
-        let steps = text.split(',').map(step).collect::<Result<_, _>>()?;
-        Ok(Self {
-            steps,
-            progress: Mutex::default(),
-        })
+        let mut trigger = Self::default();
+        for step in text.split(',') {
+            let step = Step::parse(step).map_err(|reason| format!("{variable}: {reason}"))?;
+            trigger.steps.push(step);
+        }
+        Ok(trigger)
     }
 
+    /// Counts a hit of `point`, and returns whether it completes the last step.
     fn fires_at(&self, point: Point) -> bool {
         if self.steps.is_empty() {
             return false;
         }
+
         let mut progress = self.progress.lock();
-        let (completed, hits) = &mut *progress;
-        let Some((_, times)) = self
-            .steps
-            .get(*completed)
-            .filter(|(wanted, _)| *wanted == point)
-        else {
+        let Some(step) = self.steps.get(progress.completed_steps) else {
             return false;
         };
-        *hits += 1;
-        if *hits == *times {
-            (*completed, *hits) = (*completed + 1, 0);
+        if step.point != point {
+            return false;
         }
-        *completed == self.steps.len()
+
+        progress.hits += 1;
+        if progress.hits == step.count {
+            progress.completed_steps += 1;
+            progress.hits = 0;
+        }
+        progress.completed_steps == self.steps.len()
     }
 }
 
+impl Step {
+    /// Parses `NAME` or `NAME:COUNT`.
+    fn parse(text: &str) -> Result<Self, String> {
+        let (name, count) = text.split_once(':').unwrap_or((text, "1"));
+        let Some(point) = parse_point(name) else {
+            return Err(format!("unknown failpoint {name:?}"));
+        };
+        let Ok(count @ 1..) = count.parse() else {
+            return Err(format!("the count in {text:?} must be a positive integer"));
+        };
+        Ok(Self { point, count })
+    }
+}
+
+fn parse_defect(name: &str) -> Result<Defect, String> {
+    name.parse()
+        .map_err(|_| format!("ONCEGATE_DEFECT: unknown defect {name:?}"))
+}
+
 fn parse_point(name: &str) -> Option<Point> {
-    named_points().find_map(|(known, point)| (known == name).then_some(point))
+    let (_, point) = named_points()
+        .into_iter()
+        .find(|(known, _)| known == name)?;
+    Some(point)
 }
 
 fn point_name(point: Point) -> String {
-    named_points()
-        .find_map(|(name, known)| (known == point).then_some(name))
-        .unwrap_or_default()
+    let found = named_points()
+        .into_iter()
+        .find(|(_, known)| *known == point);
+    found.map(|(name, _)| name).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -222,42 +262,43 @@ mod tests {
         Trigger::parse("VARIABLE", text).unwrap()
     }
 
+    /// Parses an environment that has only the variable `name`, and returns the plan's defect.
+    fn defect_with(name: &str, value: &str) -> Result<Option<Defect>, String> {
+        let plan = Plan::parse(|variable| (variable == name).then(|| value.to_owned()))?;
+        Ok(plan.defect)
+    }
+
     #[test]
     fn point_names_are_unique_and_round_trip() {
         let mut seen = std::collections::BTreeSet::new();
-        for label in names() {
-            assert_eq!(parse_point(&label).map(point_name), Some(label.clone()));
-            assert!(
-                seen.insert(label.clone()),
-                "duplicate failpoint name {label}"
-            );
+        for name in names() {
+            assert_eq!(parse_point(&name).map(point_name), Some(name.clone()));
+            let is_new = seen.insert(name.clone());
+            assert!(is_new, "duplicate failpoint name {name}");
         }
+
         assert_eq!(
             parse_point("claim-sent"),
             Some(Point::Store(WriteKind::Claim, Stage::Sent))
         );
-        // Must not be parsed as the `-sent` stage of a store operation.
+        // This name must not be parsed as the `-sent` stage of a store operation.
         assert_eq!(parse_point("response-sent"), Some(Point::ResponseSent));
     }
 
     #[test]
     fn trigger_fires_once_on_nth_hit() {
         let trigger = trigger("dispatched:2");
-        let reached: Vec<bool> = [
-            Point::Dispatched,
-            Point::Dispatch,
-            Point::Dispatched,
-            Point::Dispatched,
-        ]
-        .into_iter()
-        .map(|point| trigger.fires_at(point))
-        .collect();
-        assert_eq!(reached, [false, false, true, false]);
+
+        assert!(!trigger.fires_at(Point::Dispatched));
+        assert!(!trigger.fires_at(Point::Dispatch));
+        assert!(trigger.fires_at(Point::Dispatched));
+        assert!(!trigger.fires_at(Point::Dispatched));
     }
 
     #[test]
     fn sequence_fires_at_last_step() {
         let trigger = trigger("before-commit,dispatched:2");
+
         assert!(
             !trigger.fires_at(Point::Dispatched),
             "hits before the first step must not count"
@@ -281,17 +322,14 @@ mod tests {
         ] {
             assert!(Trigger::parse("VARIABLE", text).is_err(), "{text:?}");
         }
-        let plan = |name: &'static str, value: &'static str| {
-            Plan::parse(move |variable| (variable == name).then(|| value.to_owned()))
-                .map(|plan| plan.defect)
-        };
+
         assert_eq!(
-            plan("ONCEGATE_DEFECT", "ttl-is-lease"),
+            defect_with("ONCEGATE_DEFECT", "ttl-is-lease"),
             Ok(Some(Defect::TtlIsLease))
         );
-        assert!(plan("ONCEGATE_DEFECT", "ttl").is_err());
-        assert!(plan("ONCEGATE_CRASH_AT", "nowhere").is_err());
-        assert!(plan("ONCEGATE_PANIC_AT", "nowhere").is_err());
-        assert_eq!(plan("OTHER", "nowhere"), Ok(None));
+        assert!(defect_with("ONCEGATE_DEFECT", "ttl").is_err());
+        assert!(defect_with("ONCEGATE_CRASH_AT", "nowhere").is_err());
+        assert!(defect_with("ONCEGATE_PANIC_AT", "nowhere").is_err());
+        assert_eq!(defect_with("OTHER", "nowhere"), Ok(None));
     }
 }
