@@ -1,4 +1,8 @@
 //! Reads the validity period and identity from an X.509 certificate, without verifying it.
+//!
+//! Record IDs depend on the identity, and therefore on the parser. `x509-cert`, which the
+//! PostgreSQL client uses, cannot replace `x509-parser`: it reorders the attributes of some
+//! subjects, and rejects some certificates that rustls accepts. The tests have examples of both.
 
 use rustls::pki_types::CertificateDer;
 use x509_parser::{
@@ -142,6 +146,254 @@ fn subject_identity(subject: &X509Name<'_>) -> Option<Identity> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // The ASN.1 tags that certificates use (RFC 5280 §4.1).
+    const INTEGER: u8 = 0x02;
+    const BIT_STRING: u8 = 0x03;
+    const OCTET_STRING: u8 = 0x04;
+    const OID: u8 = 0x06;
+    const UTF8_STRING: u8 = 0x0c;
+    const TELETEX_STRING: u8 = 0x14;
+    const UTC_TIME: u8 = 0x17;
+    const GENERALIZED_TIME: u8 = 0x18;
+    const UNIVERSAL_STRING: u8 = 0x1c;
+    const BMP_STRING: u8 = 0x1e;
+    const SEQUENCE: u8 = 0x30;
+    const SET: u8 = 0x31;
+    const VERSION: u8 = 0xa0;
+    const EXTENSIONS: u8 = 0xa3;
+
+    // The tags of alternative names (RFC 5280 §4.2.1.6).
+    const URI_NAME: u8 = 0x86;
+    const X400_NAME: u8 = 0xa3;
+
+    // Encoded object identifiers.
+    const COMMON_NAME: &[u8] = b"\x55\x04\x03";
+    const ORGANIZATION: &[u8] = b"\x55\x04\x0a";
+    const SUBJECT_ALT_NAME: &[u8] = b"\x55\x1d\x11";
+    const ED25519: &[u8] = b"\x2b\x65\x70";
+    /// The OID of the UUID `f81d4fae-7dec-11d0-a765-00a0c91e6bf6`, whose last arc has 128 bits.
+    const UUID_OID: &[u8] =
+        b"\x69\x83\xf0\x9d\xa7\xeb\xcf\xde\xe0\xc7\xa1\xa7\xb2\xc0\x94\x8c\xc8\xf9\xd7\x76";
+
+    /// Encodes a DER element.
+    fn element(tag: u8, content: &[u8]) -> Vec<u8> {
+        let [high, low] = u16::try_from(content.len()).unwrap().to_be_bytes();
+        let length: &[u8] = match content.len() {
+            0..=0x7f => &[low],
+            0x80..=0xff => &[0x81, low],
+            _ => &[0x82, high, low],
+        };
+        [&[tag], length, content].concat()
+    }
+
+    fn sequence(elements: &[Vec<u8>]) -> Vec<u8> {
+        element(SEQUENCE, &elements.concat())
+    }
+
+    fn attribute(oid: &[u8], string_type: u8, value: &[u8]) -> Vec<u8> {
+        sequence(&[element(OID, oid), element(string_type, value)])
+    }
+
+    /// Encodes a name that has all `attributes` in one relative distinguished name.
+    fn name(attributes: &[Vec<u8>]) -> Vec<u8> {
+        sequence(&[element(SET, &attributes.concat())])
+    }
+
+    fn extension(oid: &[u8], value: &[u8]) -> Vec<u8> {
+        sequence(&[element(OID, oid), element(OCTET_STRING, value)])
+    }
+
+    fn alternative_names(names: &[Vec<u8>]) -> Vec<u8> {
+        extension(SUBJECT_ALT_NAME, &sequence(names))
+    }
+
+    /// The encoded fields of a certificate, for the cases that rcgen cannot generate.
+    struct Fields {
+        version: Vec<u8>,
+        serial: Vec<u8>,
+        not_before: Vec<u8>,
+        subject: Vec<u8>,
+        extensions: Vec<Vec<u8>>,
+    }
+
+    impl Default for Fields {
+        /// Returns the fields of a v3 certificate for `CN=me`, valid from 2020 to the end of 9999.
+        fn default() -> Self {
+            Self {
+                version: element(VERSION, &element(INTEGER, &[2])),
+                serial: element(INTEGER, &[1]),
+                not_before: element(UTC_TIME, b"200101000000Z"),
+                subject: name(&[attribute(COMMON_NAME, UTF8_STRING, b"me")]),
+                extensions: Vec::new(),
+            }
+        }
+    }
+
+    impl Fields {
+        /// Returns a certificate whose key and signature consist of zeros.
+        fn encode(self) -> CertificateDer<'static> {
+            let algorithm = sequence(&[element(OID, ED25519)]);
+            let issuer = name(&[attribute(COMMON_NAME, UTF8_STRING, b"ca")]);
+            let not_after = element(GENERALIZED_TIME, b"99991231235959Z");
+            let public_key = sequence(&[algorithm.clone(), element(BIT_STRING, &[0; 33])]);
+
+            let mut signed_fields = vec![
+                self.version,
+                self.serial,
+                algorithm.clone(),
+                issuer,
+                sequence(&[self.not_before, not_after]),
+                self.subject,
+                public_key,
+            ];
+            if !self.extensions.is_empty() {
+                signed_fields.push(element(EXTENSIONS, &sequence(&self.extensions)));
+            }
+
+            let signature = element(BIT_STRING, &[0; 65]);
+            sequence(&[sequence(&signed_fields), algorithm, signature]).into()
+        }
+    }
+
+    fn identity_with_subject(attributes: &[Vec<u8>]) -> Option<Identity> {
+        let fields = Fields {
+            subject: name(attributes),
+            ..Fields::default()
+        };
+        identity(&fields.encode())
+    }
+
+    fn identity_with_extensions(extensions: &[Vec<u8>]) -> Option<Identity> {
+        let fields = Fields {
+            extensions: extensions.to_vec(),
+            ..Fields::default()
+        };
+        identity(&fields.encode())
+    }
+
+    /// Returns the identity of a subject with these OIDs and values.
+    fn subject(attributes: &[(&str, &[u8])]) -> Option<Identity> {
+        let owned = attributes
+            .iter()
+            .map(|&(oid, value)| (oid.to_owned(), value.to_vec()));
+        Some(Identity::Subject(owned.collect()))
+    }
+
+    fn default_identity() -> Option<Identity> {
+        subject(&[("2.5.4.3", b"me")])
+    }
+
+    #[test]
+    fn attributes_of_one_relative_name_are_not_sorted() {
+        let organization = attribute(ORGANIZATION, UTF8_STRING, b"us");
+        let common_name = attribute(COMMON_NAME, UTF8_STRING, b"me");
+
+        let identity = identity_with_subject(&[organization, common_name]);
+
+        assert_eq!(
+            identity,
+            subject(&[("2.5.4.10", b"us"), ("2.5.4.3", b"me")])
+        );
+    }
+
+    #[test]
+    fn values_are_not_transcoded_or_validated() {
+        let cases: [(u8, &[u8]); 4] = [
+            (BMP_STRING, b"\0m\0e"),
+            (UNIVERSAL_STRING, b"\0\0\0m\0\0\0e"),
+            (TELETEX_STRING, b"m\xe9"),
+            (UTF8_STRING, b"m\xff"),
+        ];
+        for (string_type, value) in cases {
+            let identity = identity_with_subject(&[attribute(COMMON_NAME, string_type, value)]);
+            assert_eq!(identity, subject(&[("2.5.4.3", value)]), "{string_type}");
+        }
+    }
+
+    #[test]
+    fn unusual_attribute_types_keep_their_text() {
+        let cases = [
+            // An OID with an arc of more than 64 bits is written in hexadecimal. The `bigint`
+            // feature of `asn1-rs` would change that.
+            (
+                UUID_OID,
+                "69 83 f0 9d a7 eb cf de e0 c7 a1 a7 b2 c0 94 8c c8 f9 d7 76",
+            ),
+            // This is 2.999.1. The parser takes both of the first two arcs from the first byte.
+            (b"\x88\x37\x01", "3.16.55.1"),
+        ];
+        for (oid, text) in cases {
+            let identity = identity_with_subject(&[attribute(oid, UTF8_STRING, b"me")]);
+            assert_eq!(identity, subject(&[(text, b"me")]));
+        }
+    }
+
+    #[test]
+    fn unusable_alternative_names_are_skipped() {
+        let uri = element(URI_NAME, b"a:b");
+        let x400_address = element(X400_NAME, &sequence(&[]));
+        let invalid_utf8 = element(URI_NAME, b"a:\xff");
+        for skipped in [x400_address, invalid_utf8] {
+            let names = alternative_names(&[skipped, uri.clone()]);
+            let expected = Identity::Uri("a:b".to_owned());
+            assert_eq!(identity_with_extensions(&[names]), Some(expected));
+        }
+    }
+
+    #[test]
+    fn empty_first_uri_selects_the_subject() {
+        let names = alternative_names(&[element(URI_NAME, b""), element(URI_NAME, b"a:b")]);
+
+        assert_eq!(identity_with_extensions(&[names]), default_identity());
+    }
+
+    #[test]
+    fn repeated_or_malformed_alternative_names_give_no_identity() {
+        let names = alternative_names(&[element(URI_NAME, b"a:b")]);
+        assert_eq!(identity_with_extensions(&[names.clone(), names]), None);
+
+        let not_a_name = alternative_names(&[element(INTEGER, &[1])]);
+        assert_eq!(identity_with_extensions(&[not_a_name]), None);
+    }
+
+    #[test]
+    fn other_fields_do_not_affect_the_identity() {
+        let version_1 = Fields {
+            version: Vec::new(),
+            ..Fields::default()
+        };
+        let negative_serial = Fields {
+            serial: element(INTEGER, &[0xff]),
+            ..Fields::default()
+        };
+        let long_serial = Fields {
+            serial: element(INTEGER, &[1; 32]),
+            ..Fields::default()
+        };
+        let private_extension = Fields {
+            extensions: vec![extension(UUID_OID, b"")],
+            ..Fields::default()
+        };
+
+        for fields in [version_1, negative_serial, long_serial, private_extension] {
+            assert_eq!(identity(&fields.encode()), default_identity());
+        }
+    }
+
+    #[test]
+    fn validity_may_last_from_before_1970_to_9999() {
+        let fields = Fields {
+            not_before: element(UTC_TIME, b"691231235959Z"),
+            ..Fields::default()
+        };
+
+        let expected = Validity {
+            not_before: -1,
+            not_after: 253_402_300_799,
+        };
+        assert_eq!(validity(&fields.encode()), Some(expected));
+    }
 
     /// Record IDs are derived from these bytes.
     #[test]
