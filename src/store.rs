@@ -712,10 +712,9 @@ pub(crate) mod tests {
     }
 
     fn claim(id: u8, token: u8) -> oncegate_core::idempotency::Claim {
-        oncegate_core::idempotency::Claim {
-            id: RecordId([id; 32]),
-            ..samples::claim(token, &samples::policy())
-        }
+        let mut claim = samples::claim(token, &samples::policy());
+        claim.request.id = RecordId([id; 32]);
+        claim
     }
 
     pub(super) async fn try_claim(

@@ -19,10 +19,9 @@ store_tests! {
 
 /// Returns a claim whose lease expires after one millisecond.
 fn short_lease_claim(number: u64, owner: u8) -> Claim {
-    Claim {
-        lease: Duration::from_millis(1),
-        ..claim(number, owner)
-    }
+    let mut claim = claim(number, owner);
+    claim.request.lease = Duration::from_millis(1);
+    claim
 }
 
 async fn wait_for_lease_expiry(store: &Instances, claim: &Claim) {
@@ -131,10 +130,8 @@ async fn renewed_lease_does_not_expire(store: Instances) {
     // longer one.
     'attempts: for number in 0..6 {
         let lease = Duration::from_millis(500 << number);
-        let mine = Claim {
-            lease,
-            ..claim(number, 1)
-        };
+        let mut mine = claim(number, 1);
+        mine.request.lease = lease;
         let started = std::time::Instant::now();
         let mut last_sent = started;
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
@@ -191,10 +188,8 @@ async fn lease_expiry_is_recorded_once(store: Instances) {
 
 async fn record_is_deleted_after_retention(store: Instances) {
     for number in 1..=3 {
-        let mine = Claim {
-            retention: Duration::from_millis(500),
-            ..claim(number, 1)
-        };
+        let mut mine = claim(number, 1);
+        mine.request.retention = Duration::from_millis(500);
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         // On a slow machine the claim may already have expired, in which case the write recreates
         // it.
@@ -241,10 +236,8 @@ async fn assert_retention_not_extended(
 ) {
     'attempts: for number in 0..8 {
         let retention = Duration::from_millis(150 << number);
-        let mine = Claim {
-            retention,
-            ..claim(number, 1)
-        };
+        let mut mine = claim(number, 1);
+        mine.request.retention = retention;
         expect_applied(store.swap(&mine.id, Expect::Absent, &mine.acquire()).await);
         if store
             .swap(
@@ -276,10 +269,8 @@ async fn assert_retention_not_extended(
 
 async fn rejected_claim_does_not_extend_retention(store: Instances) {
     assert_retention_not_extended(store, async |store, mine| {
-        let other = Claim {
-            id: mine.id,
-            ..claim(99, 2)
-        };
+        let mut other = claim(99, 2);
+        other.request.id = mine.id;
         matches!(
             store.swap(&mine.id, Expect::Absent, &other.acquire()).await,
             Ok(SwapResult::Conflict { current: Some(_) })
@@ -303,10 +294,8 @@ async fn repeated_completion_does_not_extend_retention(store: Instances) {
 }
 
 async fn completion_restarts_retention(store: Instances) {
-    let short = Claim {
-        retention: Duration::from_millis(200),
-        ..claim(1, 1)
-    };
+    let mut short = claim(1, 1);
+    short.request.retention = Duration::from_millis(200);
     let long = claim(1, 1);
     expect_applied(
         store

@@ -10,9 +10,9 @@ pub(crate) use oncegate::internal::store::{
     Settings, Store, StoreError,
 };
 pub(crate) use oncegate_core::idempotency::{
-    CallerTag, Claim, ClaimToken, Disposition, Expect, Fingerprint, Keyring, RecordId, RouteName,
-    StoreKey, StoredBody, StoredRecord, StoredResponse, SwapResult, UnknownReason, WallMillis,
-    Write,
+    CallerTag, Claim, ClaimRequest, ClaimToken, Disposition, Expect, Fingerprint, Keyring,
+    RecordId, RouteName, StoreKey, StoredBody, StoredRecord, StoredResponse, SwapResult,
+    UnknownReason, WallMillis, Write,
 };
 pub(crate) use tempfile::TempDir;
 
@@ -290,9 +290,8 @@ pub(crate) fn record_id(number: u64) -> RecordId {
 
 /// Returns a claim whose lease and retention outlast any test.
 pub(crate) fn claim(number: u64, owner: u8) -> Claim {
-    Claim {
+    let request = ClaimRequest {
         id: record_id(number),
-        token: token(owner),
         fingerprint: Fingerprint([owner; 32]),
         caller: CallerTag([7; 32]),
         route: RouteName::from("create-payment"),
@@ -301,8 +300,8 @@ pub(crate) fn claim(number: u64, owner: u8) -> Claim {
         lease: HOUR,
         retention: 24 * HOUR,
         window: None,
-        previous: None,
-    }
+    };
+    request.to_claim(token(owner), None)
 }
 
 pub(crate) fn stored_response(body: impl Into<Bytes>) -> StoredResponse {

@@ -24,10 +24,9 @@ fn hashed_claim(number: u64) -> Claim {
         state ^= state >> 27;
         chunk.copy_from_slice(&state.to_be_bytes());
     }
-    Claim {
-        id: RecordId(id),
-        ..claim(number, 1)
-    }
+    let mut claim = claim(number, 1);
+    claim.request.id = RecordId(id);
+    claim
 }
 
 async fn insert_claim(store: &Instances, claim: &Claim) {
@@ -133,7 +132,7 @@ async fn page_size_is_limited(store: Instances) {
 
 async fn listing_returns_summaries_with_effective_state(store: Instances) {
     let [live, mut expired, paid, lost, bad_gateway] = [1, 2, 3, 4, 5].map(hashed_claim);
-    expired.lease = Duration::from_millis(1);
+    expired.request.lease = Duration::from_millis(1);
     for claim in [&live, &expired, &paid, &lost, &bad_gateway] {
         insert_claim(&store, claim).await;
     }
@@ -219,9 +218,10 @@ async fn expired_records_are_not_listed(store: Instances) {
     let retained = hashed_claim(1);
     insert_claim(&store, &retained).await;
     let brief: Vec<Claim> = (2..60)
-        .map(|number| Claim {
-            retention: Duration::from_millis(1),
-            ..hashed_claim(number)
+        .map(|number| {
+            let mut claim = hashed_claim(number);
+            claim.request.retention = Duration::from_millis(1);
+            claim
         })
         .collect();
     for claim in &brief {

@@ -42,8 +42,8 @@ impl Random {
     fn record(&mut self, number: u64, owner: u8) -> Claim {
         let brief = Duration::from_millis(1);
         let mut claim = claim(number, owner);
-        claim.lease = if self.chance(3) { brief } else { 1000 * HOUR };
-        claim.retention = if self.chance(12) { brief } else { 1000 * HOUR };
+        claim.request.lease = if self.chance(3) { brief } else { 1000 * HOUR };
+        claim.request.retention = if self.chance(12) { brief } else { 1000 * HOUR };
         claim
     }
 

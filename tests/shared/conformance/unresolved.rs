@@ -110,14 +110,9 @@ async fn index_follows_every_transition(store: Instances) {
             "{step}"
         );
     }
-    acquire(
-        &store,
-        &Claim {
-            retention: Duration::from_millis(20),
-            ..claim(2, 1)
-        },
-    )
-    .await;
+    let mut brief = claim(2, 1);
+    brief.request.retention = Duration::from_millis(20);
+    acquire(&store, &brief).await;
     poll_until(async || (indexed(&store).await == Some(vec![first.id])).then_some(())).await;
 }
 
@@ -138,33 +133,22 @@ async fn count_includes_expired_claims_but_not_shadow_records(store: Instances) 
     build_index(&store).await;
     let lease = Duration::from_millis(1);
     acquire(&store, &claim(1, 1)).await;
-    acquire(
-        &store,
-        &Claim {
-            lease,
-            route: RouteName::from(RouteName::SHADOW),
-            ..claim(2, 1)
-        },
-    )
-    .await;
-    acquire(
-        &store,
-        &Claim {
-            lease,
-            retention: HOUR,
-            ..claim(3, 1)
-        },
-    )
-    .await;
-    let last = acquire(
-        &store,
-        &Claim {
-            lease,
-            started_at: WallMillis(0),
-            ..claim(4, 1)
-        },
-    )
-    .await;
+
+    let mut shadow = claim(2, 1);
+    shadow.request.lease = lease;
+    shadow.request.route = RouteName::from(RouteName::SHADOW);
+    acquire(&store, &shadow).await;
+
+    let mut first_to_expire = claim(3, 1);
+    first_to_expire.request.lease = lease;
+    first_to_expire.request.retention = HOUR;
+    acquire(&store, &first_to_expire).await;
+
+    let mut oldest = claim(4, 1);
+    oldest.request.lease = lease;
+    oldest.request.started_at = WallMillis(0);
+    let last = acquire(&store, &oldest).await;
+
     poll_until(async || {
         store
             .read(&last)

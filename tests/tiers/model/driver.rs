@@ -5,8 +5,8 @@ use std::{sync::LazyLock, time::Duration};
 
 use http::{HeaderMap, Method, StatusCode};
 use oncegate_core::idempotency::{
-    Claim, ClaimRequest, Disposition, Expect, Intent, Outcome, Policy, ProbePlan, Rejection,
-    RequestHead, StoreFailure, StoredResponse, SwapResult,
+    Disposition, Expect, Intent, Outcome, Policy, ProbePlan, Rejection, RequestHead, StoreFailure,
+    StoredResponse, SwapResult,
     policy::OnUnknown,
     protocol::{
         acquire::{self, Acquire, ProbeOutcome, Situation},
@@ -57,36 +57,17 @@ impl Protocol {
         elapsed: Duration,
     ) {
         let token = world.token(attempt);
-        let Claim {
-            id,
-            mut fingerprint,
-            caller,
-            route,
-            started_at,
-            lease,
-            retention,
-            ..
-        } = self.claim(token).clone();
+        let mut request = self.claim(token).request.clone();
         let mut holder = None;
         if let acquire::Event::Found(Some(current)) = &event {
             holder = Some(current.record.token.0[0]);
             if self.mutant == Some(Mutant::NoFingerprint) {
-                fingerprint = current.record.fingerprint;
+                request.fingerprint = current.record.fingerprint;
             }
         }
         let situation = Situation {
             policy: &self.policy,
-            request: &ClaimRequest {
-                id,
-                fingerprint,
-                caller,
-                route,
-                started_at,
-                lease,
-                retention,
-                window: None,
-                details: None,
-            },
+            request: &request,
             elapsed,
             local: self.local_execution(world, attempt),
             exceeded_limit: None,

@@ -23,8 +23,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use http::StatusCode;
 use oncegate_core::idempotency::{
-    CallerTag, Claim, ClaimToken, Fingerprint, Intent, Outcome, Policy, RecordId, RouteName,
-    UnknownReason, WallMillis,
+    CallerTag, Claim, ClaimRequest, ClaimToken, Fingerprint, Intent, Outcome, Policy, RecordId,
+    RouteName, UnknownReason, WallMillis,
     policy::{InFlight, OnUnknown},
     protocol::acquire::{self, Acquire, ProbeOutcome},
     samples,
@@ -88,8 +88,7 @@ impl Protocol {
         let claims = tokens
             .map(|token| {
                 let kind = clients[usize::from(token / MAX_CLAIMS)].kind;
-                Claim {
-                    token: ClaimToken([token; 16]),
+                let request = ClaimRequest {
                     fingerprint: Fingerprint([u8::from(kind == RequestKind::OtherRequest); 32]),
                     caller: CallerTag([u8::from(kind == RequestKind::OtherCredential); 32]),
                     id: RecordId([7; 32]),
@@ -99,8 +98,8 @@ impl Protocol {
                     lease: policy.lease,
                     retention: policy.retention,
                     window: None,
-                    previous: None,
-                }
+                };
+                request.to_claim(ClaimToken([token; 16]), None)
             })
             .collect();
         Self {

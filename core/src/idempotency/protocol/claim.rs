@@ -1,7 +1,7 @@
 //! A claim on an idempotency key, and the store writes that acquire, renew and end it.
 //! Operators refer to a claim by its [`Attempt`].
 
-use std::{str::FromStr, sync::Arc, time::Duration};
+use std::{ops::Deref, str::FromStr, sync::Arc, time::Duration};
 
 use super::swap::Write;
 use crate::idempotency::{
@@ -22,62 +22,46 @@ use crate::idempotency::{
 /// [`Claim`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimRequest {
-    /// See [`Claim::id`].
+    /// The ID of the record to claim.
     pub id: RecordId,
-    /// See [`Claim::fingerprint`].
+    /// The fingerprint of the request.
     pub fingerprint: Fingerprint,
-    /// See [`Claim::caller`].
+    /// The caller tag: a hash of the credentials that the request carried.
     pub caller: CallerTag,
-    /// See [`Claim::route`].
+    /// The route that the request matched.
     pub route: RouteName,
-    /// See [`Claim::started_at`].
+    /// When the request arrived.
     pub started_at: WallMillis,
     /// See [`Record::lease`].
     pub lease: Duration,
     /// See [`Record::retention`].
     pub retention: Duration,
-    /// See [`Claim::window`].
+    /// For a `request-hash` key, the retention of the completed record. Other states keep
+    /// `retention`, so that neither a long execution nor an unknown outcome expires early.
     pub window: Option<Duration>,
     /// See [`Record::details`].
     pub details: Option<Arc<RequestDetails>>,
 }
 
 impl ClaimRequest {
-    /// Creates a claim attempt. `token` must never have been used before. See also
-    /// [`Claim::previous`].
+    /// Creates a claim attempt. `token` must never have been used before. `previous` is the record
+    /// that the claim takes over, if any.
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
-        let Self {
-            id,
-            fingerprint,
-            caller,
-            ref route,
-            started_at,
-            lease,
-            retention,
-            window,
-            ref details,
-        } = *self;
-        // A retry may omit headers, so fill in missing details from the record that it takes over.
-        let details = match (details, &previous) {
-            (Some(details), Some(previous)) => {
-                let earlier = previous.details.clone().unwrap_or_default();
-                Some(Arc::new(
-                    details.inheriting(&earlier, previous.first_attempt().started_at.0),
-                ))
-            }
-            (details, _) => details.clone(),
-        };
+        let mut request = self.clone();
+
+        // A retry may omit headers, so it inherits details from the record that it takes over.
+        if let Some(previous) = &previous
+            && let Some(own_details) = &self.details
+        {
+            let earlier_details = previous.details.clone().unwrap_or_default();
+            let first_started_at = previous.first_attempt().started_at;
+            let details = own_details.inheriting(&earlier_details, first_started_at.0);
+            request.details = Some(Arc::new(details));
+        }
+
         Claim {
-            id,
+            request,
             token,
-            fingerprint,
-            caller,
-            route: route.clone(),
-            started_at,
-            lease,
-            retention,
-            window,
-            details,
             previous,
         }
     }
@@ -96,32 +80,25 @@ impl ClaimRequest {
 
 /// One attempt to claim a key. It builds every write for that claim, from acquisition to the final
 /// outcome.
+///
+/// It dereferences to its [`ClaimRequest`], so `claim.id` is short for `claim.request.id`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
-    /// The ID of the record to claim.
-    pub id: RecordId,
+    /// The request that makes this attempt.
+    pub request: ClaimRequest,
     /// The fencing token of this attempt.
     pub token: ClaimToken,
-    /// The fingerprint of the request.
-    pub fingerprint: Fingerprint,
-    /// The caller tag: a hash of the credentials that the request carried.
-    pub caller: CallerTag,
-    /// The route that the request matched.
-    pub route: RouteName,
-    /// When the request arrived.
-    pub started_at: WallMillis,
-    /// See [`Record::lease`].
-    pub lease: Duration,
-    /// See [`Record::retention`].
-    pub retention: Duration,
-    /// For a `request-hash` key, the retention of the completed record. Other states keep
-    /// `retention`, so that neither a long execution nor an unknown outcome expires early.
-    pub window: Option<Duration>,
-    /// See [`Record::details`].
-    pub details: Option<Arc<RequestDetails>>,
     /// The unknown-outcome record that this claim replaces. It is restored if the claim is
     /// released.
     pub previous: Option<Box<Record>>,
+}
+
+impl Deref for Claim {
+    type Target = ClaimRequest;
+
+    fn deref(&self) -> &ClaimRequest {
+        &self.request
+    }
 }
 
 impl Claim {
@@ -277,10 +254,8 @@ mod tests {
     #[test]
     fn window_shortens_only_the_retention_of_a_completed_record() {
         let window = Duration::from_secs(5);
-        let claim = Claim {
-            window: Some(window),
-            ..samples::claim(1, &samples::policy())
-        };
+        let mut claim = samples::claim(1, &samples::policy());
+        claim.request.window = Some(window);
         let response = StoredResponse {
             status: None,
             headers: Vec::new(),

@@ -168,7 +168,7 @@ mod tests {
     use std::{sync::Arc, time::Duration};
 
     use oncegate_core::idempotency::{
-        CallerTag, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis,
+        CallerTag, ClaimRequest, ClaimToken, Fingerprint, RecordId, RouteName, WallMillis,
     };
 
     use super::*;
@@ -181,9 +181,8 @@ mod tests {
     const LEASE: Duration = Duration::from_secs(30);
 
     fn claim() -> Claim {
-        Claim {
+        let request = ClaimRequest {
             id: RecordId([1; 32]),
-            token: ClaimToken([2; 16]),
             fingerprint: Fingerprint([3; 32]),
             caller: CallerTag([4; 32]),
             route: RouteName::from("r"),
@@ -192,8 +191,8 @@ mod tests {
             lease: LEASE,
             retention: 100 * LEASE,
             window: None,
-            previous: None,
-        }
+        };
+        request.to_claim(ClaimToken([2; 16]), None)
     }
 
     async fn memory_store() -> Arc<Store> {

@@ -154,10 +154,8 @@ async fn response_is_not_read_unless_needed() {
     let mine = claim(1, 1);
     insert_completed(&store, &mine, body(1 << 20)).await;
     let other_request = claim(1, 2);
-    let other_caller = Claim {
-        caller: CallerTag([8; 32]),
-        ..retry(&mine)
-    };
+    let mut other_caller = retry(&mine);
+    other_caller.request.caller = CallerTag([8; 32]);
     for other in [&other_request, &other_caller] {
         server.command(&["CONFIG", "RESETSTAT"]);
         let stored = expect_conflict(store.swap(&mine.id, Expect::Absent, &other.acquire()).await)

@@ -252,10 +252,8 @@ async fn key_ttl_equals_retention() {
     assert!(
         (day - 60_000..=day).contains(&parse_ttl(server.command(&["PTTL", &redis_key(&mine)])))
     );
-    let brief = Claim {
-        retention: Duration::from_micros(1),
-        ..claim(2, 1)
-    };
+    let mut brief = claim(2, 1);
+    brief.request.retention = Duration::from_micros(1);
     expect_applied(
         store
             .swap(&brief.id, Expect::Absent, &brief.acquire())

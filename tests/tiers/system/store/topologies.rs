@@ -258,10 +258,8 @@ async fn records_are_routed_correctly_during_slot_migration() {
                     .await,
             );
             // This record is read in several chunks, each of which is redirected.
-            let again = Claim {
-                fingerprint: old.fingerprint,
-                ..new.clone()
-            };
+            let mut again = new.clone();
+            again.request.fingerprint = old.fingerprint;
             let stored =
                 expect_conflict(store.swap(&old.id, Expect::Absent, &again.acquire()).await)
                     .unwrap();

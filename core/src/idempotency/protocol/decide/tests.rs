@@ -744,14 +744,10 @@ fn own_token_is_recognized_in_every_state() {
 #[test]
 fn changed_credential_is_rejected_before_other_checks() {
     for (name, policy) in policies() {
-        let same = Claim {
-            caller: CallerTag([0xEE; 32]),
-            ..samples::claim(MINE, &policy)
-        };
-        let other_request = Claim {
-            fingerprint: Fingerprint([0xEE; 32]),
-            ..same.clone()
-        };
+        let mut same = samples::claim(MINE, &policy);
+        same.request.caller = CallerTag([0xEE; 32]);
+        let mut other_request = same.clone();
+        other_request.request.fingerprint = Fingerprint([0xEE; 32]);
         for claim in [same, other_request] {
             for (state_name, state, idle) in states(&policy) {
                 assert_eq!(
@@ -772,10 +768,8 @@ fn changed_credential_is_rejected_before_other_checks() {
 #[test]
 fn different_request_is_rejected_in_every_state() {
     for (name, policy) in policies() {
-        let claim = Claim {
-            fingerprint: Fingerprint([0xEE; 32]),
-            ..samples::claim(MINE, &policy)
-        };
+        let mut claim = samples::claim(MINE, &policy);
+        claim.request.fingerprint = Fingerprint([0xEE; 32]);
         for (state_name, state, idle) in states(&policy) {
             assert_eq!(
                 on_existing(

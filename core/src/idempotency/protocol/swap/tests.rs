@@ -807,11 +807,9 @@ fn replays_and_repeated_completions_do_not_extend_retention() {
 
 #[test]
 fn record_uses_its_own_lease_and_retention() {
-    let long = Claim {
-        lease: LEASE * 10,
-        retention: RETENTION * 7,
-        ..claim(OTHER)
-    };
+    let mut long = claim(OTHER);
+    long.request.lease = LEASE * 10;
+    long.request.retention = RETENTION * 7;
     let slot = RecordSlot::new(long.record(State::Claimed), START);
     assert!(
         !slot
