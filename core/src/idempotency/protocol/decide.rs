@@ -350,45 +350,62 @@ pub enum Outcome<'a> {
 }
 
 /// Decides how to record the outcome of executing `request`.
-///
-/// A response is classified by its status, even if its body is too large, streamed or incomplete.
-/// If that status is stored, `outcome.release_if`, `outcome.unknown_if` or a trailing slash
-/// redirect can override it.
 pub fn on_outcome(policy: &Policy, request: &RequestHead<'_>, outcome: Outcome<'_>) -> Disposition {
-    let (status, headers, content, response) = match outcome {
-        Outcome::NotSent => return Disposition::Release,
-        Outcome::Lost(reason) => {
-            return Disposition::Unknown {
-                reason,
-                response: None,
-            };
-        }
+    match outcome {
+        Outcome::NotSent => Disposition::Release,
+        Outcome::Lost(reason) => Disposition::Unknown {
+            reason,
+            response: None,
+        },
         Outcome::Responded {
             status,
             headers,
             content,
             response,
-        } => (status, headers, content, response),
-    };
-    let fields = ResponseFields { headers, content };
-    let class = match policy.outcome.class(status, headers) {
-        StatusClass::Store => policy
-            .class_by_conditions(fields)
-            .or_else(|| may_hide_webhook_failure(policy, fields).then_some(StatusClass::Unknown))
-            .or_else(|| {
-                is_slash_redirect(policy, request, status, headers).then_some(StatusClass::Release)
-            })
-            .unwrap_or(StatusClass::Store),
-        class @ (StatusClass::Release | StatusClass::Unknown) => class,
-    };
-    match class {
-        StatusClass::Store => Disposition::Complete(response),
-        StatusClass::Release => Disposition::Release,
-        StatusClass::Unknown => Disposition::Unknown {
-            reason: UnknownReason::UpstreamStatus(status),
-            response: Some(response),
-        },
+        } => {
+            let fields = ResponseFields { headers, content };
+            match classify_response(policy, request, status, fields) {
+                StatusClass::Store => Disposition::Complete(response),
+                StatusClass::Release => Disposition::Release,
+                StatusClass::Unknown => Disposition::Unknown {
+                    reason: UnknownReason::UpstreamStatus(status),
+                    response: Some(response),
+                },
+            }
+        }
     }
+}
+
+/// Classifies a response by its status, even if its body is too large, streamed or incomplete.
+///
+/// Three rules can override a status that is stored, and the first that applies wins.
+fn classify_response(
+    policy: &Policy,
+    request: &RequestHead<'_>,
+    status: StatusCode,
+    response: ResponseFields<'_>,
+) -> StatusClass {
+    let class_by_status = policy.outcome.class(status, response.headers);
+    match class_by_status {
+        StatusClass::Release | StatusClass::Unknown => return class_by_status,
+        StatusClass::Store => {}
+    }
+
+    // The conditions are those in `outcome.release_if` and `outcome.unknown_if`.
+    if let Some(class) = policy.class_by_conditions(response) {
+        return class;
+    }
+
+    if may_hide_webhook_failure(policy, response) {
+        return StatusClass::Unknown;
+    }
+
+    // A redirect that only corrects a trailing slash comes from a router, before the handler runs.
+    if is_slash_redirect(policy, request, status, response.headers) {
+        return StatusClass::Release;
+    }
+
+    StatusClass::Store
 }
 
 /// Returns whether a webhook handler reports failures in its body, and this body cannot be read.
