@@ -158,6 +158,14 @@ pub enum State {
 }
 
 impl State {
+    /// Returns whether the record is completed, by a response, a resolution or a cancellation.
+    pub fn is_completed(&self) -> bool {
+        match self {
+            Self::Completed(_) => true,
+            Self::Claimed | Self::Unknown { .. } => false,
+        }
+    }
+
     /// Returns whether the record was completed by a cancellation.
     pub fn is_cancelled(&self) -> bool {
         match self {
@@ -242,12 +250,12 @@ impl Record {
     /// Copies the response, if any, out of shared network buffers, so that it does not keep them
     /// allocated.
     pub fn detach_response(&mut self) {
-        if let State::Completed(response)
-        | State::Unknown {
-            response: Some(response),
-            ..
-        } = &mut self.state
-        {
+        let response = match &mut self.state {
+            State::Claimed => None,
+            State::Completed(response) => Some(response),
+            State::Unknown { response, .. } => response.as_mut(),
+        };
+        if let Some(response) = response {
             response.detach();
         }
     }
@@ -274,14 +282,11 @@ impl Record {
     /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
     /// the request was not sent, and delete the record.
     pub fn has_recorded_outcome(&self) -> bool {
-        !matches!(
-            self.state,
-            State::Claimed
-                | State::Unknown {
-                    reason: UnknownReason::LeaseExpired,
-                    ..
-                }
-        )
+        match self.state {
+            State::Claimed => false,
+            State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
+            State::Completed(_) => true,
+        }
     }
 
     /// Returns the time and stamp of the request that created the record, also after a takeover.
@@ -309,6 +314,7 @@ impl Record {
     }
 
     /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
+    #[must_use]
     pub(super) fn to_unknown(&self) -> Self {
         match self.state {
             State::Claimed => self.with_lease_expired(),

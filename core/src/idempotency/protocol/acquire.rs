@@ -42,6 +42,7 @@ const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 /// An action that the caller of [`Acquire::next`] must perform. Any step that uses the store can
 /// also result in [`Event::StoreFailed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Step {
     /// Write a claim with a new token, and report [`Event::from_claim`].
     Claim {
@@ -105,6 +106,7 @@ pub enum Event {
 impl Event {
     /// Converts the store's reply to a claim. A conflict with the claim's own token is a success:
     /// an earlier copy of the write was applied, and its reply was lost.
+    #[must_use]
     pub fn from_claim(claim: &Claim, result: SwapResult) -> Self {
         match result {
             SwapResult::Applied | SwapResult::Recreated => Self::Done,
@@ -872,7 +874,7 @@ mod tests {
         let mut conflicted = request.clone();
         assert_eq!(conflicted.next(Event::Found(None)), CLAIM);
         assert_eq!(conflicted.next(STORE_DOWN), UNAVAILABLE);
-        request.next(live_claim());
+        let _ = request.next(live_claim());
         assert_eq!(request.next(Event::Done), CLAIM);
         assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
     }
@@ -898,7 +900,7 @@ mod tests {
     #[test]
     fn key_seen_before_a_restart_is_not_bypassed() {
         let mut request = Request::claiming(OnUnknown::Retry);
-        request.next(found(UNKNOWN, SECOND));
+        let _ = request.next(found(UNKNOWN, SECOND));
         assert_eq!(request.next(Event::Done), Step::Execute);
         assert_eq!(request.start(), CLAIM);
         assert_eq!(request.next(STORE_DOWN), UNAVAILABLE);
@@ -907,7 +909,7 @@ mod tests {
     #[test]
     fn disappeared_outcome_is_rejected_unless_it_expired() {
         let mut request = Request::claiming(OnUnknown::Retry);
-        request.next(found(UNKNOWN, SECOND));
+        let _ = request.next(found(UNKNOWN, SECOND));
         assert_eq!(request.after(SECOND, ABSENT), Step::Read);
         assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);
         assert_eq!(request.clone().after(SECOND, ABSENT), UNAVAILABLE);
@@ -923,7 +925,7 @@ mod tests {
             // operation ran.
             let mut request = Request::claiming(Request::probing(SETTLE).policy.unknown);
             assert_eq!(request.next(expired_claim()), probe());
-            request.next(Event::Probed(ProbeOutcome::Executed(response())));
+            let _ = request.next(Event::Probed(ProbeOutcome::Executed(response())));
             assert_eq!(request.next(resolved), Step::Read);
             assert_eq!(request.clone().next(ABSENT), UNAVAILABLE);
             assert_eq!(request.clone().next(STORE_DOWN), UNAVAILABLE);

@@ -26,6 +26,7 @@ pub const CANCEL_HEADER: &str = "idempotency-cancel";
 
 /// What a protected request does once it has claimed its key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+#[must_use]
 pub enum Intent {
     /// It is sent to the upstream.
     #[default]
@@ -36,6 +37,7 @@ pub enum Intent {
 
 /// The `Idempotency-Cancel` header of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum CancelHeader {
     Absent,
     /// The header appears once, with the value `true`.
@@ -95,6 +97,7 @@ impl CancelHeader {
 
     /// Returns the rejection for a request whose caller could not be identified because of
     /// `rejection`. An invalid token keeps its own rejection, so that the client refreshes it.
+    #[must_use]
     pub fn on_unidentified(self, rejection: Rejection) -> Rejection {
         if self != Self::Absent && rejection == Rejection::CallerUnknown {
             CancelRefusal::UnverifiedCaller.into()

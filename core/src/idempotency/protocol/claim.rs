@@ -83,6 +83,7 @@ impl ClaimRequest {
 ///
 /// It dereferences to its [`ClaimRequest`], so `claim.id` is short for `claim.request.id`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub struct Claim {
     /// The request that makes this attempt.
     pub request: ClaimRequest,
@@ -163,6 +164,7 @@ impl Claim {
 
 /// The change to make to the record when an execution ends.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Disposition {
     /// The request was executed or cancelled. Store this response.
     Complete(StoredResponse),

@@ -38,6 +38,7 @@ use crate::idempotency::{
 
 /// How to handle a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Admission {
     /// Forward the request without idempotency protection.
     Passthrough(PassthroughReason),
@@ -180,6 +181,7 @@ fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
 
 /// The next step after a claim attempt conflicts with the current record.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Decision {
     /// Take over the record with this precondition. Its outcome is unknown, and the route allows
     /// executing again.
@@ -306,7 +308,6 @@ impl Decision {
     ///
     /// The duplicate never takes over the original's claim. If the original only has to store its
     /// result, it is reported as in progress rather than unknown.
-    #[must_use]
     pub fn with_local_execution(
         self,
         policy: &Policy,

@@ -11,6 +11,13 @@ use crate::idempotency::record::{
     response::{NotStored, StoredBody, StoredResponse},
 };
 
+/// What is stored if an operator supplies no response. It has no status, so it is never replayed.
+const NO_RESPONSE: StoredResponse = StoredResponse {
+    status: None,
+    headers: Vec::new(),
+    body: StoredBody::NotStored(NotStored::Resolved),
+};
+
 /// A change that an operator requests through the admin API.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperatorAction {
@@ -75,58 +82,70 @@ pub fn decide(
 ) -> Result<(Expect, Write), ActionError> {
     let current = match lookup {
         Lookup::NotFound => return Err(ActionError::NotFound),
-        Lookup::Unreadable => {
-            return match action {
-                OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
-                OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
-                    Err(ActionError::Unreadable)
-                }
-            };
-        }
+        Lookup::Unreadable => return on_unreadable(action),
         Lookup::Record(current) => current,
     };
-    let record = &current.record;
+
     // Each precondition matches the state that was read, so a response stored in the meantime is
     // never overwritten.
-    let outcome_unknown = current.is_outcome_unknown();
-    match (action, &record.state) {
-        (OperatorAction::Resolve(Resolution::NotExecuted), _) if outcome_unknown => {
-            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
+    let record = &current.record;
+    match record.state {
+        State::Completed(_) => on_completed(action, record),
+        State::Claimed if !current.is_outcome_unknown() => on_live_claim(action, record),
+        State::Claimed | State::Unknown { .. } => Ok(on_unknown_outcome(action, record, token)),
+    }
+}
+
+fn on_unreadable(action: &OperatorAction) -> Result<(Expect, Write), ActionError> {
+    match action {
+        OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
+        OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
+            Err(ActionError::Unreadable)
         }
-        (OperatorAction::Resolve(Resolution::Executed(response)), _) if outcome_unknown => {
-            // If the operator supplied no response, store an empty one without a status, which is
-            // never replayed.
-            let response = response.clone().unwrap_or(StoredResponse {
-                status: None,
-                headers: Vec::new(),
-                body: StoredBody::NotStored(NotStored::Resolved),
-            });
-            Ok((
-                Expect::OutcomeUnknown(record.token),
-                Write::Complete(record.resolved(token, response)),
-            ))
+    }
+}
+
+fn on_completed(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
+    match action {
+        OperatorAction::Release { .. } => Ok((Expect::AnyState(record.token), Write::Delete)),
+        OperatorAction::Resolve(_) => Err(ActionError::AlreadyCompleted),
+    }
+}
+
+fn on_live_claim(action: &OperatorAction, record: &Record) -> Result<(Expect, Write), ActionError> {
+    match action {
+        OperatorAction::Release { force: true } => {
+            let write = Write::MarkUnknown(record.with_lease_expired());
+            Ok((Expect::HeldBy(record.token), write))
         }
-        (OperatorAction::Resolve(_), State::Completed(_)) => Err(ActionError::AlreadyCompleted),
-        (OperatorAction::Release { .. }, State::Completed(_)) => {
-            Ok((Expect::AnyState(record.token), Write::Delete))
-        }
-        (OperatorAction::Release { .. }, _) if outcome_unknown => {
-            Ok((Expect::OutcomeUnknown(record.token), Write::Delete))
-        }
-        // Only a live claim remains.
-        (OperatorAction::Release { force: true }, _) => Ok((
-            Expect::HeldBy(record.token),
-            Write::MarkUnknown(record.with_lease_expired()),
-        )),
-        (OperatorAction::Release { force: false } | OperatorAction::Resolve(_), _) => {
+        OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
             Err(ActionError::InProgress)
         }
     }
 }
 
+fn on_unknown_outcome(
+    action: &OperatorAction,
+    record: &Record,
+    token: ClaimToken,
+) -> (Expect, Write) {
+    let write = match action {
+        OperatorAction::Release { .. } | OperatorAction::Resolve(Resolution::NotExecuted) => {
+            Write::Delete
+        }
+        OperatorAction::Resolve(Resolution::Executed(supplied)) => {
+            let response = supplied.clone().unwrap_or(NO_RESPONSE);
+            Write::Complete(record.resolved(token, response))
+        }
+    };
+
+    (Expect::OutcomeUnknown(record.token), write)
+}
+
 /// How a request's result compares with its record, when the record was resolved or claimed again
 /// before the request finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[must_use]
 pub enum LateOutcome {
     /// The outcome does not contradict the record.
     Consistent,
@@ -144,33 +163,54 @@ pub enum LateOutcome {
 
 /// Compares a claim holder's final `write` with the `current` record that it conflicted with.
 pub fn classify_late_outcome(write: &Write, current: &Record) -> LateOutcome {
-    // `Some` if an operator or probe completed the record as executed, and `None` if it belongs to
-    // a request.
+    // This is `Some` if an operator or probe completed the record as executed, and `None` if the
+    // record belongs to a request.
     let resolver = current.token.resolver();
-    match (write, resolver) {
-        // A cancellation executes nothing, and its client was not told that it succeeded.
-        (Write::Complete(record), _) if record.state.is_cancelled() => LateOutcome::Consistent,
-        (Write::Complete(_), _) if current.state.is_cancelled() => LateOutcome::WronglyCancelled,
-        (Write::Delete, Some(resolver)) => LateOutcome::WronglyMarkedExecuted(resolver),
-        // This request was not executed, so it cannot duplicate a later claim's execution.
-        (Write::Delete | Write::Restore(_) | Write::Claim(_) | Write::Renew(_), _) => {
-            LateOutcome::Consistent
-        }
-        // This request has no definite result, so it cannot contradict the operator or probe.
-        (Write::MarkUnknown(_), Some(_)) => LateOutcome::Consistent,
-        (Write::MarkUnknown(record), None) if record.token == current.token => {
-            LateOutcome::Consistent
-        }
-        (Write::Complete(record), Some(resolver)) => match (&record.state, &current.state) {
-            (State::Completed(actual), State::Completed(resolved))
-                if resolved.status.is_some() && !same_status_and_body(actual, resolved) =>
-            {
-                LateOutcome::ResponseDiffers(resolver)
-            }
-            _ => LateOutcome::Consistent,
+
+    match write {
+        Write::Complete(late) => classify_late_completion(late, current),
+        Write::MarkUnknown(late) => match resolver {
+            // This request has no definite result, so it cannot contradict the operator or probe.
+            Some(_) => LateOutcome::Consistent,
+            None if late.token == current.token => LateOutcome::Consistent,
+            None => LateOutcome::MayHaveRunTwice,
         },
-        (Write::MarkUnknown(_) | Write::Complete(_), None) => LateOutcome::MayHaveRunTwice,
+        Write::Delete => match resolver {
+            Some(resolver) => LateOutcome::WronglyMarkedExecuted(resolver),
+            // This request was not executed, so it cannot duplicate a later claim's execution.
+            None => LateOutcome::Consistent,
+        },
+        // An abandoned takeover says nothing about the earlier attempt, which was the one resolved.
+        Write::Restore(_) => LateOutcome::Consistent,
+        // These writes report no outcome.
+        Write::Claim(_) | Write::Renew(_) => LateOutcome::Consistent,
     }
+}
+
+/// Compares the completed record that a claim holder could not write with the `current` one.
+fn classify_late_completion(late: &Record, current: &Record) -> LateOutcome {
+    // A cancellation executes nothing, and its client was not told that it succeeded.
+    if late.state.is_cancelled() {
+        return LateOutcome::Consistent;
+    }
+    if current.state.is_cancelled() {
+        return LateOutcome::WronglyCancelled;
+    }
+
+    let Some(resolver) = current.token.resolver() else {
+        return LateOutcome::MayHaveRunTwice;
+    };
+
+    // A resolution without a status has no response that could differ.
+    if let State::Completed(actual) = &late.state
+        && let State::Completed(resolved) = &current.state
+        && resolved.status.is_some()
+        && !same_status_and_body(actual, resolved)
+    {
+        return LateOutcome::ResponseDiffers(resolver);
+    }
+
+    LateOutcome::Consistent
 }
 
 /// Compares two responses. Headers are ignored, because an operator supplies at most one, and a

@@ -33,8 +33,34 @@ pub enum Expect {
     Unreadable,
 }
 
+impl Expect {
+    /// Returns the token that the record must have, if any.
+    fn token(self) -> Option<ClaimToken> {
+        match self {
+            Self::HeldBy(token)
+            | Self::OutcomeUnknown(token)
+            | Self::UnknownFor(token, _)
+            | Self::AnyState(token) => Some(token),
+            Self::Absent | Self::Unreadable => None,
+        }
+    }
+
+    /// Returns how long the outcome must have been unknown.
+    fn min_unknown_for(self) -> Duration {
+        match self {
+            Self::UnknownFor(_, min_age) => min_age,
+            Self::Absent
+            | Self::HeldBy(_)
+            | Self::OutcomeUnknown(_)
+            | Self::AnyState(_)
+            | Self::Unreadable => Duration::ZERO,
+        }
+    }
+}
+
 /// The change that a swap makes. Records are always written whole.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Write {
     /// Creates a claim. Valid with `Absent`, or with `OutcomeUnknown` or `UnknownFor` to replace a
     /// record whose outcome is unknown.
@@ -90,7 +116,6 @@ impl Write {
     ///
     /// [`StoredBody::NotLoaded`]: crate::idempotency::StoredBody::NotLoaded
     pub fn needs_response(&self, current: &Record) -> bool {
-        let is_completed = matches!(current.state, State::Completed(_));
         match self {
             // A claim that replaces an `Unknown` record also needs its response, in case it must
             // restore that record.
@@ -100,7 +125,7 @@ impl Write {
                     && claim.caller == current.caller
                     && claim.fingerprint == current.fingerprint
             }
-            Self::Complete(late) => is_completed && late.token != current.token,
+            Self::Complete(late) => current.state.is_completed() && late.token != current.token,
             Self::Renew(_) | Self::MarkUnknown(_) | Self::Delete | Self::Restore(_) => false,
         }
     }
@@ -108,23 +133,26 @@ impl Write {
     /// Returns whether this write releases a claim, by deleting it or restoring the previous
     /// record.
     pub fn is_release(&self) -> bool {
-        matches!(self, Self::Delete | Self::Restore(_))
+        match self {
+            Self::Delete | Self::Restore(_) => true,
+            Self::Claim(_) | Self::Renew(_) | Self::Complete(_) | Self::MarkUnknown(_) => false,
+        }
     }
 
     /// Returns whether this `Delete` or `Restore` is no longer needed, because `current` shows that
     /// the record is gone or already restored. Returns `false` for other writes.
     pub fn is_already_released(&self, current: Option<&StoredRecord>) -> bool {
-        match (self, current) {
-            (Self::Delete | Self::Restore(_), None) => true,
-            (Self::Restore(previous), Some(current)) => previous.token == current.record.token,
-            (
-                Self::Claim(_)
-                | Self::Renew(_)
-                | Self::Complete(_)
-                | Self::MarkUnknown(_)
-                | Self::Delete,
-                _,
-            ) => false,
+        let Some(current) = current else {
+            return self.is_release();
+        };
+
+        match self {
+            Self::Restore(previous) => previous.token == current.record.token,
+            Self::Delete
+            | Self::Claim(_)
+            | Self::Renew(_)
+            | Self::Complete(_)
+            | Self::MarkUnknown(_) => false,
         }
     }
 }
@@ -151,6 +179,7 @@ pub enum SwapResult {
 
 impl SwapResult {
     /// Returns the result of a swap whose predicate held although there was no record.
+    #[must_use]
     pub fn created(expect: Expect) -> Self {
         if expect == Expect::Absent {
             Self::Applied
@@ -161,11 +190,11 @@ impl SwapResult {
 
     /// Returns the result of a swap whose predicate did not hold for `current`. A repeated
     /// completion succeeds, and changes neither the stored response nor its expiry.
+    #[must_use]
     pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
         let is_repeated = matches!(write, Write::Complete(_))
             && current.as_ref().is_some_and(|StoredRecord { record, .. }| {
-                expect == Expect::HeldBy(record.token)
-                    && matches!(record.state, State::Completed(_))
+                expect == Expect::HeldBy(record.token) && record.state.is_completed()
             });
         if is_repeated {
             Self::Applied
@@ -208,6 +237,7 @@ pub struct Predicate {
 impl Predicate {
     /// Returns whether the write is allowed on an unexpired record that was last written `idle`
     /// ago.
+    #[must_use]
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
         let (phase, unknown_for) = match header.phase {
             RecordPhase::Running if idle > header.lease => {
@@ -226,6 +256,7 @@ impl Predicate {
     }
 
     /// Returns whether the write is allowed if there is no record.
+    #[must_use]
     pub fn matches_absent(&self, has_tombstone: impl FnOnce(ClaimToken) -> bool) -> bool {
         let phase = if self.token.is_some_and(has_tombstone) {
             RecordPhase::Released
@@ -296,32 +327,58 @@ impl WriteKind {
     /// Returns whether the write allows a request to be sent. A store that is short of space or may
     /// have lost records refuses only these writes.
     pub fn starts_execution(self) -> bool {
-        matches!(self, Self::Claim | Self::Takeover)
+        match self {
+            Self::Claim | Self::Takeover => true,
+            Self::Renewal
+            | Self::Completion
+            | Self::MarkUnknown
+            | Self::Release
+            | Self::Restore
+            | Self::MarkExpired
+            | Self::Resolution
+            | Self::OperatorRelease
+            | Self::Purge => false,
+        }
     }
 
     /// Returns whether the write must survive a failover before it is acknowledged.
     pub fn needs_replication(self) -> bool {
-        // A lost renewal is repeated anyway, and a lost deletion only leaves a record that blocks
-        // its key.
-        !matches!(
-            self,
-            Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge
-        )
+        match self {
+            Self::Claim
+            | Self::Takeover
+            | Self::Completion
+            | Self::MarkUnknown
+            | Self::MarkExpired
+            | Self::Resolution => true,
+            // A lost renewal is repeated anyway, and a lost deletion only leaves a record that
+            // blocks its key.
+            Self::Renewal | Self::Release | Self::Restore | Self::OperatorRelease | Self::Purge => {
+                false
+            }
+        }
     }
 
     /// Returns whether the write ends someone else's claim. If so, the backend keeps a *tombstone*
     /// for the predicate's token for as long as the old record would have existed, so that its
     /// holder does not mistake a missing record for a lost one.
     pub fn leaves_tombstone(self) -> bool {
-        matches!(
-            self,
-            Self::Takeover | Self::Resolution | Self::OperatorRelease
-        )
+        match self {
+            Self::Takeover | Self::Resolution | Self::OperatorRelease => true,
+            Self::Claim
+            | Self::Renewal
+            | Self::Completion
+            | Self::MarkUnknown
+            | Self::Release
+            | Self::Restore
+            | Self::MarkExpired
+            | Self::Purge => false,
+        }
     }
 }
 
 /// What a swap requires of a backend.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
 pub struct Transition {
     /// When the write is applied.
     pub when: Predicate,
@@ -330,72 +387,77 @@ pub struct Transition {
 }
 
 impl Transition {
-    /// The state transition table. An unlisted combination matches nothing. `Store::swap` handles
-    /// `Unreadable` itself.
+    /// The state transition table. For each precondition and write, it lists the purpose of the
+    /// swap and the phases in which the swap is allowed.
     pub fn new(expect: Expect, write: &Write) -> Self {
         use RecordPhase::{Absent, Completed, LeaseExpired, Released, Running, Unknown};
+        use Write::{Claim, Complete, Delete, MarkUnknown, Renew, Restore};
         use WriteKind as Kind;
-        let (kind, phases): (_, &[RecordPhase]) = match (expect, write) {
-            (Expect::Absent, Write::Claim(_)) => (Kind::Claim, &[Absent]),
 
-            // A cancellation never recreates its record. While the record was missing, another
-            // request may have executed, and its record may be gone too.
-            (Expect::HeldBy(_), Write::Complete(record)) if record.state.is_cancelled() => {
-                (Kind::Completion, &[Running, LeaseExpired, Unknown])
-            }
-
-            // `Absent` lets a holder recreate a record that the store has lost. If someone else
-            // released the claim (`Released`), the holder may only store the response, since that
-            // is the real outcome.
-            (Expect::HeldBy(_), Write::Renew(_)) => (Kind::Renewal, &[Running, Absent]),
-            (Expect::HeldBy(_), Write::MarkUnknown(_)) => {
-                (Kind::MarkUnknown, &[Running, LeaseExpired, Unknown, Absent])
-            }
-            (Expect::HeldBy(_), Write::Complete(_)) => (
-                Kind::Completion,
-                &[Running, LeaseExpired, Unknown, Absent, Released],
-            ),
-            (Expect::HeldBy(_), Write::Delete) => {
-                (Kind::Release, &[Running, LeaseExpired, Unknown])
-            }
-            (Expect::HeldBy(_), Write::Restore(_)) => {
-                (Kind::Restore, &[Running, LeaseExpired, Unknown])
-            }
-
-            // A record that is already marked unknown may contain the upstream's response, which
-            // the operator needs. Another instance must not overwrite it.
-            (Expect::OutcomeUnknown(_), Write::MarkUnknown(_)) => {
-                (Kind::MarkExpired, &[LeaseExpired])
-            }
-            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), Write::Claim(_)) => {
-                (Kind::Takeover, &[LeaseExpired, Unknown])
-            }
-            (Expect::OutcomeUnknown(_), Write::Complete(_)) => {
-                (Kind::Resolution, &[LeaseExpired, Unknown])
-            }
-            (Expect::OutcomeUnknown(_), Write::Delete) => {
-                (Kind::OperatorRelease, &[LeaseExpired, Unknown])
-            }
-            (Expect::AnyState(_), Write::Delete) => (
-                Kind::OperatorRelease,
-                &[Running, LeaseExpired, Unknown, Completed],
-            ),
-            (_, _) => (Kind::Release, &[]),
-        };
-        let (token, min_unknown_for) = match expect {
-            Expect::Absent | Expect::Unreadable => (None, Duration::ZERO),
-            Expect::HeldBy(token) | Expect::OutcomeUnknown(token) | Expect::AnyState(token) => {
-                (Some(token), Duration::ZERO)
-            }
-            Expect::UnknownFor(token, min_age) => (Some(token), min_age),
-        };
-        Self {
+        let allow = |kind, phases| Self {
+            kind,
             when: Predicate {
                 phases,
-                token,
-                min_unknown_for,
+                token: expect.token(),
+                min_unknown_for: expect.min_unknown_for(),
             },
-            kind,
+        };
+        // A swap that is allowed in no phase is never applied, so its kind is arbitrary.
+        let forbid = || allow(Kind::Release, &[]);
+
+        match expect {
+            Expect::Absent => match write {
+                Claim(_) => allow(Kind::Claim, &[Absent]),
+                Renew(_) | Complete(_) | MarkUnknown(_) | Delete | Restore(_) => forbid(),
+            },
+
+            // `Absent` lets a holder recreate a record that the store has lost.
+            Expect::HeldBy(_) => match write {
+                Renew(_) => allow(Kind::Renewal, &[Running, Absent]),
+                // A cancellation never recreates its record. While the record was missing, another
+                // request may have executed, and its record may be gone too.
+                Complete(record) if record.state.is_cancelled() => {
+                    allow(Kind::Completion, &[Running, LeaseExpired, Unknown])
+                }
+                // If someone else released the claim (`Released`), the holder may only store the
+                // response, since that is the real outcome.
+                Complete(_) => allow(
+                    Kind::Completion,
+                    &[Running, LeaseExpired, Unknown, Absent, Released],
+                ),
+                MarkUnknown(_) => {
+                    allow(Kind::MarkUnknown, &[Running, LeaseExpired, Unknown, Absent])
+                }
+                Delete => allow(Kind::Release, &[Running, LeaseExpired, Unknown]),
+                Restore(_) => allow(Kind::Restore, &[Running, LeaseExpired, Unknown]),
+                Claim(_) => forbid(),
+            },
+
+            Expect::OutcomeUnknown(_) => match write {
+                Claim(_) => allow(Kind::Takeover, &[LeaseExpired, Unknown]),
+                Complete(_) => allow(Kind::Resolution, &[LeaseExpired, Unknown]),
+                // A record that is already marked unknown may contain the upstream's response,
+                // which the operator needs. Another instance must not overwrite it.
+                MarkUnknown(_) => allow(Kind::MarkExpired, &[LeaseExpired]),
+                Delete => allow(Kind::OperatorRelease, &[LeaseExpired, Unknown]),
+                Renew(_) | Restore(_) => forbid(),
+            },
+
+            Expect::UnknownFor(..) => match write {
+                Claim(_) => allow(Kind::Takeover, &[LeaseExpired, Unknown]),
+                Renew(_) | Complete(_) | MarkUnknown(_) | Delete | Restore(_) => forbid(),
+            },
+
+            Expect::AnyState(_) => match write {
+                Delete => allow(
+                    Kind::OperatorRelease,
+                    &[Running, LeaseExpired, Unknown, Completed],
+                ),
+                Claim(_) | Renew(_) | Complete(_) | MarkUnknown(_) | Restore(_) => forbid(),
+            },
+
+            // An unreadable record has no phase, so `Store::swap` deletes it without this table.
+            Expect::Unreadable => forbid(),
         }
     }
 }
@@ -433,6 +495,7 @@ impl RecordSlot {
     /// Applies `write` if `expect` holds at `now`.
     ///
     /// Every write restarts the record's retention period. `now` must not decrease between calls.
+    #[must_use]
     pub fn swap(&mut self, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
         let (Transition { when, kind }, current) = (Transition::new(expect, write), self.get(now));
         let is_allowed = match &current {

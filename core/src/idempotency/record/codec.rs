@@ -542,13 +542,14 @@ impl Reader {
 
     /// Returns whether a response follows. Only an unknown outcome has a flag byte for this.
     fn has_response(&mut self, kind: StateKind) -> Result<bool, DecodeError> {
-        let StateKind::Unknown(_) = kind else {
-            return Ok(kind == StateKind::Completed);
-        };
-        match self.byte()? {
-            0 => Ok(false),
-            1 => Ok(true),
-            _ => Err(DecodeError::Corrupt("invalid response flag")),
+        match kind {
+            StateKind::Claimed => Ok(false),
+            StateKind::Completed => Ok(true),
+            StateKind::Unknown(_) => match self.byte()? {
+                0 => Ok(false),
+                1 => Ok(true),
+                _ => Err(DecodeError::Corrupt("invalid response flag")),
+            },
         }
     }
 
