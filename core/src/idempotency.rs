@@ -16,35 +16,26 @@ pub mod samples;
 pub mod shadow;
 
 pub use self::{
-    identity::{caller::Caller, keyring::KeyId, stamp::Stamp},
-    message::{FieldSource, Message},
-    protocol::{
-        cancel::CancelHeader,
-        decide::{Admission, PassthroughReason},
-        rejection::{InvalidRequest, Overload, TokenRejection},
-        swap::{RecordPhase, WriteKind},
-    },
-    record::{details::RequestDetails, response::HeaderList},
-};
-pub use self::{
     identity::{
-        caller::{CallerTag, RecordId},
+        caller::{Caller, CallerTag, RecordId},
         fingerprint::Fingerprint,
         key::IdempotencyKey,
-        keyring::{HashKey, Keyring, StoreKey},
+        keyring::{HashKey, KeyId, Keyring, StoreKey},
+        stamp::Stamp,
     },
-    message::request::RequestHead,
+    message::{FieldSource, Message, request::RequestHead},
     policy::{Policy, probe_plan::ProbePlan},
     protocol::{
-        cancel::Intent,
+        cancel::{CancelHeader, Intent},
         claim::{Claim, ClaimRequest, Disposition},
-        decide::{Decision, Outcome, StoreFailure},
-        rejection::Rejection,
-        swap::{Expect, RecordSlot, SwapResult, Write},
+        decide::{Admission, Decision, Outcome, PassthroughReason, StoreFailure},
+        rejection::{InvalidRequest, Overload, Rejection, TokenRejection},
+        swap::{Expect, RecordPhase, RecordSlot, SwapResult, Write, WriteKind},
     },
     record::{
         ClaimToken, Record, RecordSummary, RouteName, State, StateKind, StoreTime, StoredRecord,
         UnknownReason, WallMillis,
-        response::{NotStored, StoredBody, StoredResponse},
+        details::RequestDetails,
+        response::{HeaderList, NotStored, StoredBody, StoredResponse},
     },
 };

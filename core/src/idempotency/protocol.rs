@@ -12,6 +12,7 @@
 //!   lease.
 //! - A *takeover* replaces a record whose outcome is unknown with a new claim.
 //! - A *cancellation* is a retry that completes its claim without executing. See [`cancel`].
+//! - To *resolve* an unknown outcome is to state whether it was executed. See [`operator`].
 //!
 //! # Record states
 //!

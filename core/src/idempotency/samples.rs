@@ -26,9 +26,10 @@ pub fn policy() -> Policy {
         methods: vec![Method::POST, Method::PATCH],
         key: KeyRules::default(),
         scope: ScopeRules {
-            sources: [header::AUTHORIZATION, HeaderName::from_static("x-api-key")]
-                .map(ScopeSource::Header)
-                .to_vec(),
+            sources: vec![
+                ScopeSource::Header(header::AUTHORIZATION),
+                ScopeSource::Header(HeaderName::from_static("x-api-key")),
+            ],
             ..ScopeRules::default()
         },
         fingerprint: FingerprintRules {
@@ -58,7 +59,7 @@ pub fn policy() -> Policy {
     }
 }
 
-/// Returns a probe by status.
+/// Returns a probe for which 200 means "executed" and 404 means "not executed".
 pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     ProbePlan {
         upstream: None,
@@ -72,6 +73,7 @@ pub fn probe_plan(settle: Option<Duration>) -> ProbePlan {
     }
 }
 
+/// Returns a request with fixed hashes, and the lease and retention of `policy`.
 pub fn claim_request(policy: &Policy) -> ClaimRequest {
     ClaimRequest {
         id: RecordId([7; 32]),
@@ -92,7 +94,7 @@ pub fn claim(owner: u8, policy: &Policy) -> Claim {
 }
 
 /// Returns the record that the golden files in `tests/fixtures/formats/v1/records` encode under the
-/// ID `A5…`.
+/// record ID whose bytes are all `0xA5`.
 pub fn record(state: State) -> Record {
     Record {
         token: ClaimToken(*b"0123456789abcdef"),

@@ -8,7 +8,7 @@
 //! A [cancellation](super::cancel) takes the steps of a retry, but never replaces an outcome that
 //! may have been an execution.
 
-use std::time::Duration;
+use std::{mem, time::Duration};
 
 use super::{
     cancel::Intent,
@@ -25,22 +25,29 @@ use crate::idempotency::{
 /// How many times one request may report [`Event::Start`]. A request starts over if, by the time it
 /// is ready to be sent, too little of its lease is left.
 const MAX_STARTS: u8 = 4;
-/// The number of write conflicts after which a request is rejected. Prevents an endless loop if the
-/// store misbehaves.
+
+/// The number of write conflicts after which a request is rejected. It prevents an endless loop if
+/// the store misbehaves.
 const MAX_CONFLICTS: u8 = 32;
+
 /// How many times one request may query the upstream about an unknown outcome. A second query is
 /// needed if the record changed during the first.
 const MAX_PROBES: u8 = 2;
+
 /// How many times a duplicate request may use [`Step::Renew`] to recreate a claim that the store
 /// has lost.
 const MAX_RENEWALS: u8 = 3;
+
+/// How many times per `key.window` a waiting request reads the record of a `request-hash` key.
+const READS_PER_WINDOW: u32 = 4;
+
 /// Allowed drift and rounding between the local and store clocks during a probe. As long as
 /// `probe.settle` is longer than this, a record that was rewritten during the probe is still
 /// detected.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(50);
 
-/// An action that the caller of [`Acquire::next`] must perform. Any step that uses the store can
-/// also result in [`Event::StoreFailed`].
+/// An action that the driver must perform. Any step that uses the store can also result in
+/// [`Event::StoreFailed`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Step {
@@ -164,6 +171,8 @@ pub struct Acquire {
     /// Whether a probe has confirmed that the operation was executed. If so, this request never
     /// executes it.
     is_executed: bool,
+
+    // Each of these counts is limited by the `MAX_` constant of the same name.
     starts: u8,
     conflicts: u8,
     probes: u8,
@@ -175,7 +184,9 @@ pub struct Acquire {
 enum Pending {
     #[default]
     Nothing,
+    /// A [`Step::Claim`] of a key without a record.
     Claim,
+    /// A [`Step::Claim`] that replaces an unknown outcome.
     Takeover,
     Read(IfAbsent),
     Renew,
@@ -187,6 +198,7 @@ enum Pending {
     },
     Probe {
         record: Box<Record>,
+        /// `None` unless `probe.settle` had passed when the probe was sent.
         unknown_for: Option<Duration>,
     },
     Resolve,
@@ -197,8 +209,11 @@ enum Pending {
 /// How to continue once an unused claim has been released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum AfterRelease {
+    /// Start again from the current record.
     Retry,
+    /// Reject the request because of this limit.
     Overloaded(Overload),
+    /// Reject the request because the store cannot be trusted.
     Unavailable,
 }
 
@@ -211,6 +226,7 @@ enum IfAbsent {
     /// This process is executing the key: have that request recreate its record, or else reject
     /// this one.
     InProgress,
+    /// Reject the request, because a new execution would exceed this limit.
     Overloaded(Overload),
 }
 
@@ -227,61 +243,53 @@ impl Acquire {
     /// Returns the next step, given the result of the previous one.
     pub fn next(&mut self, event: Event, situation: &Situation<'_>) -> Step {
         self.advance_time(situation.elapsed);
-        match (std::mem::take(&mut self.pending), event) {
-            (_, Event::Start) if self.starts < MAX_STARTS => {
-                self.starts += 1;
-                // Forget any outcome seen so far. This request may itself have taken over that
-                // record and released it, so a missing record would not indicate data loss.
-                self.outcome_ttl = Duration::ZERO;
-                self.claim_or_read(situation)
-            }
-            (_, Event::Start) => Step::Reject(Rejection::Overloaded(Overload::StaleClaims)),
+        let pending = mem::take(&mut self.pending);
+
+        // Each paragraph handles the results of one step.
+        match (pending, event) {
+            (_, Event::Start) => self.start(situation),
 
             (Pending::Claim | Pending::Takeover, Event::Done) => {
                 self.issue(Pending::Execute, Step::Execute)
             }
-            (
-                Pending::Claim | Pending::Takeover | Pending::Read(_),
-                Event::Found(Some(current)),
-            ) => self.on_record(*current, situation),
-            // The write's precondition failed, but there is no record now.
-            (Pending::Claim | Pending::Takeover, Event::Found(None)) => self.retry(situation),
-
-            // The claim was written, but must not be used. `UnsafeClaim`: the store may have lost
-            // an earlier record.
+            (Pending::Claim | Pending::Takeover, Event::Found(found)) => match found {
+                Some(current) => self.on_record(*current, situation),
+                // The write's precondition failed, but there is no record now.
+                None => self.retry(situation),
+            },
+            (Pending::Claim, Event::StoreFailed(StoreFailure::Unreachable))
+                if self.may_bypass(situation) =>
+            {
+                Step::Bypass
+            }
+            // The claim was written, but the store may have lost an earlier record of the key.
             (Pending::Claim | Pending::Takeover, Event::StoreFailed(StoreFailure::UnsafeClaim)) => {
                 self.release(AfterRelease::Unavailable)
             }
+            (Pending::Claim | Pending::Takeover, Event::StoreFailed(failure)) => {
+                Step::Reject(failure.rejection())
+            }
+
             (Pending::Execute, Event::Conflict) => self.release(AfterRelease::Retry),
             (Pending::Execute, Event::LimitReached(limit)) => {
                 self.release(AfterRelease::Overloaded(limit))
             }
-            (Pending::Release(then), Event::Done) => match then {
+
+            (Pending::Release(after_release), Event::Done) => match after_release {
                 AfterRelease::Retry => self.retry(situation),
                 AfterRelease::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
                 AfterRelease::Unavailable => Step::Reject(Rejection::StoreUnavailable),
             },
 
-            (Pending::Read(IfAbsent::InProgress), Event::Found(None))
-                if self.renewals < MAX_RENEWALS =>
-            {
-                self.renewals += 1;
-                self.issue(Pending::Renew, Step::Renew)
-            }
-            (Pending::Read(then), Event::Found(None)) => self.on_absent(then, situation),
+            (Pending::Read(if_absent), Event::Found(found)) => match found {
+                Some(current) => self.on_record(*current, situation),
+                None => self.on_absent(if_absent, situation),
+            },
+            (Pending::Read(_), Event::StoreFailed(failure)) => Step::Reject(failure.rejection()),
 
-            // The completed record of a `request-hash` key lasts only for `window`. After a wait
-            // that long, the first request may have completed and its record expired unnoticed, so
-            // claiming could execute it again.
-            (Pending::Wait { started_at }, Event::Done)
-                if situation
-                    .request
-                    .window
-                    .is_some_and(|window| situation.elapsed >= window) =>
-            {
-                Step::Reject(Rejection::InProgress { started_at })
-            }
-            (Pending::Renew | Pending::Wait { .. }, Event::Done) => self.claim_or_read(situation),
+            (Pending::Renew, Event::Done) => self.claim_or_read(situation),
+
+            (Pending::Wait { started_at }, Event::Done) => self.after_wait(started_at, situation),
             (Pending::Wait { started_at }, Event::WaitRefused) => {
                 Step::Reject(Rejection::InProgress { started_at })
             }
@@ -290,6 +298,8 @@ impl Acquire {
             (Pending::MarkExpired { started_at }, Event::Done | Event::StoreFailed(_)) => {
                 outcome_unknown(started_at)
             }
+            (Pending::MarkExpired { .. }, Event::Conflict) => self.retry(situation),
+
             (
                 Pending::Probe {
                     record,
@@ -297,21 +307,12 @@ impl Acquire {
                 },
                 Event::Probed(outcome),
             ) => self.on_probe(outcome, record, unknown_for, situation),
-            (Pending::Resolve, Event::Done)
-            | (
-                Pending::MarkExpired { .. } | Pending::Probe { .. } | Pending::Resolve,
-                Event::Conflict,
-            ) => self.retry(situation),
+            (Pending::Probe { .. }, Event::Conflict) => self.retry(situation),
 
-            (Pending::Claim, Event::StoreFailed(StoreFailure::Unreachable))
-                if self.may_bypass(situation) =>
-            {
-                Step::Bypass
-            }
-            (
-                Pending::Claim | Pending::Takeover | Pending::Read(_) | Pending::Resolve,
-                Event::StoreFailed(failure),
-            ) => Step::Reject(failure.rejection()),
+            // The record is read again, so that only a stored response is replayed.
+            (Pending::Resolve, Event::Done | Event::Conflict) => self.retry(situation),
+            (Pending::Resolve, Event::StoreFailed(failure)) => Step::Reject(failure.rejection()),
+
             // The event does not belong to the step, so it is not safe to execute.
             (_, _) => Step::Reject(Rejection::StoreUnavailable),
         }
@@ -322,14 +323,17 @@ impl Acquire {
         self.conflicts >= MAX_CONFLICTS
     }
 
-    /// Returns whether the request may be forwarded unprotected while the store is unreachable.
-    /// There must be no sign of an earlier attempt: no record, no conflict with one, and no request
-    /// in this process that started executing the key while the claim was pending.
-    fn may_bypass(&self, situation: &Situation<'_>) -> bool {
-        let is_new_key = !self.has_seen_record && self.conflicts == 0 && situation.local.is_none();
-        self.intent == Intent::Execute
-            && situation.policy.store_down == OnStoreDown::Bypass
-            && is_new_key
+    fn start(&mut self, situation: &Situation<'_>) -> Step {
+        if self.starts >= MAX_STARTS {
+            return Step::Reject(Rejection::Overloaded(Overload::StaleClaims));
+        }
+        self.starts += 1;
+
+        // Any outcome seen so far is forgotten. This request may itself have taken over that record
+        // and released it, so a missing record would not indicate data loss.
+        self.outcome_ttl = Duration::ZERO;
+
+        self.claim_or_read(situation)
     }
 
     /// Claims the key if this request may create a record. Otherwise only reads the record, so that
@@ -342,123 +346,188 @@ impl Acquire {
             Some(LocalExecution::ClaimLost) => self.intent == Intent::Cancel,
             None => false,
         };
+        // A key that this process is executing is not claimed, even if the store lost its record.
+        if is_running_here {
+            return self.read(IfAbsent::InProgress);
+        }
 
-        let if_absent = if is_running_here {
-            // Do not claim a key this process is executing, even if the store lost its record.
-            IfAbsent::InProgress
-        } else if let Some(limit) = situation.exceeded_limit {
-            IfAbsent::Overloaded(limit)
-        } else if self.has_seen_outcome() {
-            // A claim would succeed if the store has lost that outcome, so check that it is still
-            // there.
-            IfAbsent::Claim
-        } else {
-            return self.issue(
-                Pending::Claim,
-                Step::Claim {
-                    expect: Expect::Absent,
-                    previous: None,
-                },
-            );
+        if let Some(limit) = situation.exceeded_limit {
+            return self.read(IfAbsent::Overloaded(limit));
+        }
+
+        // A claim would succeed if the store has lost the outcome. A read detects that loss.
+        if self.has_seen_outcome() {
+            return self.read(IfAbsent::Claim);
+        }
+
+        let step = Step::Claim {
+            expect: Expect::Absent,
+            previous: None,
         };
-        self.issue(Pending::Read(if_absent), Step::Read)
+        self.issue(Pending::Claim, step)
     }
 
     /// Counts a conflict and tries again, unless that was the last attempt.
     fn retry(&mut self, situation: &Situation<'_>) -> Step {
         self.conflicts = self.conflicts.saturating_add(1);
         if self.is_exhausted() {
-            Step::Reject(Rejection::StoreUnavailable)
-        } else {
-            self.claim_or_read(situation)
-        }
-    }
-
-    fn release(&mut self, then: AfterRelease) -> Step {
-        self.issue(Pending::Release(then), Step::Release)
-    }
-
-    /// Claims a key whose outcome is unknown. This counts as a conflict, because it too can fail
-    /// and be repeated.
-    fn take_over(&mut self, expect: Expect, previous: Option<Box<Record>>) -> Step {
-        self.conflicts = self.conflicts.saturating_add(1);
-        if self.is_exhausted() {
             return Step::Reject(Rejection::StoreUnavailable);
         }
-        self.issue(Pending::Takeover, Step::Claim { expect, previous })
+
+        self.claim_or_read(situation)
+    }
+
+    /// Returns whether the request may be forwarded unprotected while the store is unreachable.
+    /// There must be no sign of an earlier attempt: no record, no conflict with one, and no request
+    /// in this process that started executing the key while the claim was pending.
+    fn may_bypass(&self, situation: &Situation<'_>) -> bool {
+        let route_allows_it = situation.policy.store_down == OnStoreDown::Bypass;
+        let is_new_key = !self.has_seen_record && self.conflicts == 0 && situation.local.is_none();
+
+        self.intent == Intent::Execute && route_allows_it && is_new_key
+    }
+
+    /// Handles a read that found no record.
+    fn on_absent(&mut self, if_absent: IfAbsent, situation: &Situation<'_>) -> Step {
+        if if_absent == IfAbsent::InProgress && self.renewals < MAX_RENEWALS {
+            self.renewals += 1;
+            return self.issue(Pending::Renew, Step::Renew);
+        }
+
+        // The record was released or lost. Treating the key as new could execute the operation
+        // twice.
+        if self.has_seen_outcome() {
+            return Step::Reject(Rejection::StoreUnavailable);
+        }
+
+        match if_absent {
+            IfAbsent::Claim => self.retry(situation),
+            IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
+                started_at: situation.request.started_at,
+            }),
+            IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
+        }
     }
 
     /// Handles a record that another request wrote.
     fn on_record(&mut self, current: StoredRecord, situation: &Situation<'_>) -> Step {
-        let mut decision = decide::on_existing(
-            situation.policy,
-            situation.request.caller,
-            situation.request.fingerprint,
-            &current,
-        );
-        if let Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) =
-            situation.local
-        {
+        let Situation {
+            policy, request, ..
+        } = *situation;
+
+        let mut decision =
+            decide::on_existing(policy, request.caller, request.fingerprint, &current);
+        match situation.local {
             // This process is still running the original request, so even an expired claim must not
             // be taken over.
-            decision = decision.with_local_execution(situation.policy, &current, local);
+            Some(local @ (LocalExecution::Executing | LocalExecution::Persisting)) => {
+                decision = decision.with_local_execution(policy, &current, local);
+            }
+            Some(LocalExecution::ClaimLost) | None => {}
         }
+
         self.observe(&current, situation);
-        let started_at = current.record.started_at;
+
+        let record = current.record;
         match decision {
             Decision::Replay(response) => Step::Replay(response),
             Decision::Reject(rejection) => Step::Reject(rejection),
-            Decision::Wait if !self.wait_remaining.is_zero() => {
-                // A completed `request-hash` record lasts only for `window`, so read it several
-                // times in that period.
-                let limit = situation
-                    .request
-                    .window
-                    .map_or(Duration::MAX, |window| window / 4);
-                self.issue(
-                    Pending::Wait { started_at },
-                    Step::Wait(self.wait_remaining.min(limit)),
-                )
-            }
-            Decision::Wait => Step::Reject(Rejection::InProgress { started_at }),
-            // Only a webhook route takes over the record of a different request. Routes share keys,
-            // so it must not do that to a record of another route, which may not allow executing
-            // again.
-            Decision::TryClaim(_)
-                if current.record.route != situation.request.route
-                    && current.record.fingerprint != situation.request.fingerprint =>
-            {
-                let is_same_caller = current.record.caller == situation.request.caller;
-                Step::Reject(if is_same_caller {
-                    Rejection::KeyReused
-                } else {
-                    Rejection::CallerChanged
-                })
-            }
-            // `unknown = "retry"` allows a takeover without proof that the operation did not run.
-            Decision::TryClaim(_) if self.intent == Intent::Cancel => outcome_unknown(started_at),
-            Decision::TryClaim(expect) => self.take_over(expect, Some(Box::new(current.record))),
-            Decision::MarkUnknown => self.issue(
-                Pending::MarkExpired { started_at },
-                Step::MarkExpired(Box::new(current.record)),
-            ),
-            Decision::Probe { unknown_for } if self.probes < MAX_PROBES => {
-                self.probes += 1;
-                let step = Step::Probe(current.record.first_attempt());
-                self.issue(
-                    Pending::Probe {
-                        record: Box::new(current.record),
-                        unknown_for,
-                    },
-                    step,
-                )
-            }
-            Decision::Probe { .. } => outcome_unknown(started_at),
+            Decision::Wait => self.wait(record.started_at, request),
+            Decision::TryClaim(expect) => self.take_over_by_policy(expect, record, request),
+            Decision::MarkUnknown => self.mark_expired(record),
+            Decision::Probe { unknown_for } => self.probe(record, unknown_for),
         }
     }
 
-    /// Handles a probe's result. `unknown_for` is `None` unless `probe.settle` had passed when the
-    /// probe was sent.
+    /// Waits for the request that arrived at `started_at`, unless `wait_timeout` is used up.
+    fn wait(&mut self, started_at: WallMillis, request: &ClaimRequest) -> Step {
+        if self.wait_remaining.is_zero() {
+            return Step::Reject(Rejection::InProgress { started_at });
+        }
+
+        let timeout = match request.window {
+            // A completed `request-hash` record lasts only for `window`, so it must be read within
+            // that period.
+            Some(window) => self.wait_remaining.min(window / READS_PER_WINDOW),
+            None => self.wait_remaining,
+        };
+        self.issue(Pending::Wait { started_at }, Step::Wait(timeout))
+    }
+
+    fn after_wait(&mut self, started_at: WallMillis, situation: &Situation<'_>) -> Step {
+        // After a wait as long as `window`, the first request may have completed and its record
+        // expired unnoticed, so claiming could execute it again.
+        if let Some(window) = situation.request.window
+            && situation.elapsed >= window
+        {
+            return Step::Reject(Rejection::InProgress { started_at });
+        }
+
+        self.claim_or_read(situation)
+    }
+
+    /// Takes over `record` because the route has `unknown = "retry"`, which needs no proof that the
+    /// operation did not run.
+    fn take_over_by_policy(
+        &mut self,
+        expect: Expect,
+        record: Record,
+        request: &ClaimRequest,
+    ) -> Step {
+        // Only a webhook route takes over the record of a different request. Routes share keys, so
+        // it must not do that to a record of another route, which may not allow executing again.
+        if record.route != request.route && record.fingerprint != request.fingerprint {
+            let rejection = if record.caller == request.caller {
+                Rejection::KeyReused
+            } else {
+                Rejection::CallerChanged
+            };
+            return Step::Reject(rejection);
+        }
+
+        match self.intent {
+            Intent::Execute => self.take_over(expect, Box::new(record)),
+            // A cancellation tells its client that the operation did not run, so it needs proof.
+            Intent::Cancel => outcome_unknown(record.started_at),
+        }
+    }
+
+    /// Claims a key whose outcome is unknown. This counts as a conflict, because it too can fail
+    /// and be repeated.
+    fn take_over(&mut self, expect: Expect, previous: Box<Record>) -> Step {
+        self.conflicts = self.conflicts.saturating_add(1);
+        if self.is_exhausted() {
+            return Step::Reject(Rejection::StoreUnavailable);
+        }
+
+        let step = Step::Claim {
+            expect,
+            previous: Some(previous),
+        };
+        self.issue(Pending::Takeover, step)
+    }
+
+    fn mark_expired(&mut self, record: Record) -> Step {
+        let pending = Pending::MarkExpired {
+            started_at: record.started_at,
+        };
+        self.issue(pending, Step::MarkExpired(Box::new(record)))
+    }
+
+    fn probe(&mut self, record: Record, unknown_for: Option<Duration>) -> Step {
+        if self.probes >= MAX_PROBES {
+            return outcome_unknown(record.started_at);
+        }
+        self.probes += 1;
+
+        let step = Step::Probe(record.first_attempt());
+        let pending = Pending::Probe {
+            record: Box::new(record),
+            unknown_for,
+        };
+        self.issue(pending, step)
+    }
+
     fn on_probe(
         &mut self,
         outcome: ProbeOutcome,
@@ -466,41 +535,56 @@ impl Acquire {
         unknown_for: Option<Duration>,
         situation: &Situation<'_>,
     ) -> Step {
-        match (outcome, unknown_for) {
-            (ProbeOutcome::Executed(response), _) => {
+        match outcome {
+            ProbeOutcome::Executed(response) => {
                 self.is_executed = true;
                 self.issue(Pending::Resolve, Step::Resolve(record, response))
             }
-            // "Not executed" is final only after `probe.settle`, and if this process is not still
-            // sending the request.
-            (ProbeOutcome::NotExecuted, Some(unknown_for))
-                if situation.local.is_none() && !self.is_executed =>
-            {
-                // `UnknownFor` requires that the outcome has been unknown for `min_age`. A write
-                // resets that age, so the claim fails if the record was rewritten during the probe.
-                // The verdict may be wrong, as when a router answers 404 for an application that is
-                // down, so a release restores the record.
-                let min_age = unknown_for + situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
-                self.take_over(Expect::UnknownFor(record.token, min_age), Some(record))
-            }
-            (ProbeOutcome::NotExecuted | ProbeOutcome::Inconclusive, _) => {
-                outcome_unknown(record.started_at)
-            }
-            (ProbeOutcome::Overloaded(limit), _) => Step::Reject(Rejection::Overloaded(limit)),
+            ProbeOutcome::NotExecuted => self.on_not_executed(record, unknown_for, situation),
+            ProbeOutcome::Inconclusive => outcome_unknown(record.started_at),
+            ProbeOutcome::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
         }
     }
 
-    fn on_absent(&mut self, then: IfAbsent, situation: &Situation<'_>) -> Step {
-        match then {
-            // The record was released or lost. Treating the key as new could execute the operation
-            // twice.
-            _ if self.has_seen_outcome() => Step::Reject(Rejection::StoreUnavailable),
-            IfAbsent::Claim => self.retry(situation),
-            IfAbsent::InProgress => Step::Reject(Rejection::InProgress {
-                started_at: situation.request.started_at,
-            }),
-            IfAbsent::Overloaded(limit) => Step::Reject(Rejection::Overloaded(limit)),
+    /// Takes over `record` if a probe's "not executed" can be trusted.
+    ///
+    /// The verdict may still be wrong, as when a router answers 404 for an application that is
+    /// down. Releasing the new claim therefore restores the record.
+    fn on_not_executed(
+        &mut self,
+        record: Box<Record>,
+        unknown_for: Option<Duration>,
+        situation: &Situation<'_>,
+    ) -> Step {
+        // Until `probe.settle` has passed, the upstream may still be processing the request.
+        let Some(unknown_for) = unknown_for else {
+            return outcome_unknown(record.started_at);
+        };
+
+        // This process may still be sending the request, or an earlier probe has found it.
+        if situation.local.is_some() || self.is_executed {
+            return outcome_unknown(record.started_at);
         }
+
+        // The takeover requires that the outcome has been unknown for `min_age`. A write resets
+        // that age, so the takeover fails if the record was rewritten during the probe.
+        let probe_duration = situation.elapsed.saturating_sub(CLOCK_TOLERANCE);
+        let min_age = unknown_for + probe_duration;
+        self.take_over(Expect::UnknownFor(record.token, min_age), record)
+    }
+
+    fn read(&mut self, if_absent: IfAbsent) -> Step {
+        self.issue(Pending::Read(if_absent), Step::Read)
+    }
+
+    fn release(&mut self, after_release: AfterRelease) -> Step {
+        self.issue(Pending::Release(after_release), Step::Release)
+    }
+
+    /// Returns `step`, and remembers that the next event is its result.
+    fn issue(&mut self, pending: Pending, step: Step) -> Step {
+        self.pending = pending;
+        step
     }
 
     /// Returns whether this request knows of an earlier outcome whose record should still exist.
@@ -512,22 +596,19 @@ impl Acquire {
     /// because its holder may release it at any time.
     fn observe(&mut self, current: &StoredRecord, situation: &Situation<'_>) {
         self.has_seen_record = true;
-        let ttl = if current.record.has_recorded_outcome() {
+
+        let ttl_when_read = if current.record.has_recorded_outcome() {
             current.min_time_to_live()
         } else {
             Duration::ZERO
         };
-        self.outcome_ttl = ttl.saturating_sub(situation.elapsed);
+        // The store may have read the record at any time during the last step.
+        self.outcome_ttl = ttl_when_read.saturating_sub(situation.elapsed);
     }
 
     fn advance_time(&mut self, elapsed: Duration) {
         self.wait_remaining = self.wait_remaining.saturating_sub(elapsed);
         self.outcome_ttl = self.outcome_ttl.saturating_sub(elapsed);
-    }
-
-    fn issue(&mut self, pending: Pending, step: Step) -> Step {
-        self.pending = pending;
-        step
     }
 }
 

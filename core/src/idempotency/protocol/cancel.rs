@@ -39,6 +39,7 @@ pub enum Intent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum CancelHeader {
+    /// The request does not ask for a cancellation.
     Absent,
     /// The header appears once, with the value `true`.
     Valid,
@@ -65,6 +66,7 @@ impl CancelHeader {
             .map(|(name, value)| (name.as_str(), trim_ows(value.as_bytes())))
             .collect();
         let is_valid = lines == [(CANCEL_HEADER, b"true".as_slice())];
+
         remove_headers(headers, is_cancel_header);
 
         if is_valid { Self::Valid } else { Self::Invalid }
@@ -167,7 +169,7 @@ pub fn check_route(policy: &Policy) -> Result<(), CancelRefusal> {
     Ok(())
 }
 
-/// Returns whether a stranger cannot invent a value for `source`.
+/// Returns whether the value of `source` is verified, so that a stranger cannot invent one.
 fn verifies_caller(source: &ScopeSource) -> bool {
     match source {
         ScopeSource::Jwt(_)
@@ -258,21 +260,28 @@ mod tests {
     fn request_that_would_be_forwarded_is_refused() {
         let mut policy = samples::policy();
         policy.mode = Mode::Shadow;
-        let passthrough = Admission::Passthrough;
-        let key_missing = Admission::Reject(Rejection::KeyMissing);
 
-        for (admission, refusal) in [
+        let mut cases = vec![
             (Admission::Shadow(Ok(key())), CancelRefusal::Shadow),
             (Admission::NeedsBody, CancelRefusal::Shadow),
-            (key_missing, CancelRefusal::NoKey),
-            (passthrough(PassthroughReason::NoKey), CancelRefusal::NoKey),
-            (passthrough(PassthroughReason::Off), CancelRefusal::Off),
             (
-                passthrough(PassthroughReason::Method),
-                CancelRefusal::Method,
+                Admission::Reject(Rejection::KeyMissing),
+                CancelRefusal::NoKey,
             ),
-            (passthrough(PassthroughReason::Grpc), CancelRefusal::Grpc),
+        ];
+        for (reason, refusal) in [
+            (PassthroughReason::Off, CancelRefusal::Off),
+            (PassthroughReason::NotObserved, CancelRefusal::Shadow),
+            (PassthroughReason::Method, CancelRefusal::Method),
+            (PassthroughReason::Preflight, CancelRefusal::Method),
+            (PassthroughReason::Grpc, CancelRefusal::Grpc),
+            (PassthroughReason::NoKey, CancelRefusal::NoKey),
+            (PassthroughReason::Undecided, CancelRefusal::NoKey),
         ] {
+            cases.push((Admission::Passthrough(reason), refusal));
+        }
+
+        for (admission, refusal) in cases {
             let unchanged = CancelHeader::Absent.admit(&policy, admission.clone());
             assert_eq!(unchanged, admission);
 
@@ -299,14 +308,12 @@ mod tests {
     fn missing_credentials_are_a_refusal_but_a_missing_token_is_not() {
         let no_token = Rejection::CallerUnverified(TokenRejection::Missing);
 
-        assert_eq!(
-            CancelHeader::Valid.on_unidentified(Rejection::CallerUnknown),
-            CancelRefusal::UnverifiedCaller.into()
-        );
-        assert_eq!(
-            CancelHeader::Valid.on_unidentified(no_token.clone()),
-            no_token
-        );
+        for header in [CancelHeader::Valid, CancelHeader::Invalid] {
+            let without_credentials = header.on_unidentified(Rejection::CallerUnknown);
+            assert_eq!(without_credentials, CancelRefusal::UnverifiedCaller.into());
+            assert_eq!(header.on_unidentified(no_token.clone()), no_token);
+        }
+
         assert_eq!(
             CancelHeader::Absent.on_unidentified(Rejection::CallerUnknown),
             Rejection::CallerUnknown
@@ -324,6 +331,7 @@ mod tests {
             (vec![TrustedHeader(USER)], Ok(())),
             (vec![ClientCert, Header(API_KEY), Query("t".into())], Ok(())),
             (vec![], Err(UnverifiedCaller)),
+            (vec![Cookie("sid".into())], Err(UnverifiedCaller)),
             (
                 vec![Header(API_KEY), Query("t".into())],
                 Err(UnverifiedCaller),

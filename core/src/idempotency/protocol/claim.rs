@@ -105,6 +105,14 @@ impl Deref for Claim {
 impl Claim {
     /// Returns this claim's record in `state`.
     pub fn record(&self, state: State) -> Record {
+        let details = match state {
+            State::Completed(_) => self
+                .details
+                .as_deref()
+                .and_then(RequestDetails::after_completion),
+            State::Claimed | State::Unknown { .. } => self.details.clone(),
+        };
+
         Record {
             token: self.token,
             fingerprint: self.fingerprint,
@@ -113,13 +121,7 @@ impl Claim {
             retention: self.retention,
             started_at: self.started_at,
             route: self.route.clone(),
-            details: match state {
-                State::Completed(_) => self
-                    .details
-                    .as_deref()
-                    .and_then(RequestDetails::after_completion),
-                State::Claimed | State::Unknown { .. } => self.details.clone(),
-            },
+            details,
             state,
         }
     }
@@ -139,11 +141,11 @@ impl Claim {
     pub fn finish(&self, disposition: Disposition) -> Write {
         match disposition {
             Disposition::Complete(response) => {
-                let retention = self.window.unwrap_or(self.retention);
-                Write::Complete(Record {
-                    retention,
-                    ..self.record(State::Completed(response))
-                })
+                let mut record = self.record(State::Completed(response));
+                if let Some(window) = self.window {
+                    record.retention = window;
+                }
+                Write::Complete(record)
             }
             Disposition::Release => self.release(),
             Disposition::Unknown { reason, response } => {
@@ -212,10 +214,13 @@ impl Attempt {
     pub fn new(token: ClaimToken, started_at: WallMillis) -> Self {
         let mut digest = Digest::new("oncegate/attempt/v1");
         digest.part(&token.0);
-        let [a, b, c, d, e, f, g, h, ..] = digest.finish();
+        let hash = digest.finish();
+
+        let mut prefix = [0; size_of::<u64>()];
+        prefix.copy_from_slice(&hash[..size_of::<u64>()]);
         Self {
             started_at,
-            token_hash: u64::from_be_bytes([a, b, c, d, e, f, g, h]),
+            token_hash: u64::from_be_bytes(prefix),
         }
     }
 
@@ -231,20 +236,20 @@ impl FromStr for Attempt {
     type Err = InvalidAttempt;
 
     fn from_str(text: &str) -> Result<Self, InvalidAttempt> {
-        let (time, hash) = text
-            .strip_prefix("at_")
-            .and_then(|rest| rest.split_once('_'))
-            .ok_or(InvalidAttempt)?;
-        let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| InvalidAttempt);
+        let parse_hex = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| InvalidAttempt);
+
+        let fields = text.strip_prefix("at_").ok_or(InvalidAttempt)?;
+        let (time, hash) = fields.split_once('_').ok_or(InvalidAttempt)?;
         let attempt = Self {
-            started_at: WallMillis(number(time)?),
-            token_hash: number(hash)?,
+            started_at: WallMillis(parse_hex(time)?),
+            token_hash: parse_hex(hash)?,
         };
-        if attempt.to_string() == text {
-            Ok(attempt)
-        } else {
-            Err(InvalidAttempt)
+
+        // `from_str_radix` also accepts a sign, capitals and any number of leading zeros.
+        if attempt.to_string() != text {
+            return Err(InvalidAttempt);
         }
+        Ok(attempt)
     }
 }
 
@@ -263,16 +268,15 @@ mod tests {
             headers: Vec::new(),
             body: StoredBody::NotLoaded,
         };
+        let unknown = Disposition::Unknown {
+            reason: UnknownReason::Shutdown,
+            response: None,
+        };
+
         for (write, retention) in [
             (claim.acquire(), claim.retention),
             (claim.renew(), claim.retention),
-            (
-                claim.finish(Disposition::Unknown {
-                    reason: UnknownReason::Shutdown,
-                    response: None,
-                }),
-                claim.retention,
-            ),
+            (claim.finish(unknown), claim.retention),
             (claim.finish(Disposition::Complete(response)), window),
         ] {
             assert_eq!(write.record().unwrap().retention, retention, "{write:?}");
@@ -287,6 +291,7 @@ mod tests {
         };
         assert_eq!(attempt.to_string(), "at_1a_000000000000000b");
         assert_eq!("at_1a_000000000000000b".parse(), Ok(attempt));
+
         for text in [
             "",
             "at_1a",
@@ -301,6 +306,7 @@ mod tests {
     #[test]
     fn same_request_is_recognized_by_its_start_time() {
         let attempt = |token, time| Attempt::new(ClaimToken([token; 16]), WallMillis(time));
+
         assert_ne!(attempt(1, 7), attempt(2, 7));
         assert!(attempt(1, 7).is_same_request(attempt(2, 7)));
         assert!(!attempt(1, 7).is_same_request(attempt(1, 8)));

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use http::{HeaderMap, StatusCode, header};
+use http::{HeaderMap, HeaderName, StatusCode, header};
 
 use super::{
     claim::Disposition,
@@ -27,7 +27,7 @@ use crate::idempotency::{
         request::{connection_lists, connection_may_list, is_grpc, is_preflight, is_same_name},
     },
     policy::{
-        InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass,
+        InFlight, Mode, OnUnknown, Policy, ScopeSource, StatusClass, probe_plan::ProbePlan,
         response_conditions::ResponseFields, slash_redirect::is_slash_redirect,
     },
     record::{
@@ -78,58 +78,57 @@ pub fn admit(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Ad
     match policy.mode {
         Mode::Off => Admission::Passthrough(PassthroughReason::Off),
         Mode::Enforce => admit_enforcing(policy, head, body),
-        Mode::Shadow => match admit_enforcing(policy, head, body) {
-            Admission::Protect(key) => Admission::Shadow(Ok(key)),
-            Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
-            admission @ (Admission::Passthrough(_)
-            | Admission::Shadow(_)
-            | Admission::NeedsBody) => admission,
-        },
+        Mode::Shadow => admit_shadowing(policy, head, body),
+    }
+}
+
+/// Reports what enforce mode would do, without protecting or rejecting the request.
+fn admit_shadowing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
+    let admission = admit_enforcing(policy, head, body);
+    match admission {
+        Admission::Protect(key) => Admission::Shadow(Ok(key)),
+        Admission::Reject(rejection) => Admission::Shadow(Err(rejection)),
+        Admission::Passthrough(_) | Admission::Shadow(_) | Admission::NeedsBody => admission,
     }
 }
 
 fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>) -> Admission {
-    let RequestHead {
-        method, headers, ..
-    } = *head;
-    if !policy.has_method(method) {
+    let headers = head.headers;
+
+    if !policy.has_method(head.method) {
         return Admission::Passthrough(PassthroughReason::Method);
     }
-    if is_preflight(method, headers) {
+    if is_preflight(head.method, headers) {
         return Admission::Passthrough(PassthroughReason::Preflight);
     }
-    // Headers listed in `Connection` are not forwarded. Check this first, so that the code below
-    // never relies on a header that the upstream will not receive.
+
+    // Headers listed in `Connection` are not forwarded. This is checked first, so that the code
+    // below never relies on a header that the upstream will not receive.
     if connection_may_list(headers, |name| is_essential_header(policy, name)) {
-        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
+        return reject_as_invalid(InvalidRequest::HopByHopAbuse);
     }
+
     let lookup = find_key(&policy.key, &policy.fingerprint, head, body);
+
     // With two `Content-Type` headers the upstream could use either, so the meaning of the body is
-    // ambiguous.
-    if headers.get_all(header::CONTENT_TYPE).iter().count() > 1
-        && (policy.key.required || lookup != Ok(KeyLookup::Absent))
-    {
-        return Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http(
-            "more than one Content-Type header",
-        )));
+    // ambiguous. That matters unless the request is certain to be unprotected.
+    let content_types = headers.get_all(header::CONTENT_TYPE).iter().count();
+    if content_types > 1 {
+        let may_be_protected = policy.key.required || lookup != Ok(KeyLookup::Absent);
+        if may_be_protected {
+            return reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
+        }
     }
+
     if is_grpc(headers) {
-        return if policy.key.required {
-            Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc))
-        } else if policy.key.has_body_field() {
-            // An upstream that ignores `Content-Type` could find a key in the body.
-            Admission::Reject(Rejection::KeyInvalid(KeyError::Unreadable(
-                ExtractError::OtherFormat,
-            )))
-        } else {
-            Admission::Passthrough(PassthroughReason::Grpc)
-        };
+        return admit_grpc(policy);
     }
+
     match lookup {
         // This covers caller headers that are not listed in `scope`, which matter only if the
         // request has a key.
         Ok(KeyLookup::Found(..)) if hides_caller_header(policy, headers) => {
-            Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
+            reject_as_invalid(InvalidRequest::HopByHopAbuse)
         }
         Ok(KeyLookup::Found(key, _)) => Admission::Protect(key),
         Ok(KeyLookup::NeedsBody) => Admission::NeedsBody,
@@ -137,6 +136,25 @@ fn admit_enforcing(policy: &Policy, head: &RequestHead<'_>, body: Option<&[u8]>)
         Ok(KeyLookup::Absent) => Admission::Passthrough(PassthroughReason::NoKey),
         Err(error) => Admission::Reject(Rejection::KeyInvalid(error)),
     }
+}
+
+/// A gRPC request cannot be protected, so it is either forwarded as it is or rejected.
+fn admit_grpc(policy: &Policy) -> Admission {
+    if policy.key.required {
+        return reject_as_invalid(InvalidRequest::Grpc);
+    }
+
+    // An upstream that ignores `Content-Type` could find a key in the body.
+    if policy.key.has_body_field() {
+        let error = KeyError::Unreadable(ExtractError::OtherFormat);
+        return Admission::Reject(Rejection::KeyInvalid(error));
+    }
+
+    Admission::Passthrough(PassthroughReason::Grpc)
+}
+
+fn reject_as_invalid(reason: InvalidRequest) -> Admission {
+    Admission::Reject(Rejection::RequestInvalid(reason))
 }
 
 /// Returns whether the header `name`, in any spelling with underscores, affects the key, caller,
@@ -171,11 +189,13 @@ fn is_essential_header(policy: &Policy, name: &str) -> bool {
 /// Returns whether a tenant or credential header is declared hop-by-hop. It would count towards the
 /// caller without reaching the upstream.
 fn hides_caller_header(policy: &Policy, headers: &HeaderMap) -> bool {
+    let identifies_caller = |name: &str| match name.parse::<HeaderName>() {
+        Ok(name) => is_caller_header(&policy.scope, &name),
+        Err(_) => false,
+    };
+
     connection_lists(headers, |name| {
-        headers.contains_key(name)
-            && name
-                .parse::<http::HeaderName>()
-                .is_ok_and(|name| is_caller_header(&policy.scope, &name))
+        headers.contains_key(name) && identifies_caller(name)
     })
 }
 
@@ -215,71 +235,91 @@ pub fn on_existing(
     current: &StoredRecord,
 ) -> Decision {
     let record = &current.record;
-    if (record.caller != caller || record.fingerprint != fingerprint)
-        && let Some(decision) = on_differing_webhook(policy, current)
-    {
-        return decision;
-    }
+
     if record.caller != caller {
-        return Decision::Reject(Rejection::CallerChanged);
+        return on_mismatch(policy, current, Rejection::CallerChanged);
     }
     if record.fingerprint != fingerprint {
-        return Decision::Reject(Rejection::KeyReused);
+        return on_mismatch(policy, current, Rejection::KeyReused);
     }
+
     match &record.state {
-        State::Completed(response) if response.is_cancellation() => {
-            Decision::Reject(Rejection::Cancelled)
-        }
-        State::Completed(response) => match response.body {
-            // The status is `None` if an operator resolved the record without a response.
-            StoredBody::Full { .. } if response.status.is_some() => {
-                Decision::Replay(response.clone())
-            }
-            StoredBody::Full { .. } | StoredBody::NotStored(_) | StoredBody::NotLoaded => {
-                Decision::Reject(Rejection::ResponseNotStored {
-                    original_status: response.status,
-                })
-            }
-        },
+        State::Completed(response) => on_completed(response),
         State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
-        State::Claimed | State::Unknown { .. } => match &policy.unknown {
-            OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown,
-            OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown {
-                since: Some(record.started_at),
-            }),
-            OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
-            // Do not mark an expired lease as unknown here: that write would restart the
-            // `probe.settle` period.
-            OnUnknown::Probe(plan) => {
-                let has_settled =
-                    |time: &Duration| plan.settle.is_some_and(|settle| *time >= settle);
-                Decision::Probe {
-                    unknown_for: current.unknown_for().filter(has_settled),
-                }
-            }
-        },
+        State::Claimed | State::Unknown { .. } => on_unknown_outcome(policy, current),
     }
 }
 
-/// Handles a webhook delivery whose caller or fingerprint differs from that of the record. Returns
-/// `None` if the difference must be rejected as usual, as on other routes or once the upstream has
-/// responded to the earlier delivery.
+/// Handles a request whose caller or fingerprint differs from that of the record. It is never
+/// replayed, and usually gets `rejection`.
 ///
-/// Until then the earlier delivery may be forged, and must not block the real one. Nothing is
-/// replayed here.
-fn on_differing_webhook(policy: &Policy, current: &StoredRecord) -> Option<Decision> {
+/// The exception is a webhook route, until the upstream has responded to the earlier delivery. That
+/// delivery may be forged, and must not block the real one.
+fn on_mismatch(policy: &Policy, current: &StoredRecord, rejection: Rejection) -> Decision {
+    if !policy.outcome.is_webhook() {
+        return Decision::Reject(rejection);
+    }
+
     let record = &current.record;
     match &record.state {
         State::Completed(_)
         | State::Unknown {
             response: Some(_), ..
-        } => None,
-        State::Claimed | State::Unknown { .. } if !policy.outcome.is_webhook() => None,
-        State::Claimed if !current.is_outcome_unknown() => {
-            Some(on_in_flight(policy, record.started_at))
-        }
-        State::Claimed | State::Unknown { .. } => (policy.unknown == OnUnknown::Retry)
-            .then_some(Decision::TryClaim(Expect::OutcomeUnknown(record.token))),
+        } => Decision::Reject(rejection),
+        State::Claimed if !current.is_outcome_unknown() => on_in_flight(policy, record.started_at),
+        State::Claimed | State::Unknown { response: None, .. } => match policy.unknown {
+            OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+            OnUnknown::Hold | OnUnknown::Probe(_) => Decision::Reject(rejection),
+        },
+    }
+}
+
+/// Handles a retry of an operation that was completed with `response`.
+fn on_completed(response: &StoredResponse) -> Decision {
+    if response.is_cancellation() {
+        return Decision::Reject(Rejection::Cancelled);
+    }
+
+    let has_body = match response.body {
+        StoredBody::Full { .. } => true,
+        StoredBody::NotStored(_) | StoredBody::NotLoaded => false,
+    };
+    // The status is `None` if an operator resolved the record without a response.
+    if has_body && response.status.is_some() {
+        return Decision::Replay(response.clone());
+    }
+
+    Decision::Reject(Rejection::ResponseNotStored {
+        original_status: response.status,
+    })
+}
+
+/// Handles a retry whose record is marked unknown, or is a claim with an expired lease.
+fn on_unknown_outcome(policy: &Policy, current: &StoredRecord) -> Decision {
+    let record = &current.record;
+    match &policy.unknown {
+        OnUnknown::Hold if record.state == State::Claimed => Decision::MarkUnknown,
+        OnUnknown::Hold => Decision::Reject(Rejection::OutcomeUnknown {
+            since: Some(record.started_at),
+        }),
+        OnUnknown::Retry => Decision::TryClaim(Expect::OutcomeUnknown(record.token)),
+        // An expired lease is not marked unknown here, because that write would restart the
+        // `probe.settle` period.
+        OnUnknown::Probe(plan) => Decision::Probe {
+            unknown_for: unknown_for_if_settled(plan, current),
+        },
+    }
+}
+
+/// Returns how long the outcome has been unknown, provided that `probe.settle` has passed.
+fn unknown_for_if_settled(plan: &ProbePlan, current: &StoredRecord) -> Option<Duration> {
+    let settle = plan.settle?;
+    let unknown_for = current.unknown_for()?;
+
+    if unknown_for >= settle {
+        Some(unknown_for)
+    } else {
+        None
     }
 }
 
@@ -321,6 +361,7 @@ impl Decision {
             | Self::Reject(Rejection::OutcomeUnknown { .. }) => local == LocalExecution::Persisting,
             Self::Wait | Self::Replay(_) | Self::Reject(_) => false,
         };
+
         if is_in_progress {
             on_in_flight(policy, current.record.started_at)
         } else {

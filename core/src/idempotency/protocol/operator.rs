@@ -220,6 +220,7 @@ fn same_status_and_body(actual: &StoredResponse, resolved: &StoredResponse) -> b
         StoredBody::Full { bytes, .. } => Some(bytes.clone()),
         StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
     };
+
     actual.status == resolved.status && body(actual) == body(resolved)
 }
 

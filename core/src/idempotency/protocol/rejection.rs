@@ -69,6 +69,32 @@ pub enum Rejection {
     Draining,
 }
 
+impl Rejection {
+    /// Returns the name used in logs and metrics, which matches the problem type sent to the
+    /// client.
+    pub fn label(&self) -> &'static str {
+        self.into()
+    }
+}
+
+impl From<CallerError> for Rejection {
+    fn from(error: CallerError) -> Self {
+        match error {
+            CallerError::Unknown => Self::CallerUnknown,
+            CallerError::DuplicateCredential => {
+                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
+            }
+            CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
+        }
+    }
+}
+
+impl From<CancelRefusal> for Rejection {
+    fn from(refusal: CancelRefusal) -> Self {
+        Self::CancelUnsupported(refusal)
+    }
+}
+
 /// The reason a request's JWT does not identify a caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenRejection {
@@ -141,12 +167,6 @@ pub enum CancelRefusal {
     UnstableCaller,
 }
 
-impl From<CancelRefusal> for Rejection {
-    fn from(refusal: CancelRefusal) -> Self {
-        Self::CancelUnsupported(refusal)
-    }
-}
-
 /// The limit that caused an `overloaded` rejection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Overload {
@@ -165,26 +185,6 @@ pub enum Overload {
     StaleClaims,
 }
 
-impl From<CallerError> for Rejection {
-    fn from(error: CallerError) -> Self {
-        match error {
-            CallerError::Unknown => Self::CallerUnknown,
-            CallerError::DuplicateCredential => {
-                Self::RequestInvalid(InvalidRequest::DuplicateCredential)
-            }
-            CallerError::Unverified => Self::CallerUnverified(TokenRejection::MissingClaim),
-        }
-    }
-}
-
-impl Rejection {
-    /// Returns the name used in logs and metrics, which matches the problem type sent to the
-    /// client.
-    pub fn label(&self) -> &'static str {
-        self.into()
-    }
-}
-
 /// Returns the `Retry-After` seconds for an operation that has been running for `age`: the age
 /// itself, clamped between 1 and 30.
 pub fn retry_after(age: Duration) -> u64 {
@@ -197,20 +197,25 @@ pub fn retry_after(age: Duration) -> u64 {
 /// stripe-node treats any JSON body without this member as a success, whatever its status.
 #[derive(Serialize)]
 pub struct SdkError<'a> {
+    /// The kind of error.
     #[serde(rename = "type")]
     pub category: SdkCategory,
     /// The problem type without its prefix.
     pub code: &'a str,
+    /// The problem's `detail`.
     pub message: &'a str,
 }
 
 /// The `type` of an [`SdkError`], which selects the exception that an SDK raises.
 #[derive(Serialize)]
 pub enum SdkCategory {
+    /// The key is missing or invalid, or conflicts with an earlier request.
     #[serde(rename = "idempotency_error")]
     Idempotency,
+    /// The request did not cause the error.
     #[serde(rename = "api_error")]
     Api,
+    /// The request is wrong in another way.
     #[serde(rename = "invalid_request_error")]
     InvalidRequest,
 }
@@ -221,6 +226,57 @@ impl From<StatusCode> for SdkCategory {
             Self::Api
         } else {
             Self::InvalidRequest
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_is_age_clamped_to_1_through_30_seconds() {
+        for (age_millis, seconds) in [
+            (0, 1),
+            (999, 1),
+            (1_000, 1),
+            (1_999, 1),
+            (2_000, 2),
+            (29_999, 29),
+            (30_000, 30),
+            (3_600_000, 30),
+        ] {
+            let age = Duration::from_millis(age_millis);
+            assert_eq!(retry_after(age), seconds, "{age_millis} ms");
+        }
+    }
+
+    #[test]
+    fn rejection_labels_match_problem_types() {
+        let invalid = Rejection::RequestInvalid(InvalidRequest::Grpc);
+        let in_progress = Rejection::InProgress {
+            started_at: WallMillis(1_600_000_000_000),
+        };
+        let not_stored = Rejection::ResponseNotStored {
+            original_status: None,
+        };
+
+        for (rejection, problem_type) in [
+            (Rejection::KeyMissing, "key-missing"),
+            (Rejection::KeyInvalid(KeyError::Empty), "key-invalid"),
+            (Rejection::CallerUnknown, "caller-unknown"),
+            (Rejection::CallerChanged, "caller-changed"),
+            (invalid, "request-invalid"),
+            (Rejection::RequestTimeout, "request-timeout"),
+            (Rejection::RequestTooLarge { limit: 1 }, "request-too-large"),
+            (Rejection::KeyReused, "key-reused"),
+            (in_progress, "in-progress"),
+            (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
+            (not_stored, "response-not-stored"),
+            (Rejection::StoreUnavailable, "store-unavailable"),
+            (Rejection::Draining, "draining"),
+        ] {
+            assert_eq!(rejection.label(), problem_type);
         }
     }
 }

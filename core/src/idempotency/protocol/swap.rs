@@ -2,12 +2,15 @@
 //!
 //! A swap is a precondition ([`Expect`]) and a change ([`Write`]). [`Transition::new`] is the state
 //! transition table. It reduces each swap to a [`Predicate`], which is all that a backend
-//! evaluates. [`RecordSlot`] is the reference implementation of a backend. Route policy is applied
-//! separately, in [`decide`](super::decide).
+//! evaluates. [`RecordSlot`] is the reference implementation of a backend.
+//!
+//! Nothing here depends on a route's policy, which [`decide`](super::decide) applies.
 
 use std::time::Duration;
 
-use crate::idempotency::record::{ClaimToken, Record, State, StoreTime, StoredRecord};
+use crate::idempotency::record::{
+    ClaimToken, Record, State, StoreTime, StoredRecord, response::StoredResponse,
+};
 
 /// The precondition of a swap. If it does not hold, the result is [`SwapResult::Conflict`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -99,12 +102,10 @@ impl Write {
         }
     }
 
-    /// Returns the [size](crate::idempotency::StoredResponse::size) of the response to write, or 0
-    /// if there is none.
+    /// Returns the [size](StoredResponse::size) of the response to write, or 0 if there is none.
     pub fn response_size(&self) -> usize {
-        self.record()
-            .and_then(|record| record.state.response())
-            .map_or(0, crate::idempotency::StoredResponse::size)
+        let response = self.record().and_then(|record| record.state.response());
+        response.map_or(0, StoredResponse::size)
     }
 
     /// Returns whether the writer needs the response in `current` if this write conflicts with that
@@ -120,10 +121,10 @@ impl Write {
             // A claim that replaces an `Unknown` record also needs its response, in case it must
             // restore that record.
             Self::Claim(claim) => {
-                current.state.response().is_some()
-                    && claim.token != current.token
+                let is_retry = claim.token != current.token
                     && claim.caller == current.caller
-                    && claim.fingerprint == current.fingerprint
+                    && claim.fingerprint == current.fingerprint;
+                is_retry && current.state.response().is_some()
             }
             Self::Complete(late) => current.state.is_completed() && late.token != current.token,
             Self::Renew(_) | Self::MarkUnknown(_) | Self::Delete | Self::Restore(_) => false,
@@ -192,15 +193,15 @@ impl SwapResult {
     /// completion succeeds, and changes neither the stored response nor its expiry.
     #[must_use]
     pub fn refused(expect: Expect, write: &Write, current: Option<StoredRecord>) -> Self {
-        let is_repeated = matches!(write, Write::Complete(_))
-            && current.as_ref().is_some_and(|StoredRecord { record, .. }| {
-                expect == Expect::HeldBy(record.token) && record.state.is_completed()
-            });
-        if is_repeated {
-            Self::Applied
-        } else {
-            Self::Conflict { current }
+        if let Write::Complete(_) = write
+            && let Some(StoredRecord { record, .. }) = &current
+            && record.state.is_completed()
+            && expect == Expect::HeldBy(record.token)
+        {
+            return Self::Applied;
         }
+
+        Self::Conflict { current }
     }
 }
 
@@ -239,17 +240,16 @@ impl Predicate {
     /// ago.
     #[must_use]
     pub fn matches_record(&self, header: &Header, idle: Duration) -> bool {
-        let (phase, unknown_for) = match header.phase {
-            RecordPhase::Running if idle > header.lease => {
-                (RecordPhase::LeaseExpired, idle - header.lease)
-            }
-            RecordPhase::Unknown => (RecordPhase::Unknown, idle),
-            phase @ (RecordPhase::Absent
+        let phase = header.phase_after(idle);
+        let unknown_for = match phase {
+            RecordPhase::LeaseExpired => idle.saturating_sub(header.lease),
+            RecordPhase::Unknown => idle,
+            RecordPhase::Absent
             | RecordPhase::Released
             | RecordPhase::Running
-            | RecordPhase::LeaseExpired
-            | RecordPhase::Completed) => (phase, Duration::ZERO),
+            | RecordPhase::Completed => Duration::ZERO,
         };
+
         self.phases.contains(&phase)
             && self.token.is_none_or(|token| token == header.token)
             && unknown_for >= self.min_unknown_for
@@ -280,6 +280,17 @@ pub struct Header {
     pub retention: Duration,
 }
 
+impl Header {
+    /// Returns the phase of the record once `idle` has passed since its last write.
+    fn phase_after(&self, idle: Duration) -> RecordPhase {
+        if self.phase == RecordPhase::Running && idle > self.lease {
+            RecordPhase::LeaseExpired
+        } else {
+            self.phase
+        }
+    }
+}
+
 impl From<&Record> for Header {
     fn from(record: &Record) -> Self {
         let phase = match record.state {
@@ -287,6 +298,7 @@ impl From<&Record> for Header {
             State::Unknown { .. } => RecordPhase::Unknown,
             State::Completed(_) => RecordPhase::Completed,
         };
+
         Self {
             phase,
             token: record.token,
@@ -486,7 +498,11 @@ impl RecordSlot {
     pub fn get(&self, now: StoreTime) -> Option<StoredRecord> {
         let (record, written_at) = self.entry.as_ref()?;
         let idle = now.since(*written_at);
-        (idle < record.retention).then(|| StoredRecord {
+        if idle >= record.retention {
+            return None;
+        }
+
+        Some(StoredRecord {
             record: record.clone(),
             idle,
         })
@@ -497,7 +513,9 @@ impl RecordSlot {
     /// Every write restarts the record's retention period. `now` must not decrease between calls.
     #[must_use]
     pub fn swap(&mut self, expect: Expect, write: &Write, now: StoreTime) -> SwapResult {
-        let (Transition { when, kind }, current) = (Transition::new(expect, write), self.get(now));
+        let Transition { when, kind } = Transition::new(expect, write);
+        let current = self.get(now);
+
         let is_allowed = match &current {
             Some(current) => when.matches_record(&Header::from(&current.record), current.idle),
             None => when.matches_absent(|token| self.tombstones.contains(&token)),
@@ -505,16 +523,17 @@ impl RecordSlot {
         if !is_allowed {
             return SwapResult::refused(expect, write, current);
         }
+
         if kind.leaves_tombstone()
             && let Some(token) = when.token
         {
             self.tombstones.push(token);
         }
         self.entry = write.record().map(|record| (record.clone(), now));
-        if current.is_some() {
-            SwapResult::Applied
-        } else {
-            SwapResult::created(expect)
+
+        match current {
+            Some(_) => SwapResult::Applied,
+            None => SwapResult::created(expect),
         }
     }
 }
