@@ -49,10 +49,11 @@ pub struct ClaimToken(pub [u8; 16]);
 impl ClaimToken {
     /// Returns a token for a record resolved by `resolver`. `random` makes it unique.
     pub fn for_resolver(resolver: Resolver, random: [u8; 12]) -> Self {
+        let prefix = resolver.token_prefix();
+
         let mut token = [0; 16];
-        let (prefix, rest) = token.split_at_mut(resolver.token_prefix().len());
-        prefix.copy_from_slice(&resolver.token_prefix());
-        rest.copy_from_slice(&random);
+        token[..prefix.len()].copy_from_slice(&prefix);
+        token[prefix.len()..].copy_from_slice(&random);
         Self(token)
     }
 
@@ -130,7 +131,111 @@ pub struct Record {
     pub state: State,
 }
 
-/// What a probe needs to know about a record.
+impl Record {
+    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
+    /// allocated.
+    pub fn detach_response(&mut self) {
+        let response = match &mut self.state {
+            State::Claimed => None,
+            State::Completed(response) => Some(response),
+            State::Unknown { response, .. } => response.as_mut(),
+        };
+        if let Some(response) = response {
+            response.detach();
+        }
+    }
+
+    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
+    /// expires when `idle` is strictly greater than its duration.
+    pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
+        self.unknown_for(idle).is_some()
+    }
+
+    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
+    /// neither has happened.
+    pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
+        match self.state {
+            State::Claimed if idle > self.lease => Some(idle - self.lease),
+            State::Unknown { .. } => Some(idle),
+            State::Claimed | State::Completed(_) => None,
+        }
+    }
+
+    /// Returns whether an outcome was stored, so that the record remains until it expires or an
+    /// operator releases it.
+    ///
+    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
+    /// the request was not sent, and delete the record.
+    pub fn has_recorded_outcome(&self) -> bool {
+        match self.state {
+            State::Claimed => false,
+            State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
+            State::Completed(_) => true,
+        }
+    }
+
+    /// Returns the time and stamp of the request that created the record, also after a takeover.
+    pub fn first_attempt(&self) -> FirstAttempt {
+        let Some(details) = &self.details else {
+            return FirstAttempt {
+                started_at: self.started_at,
+                stamp: None,
+            };
+        };
+
+        let started_at = match details.first_started_at {
+            Some(millis) => WallMillis(millis),
+            // The record has not been taken over.
+            None => self.started_at,
+        };
+        FirstAttempt {
+            started_at,
+            stamp: details.stamp,
+        }
+    }
+
+    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
+    #[must_use]
+    pub fn with_lease_expired(&self) -> Self {
+        Self {
+            state: State::Unknown {
+                reason: UnknownReason::LeaseExpired,
+                response: None,
+            },
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
+    #[must_use]
+    pub(super) fn to_unknown(&self) -> Self {
+        match self.state {
+            State::Claimed => self.with_lease_expired(),
+            State::Completed(_) | State::Unknown { .. } => self.clone(),
+        }
+    }
+
+    /// Returns a copy completed with a `response` from an operator or probe.
+    ///
+    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
+    /// write fails because the token has changed, and its result is then compared with `response`.
+    #[must_use]
+    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
+        let details = self
+            .details
+            .as_deref()
+            .and_then(RequestDetails::after_completion);
+
+        Self {
+            token,
+            details,
+            state: State::Completed(response),
+            ..self.clone()
+        }
+    }
+}
+
+/// The request that created a record, which is the one that a probe looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FirstAttempt {
     /// When it arrived, by the wall clock of the instance that received it.
@@ -180,6 +285,35 @@ impl State {
             Self::Claimed => None,
             Self::Completed(response) => Some(response),
             Self::Unknown { response, .. } => response.as_ref(),
+        }
+    }
+}
+
+/// A [`State`] without its response.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub enum StateKind {
+    /// See [`State::Claimed`].
+    Claimed,
+    /// See [`State::Completed`].
+    Completed,
+    /// See [`State::Unknown`].
+    Unknown(UnknownReason),
+}
+
+impl StateKind {
+    /// Returns the name used in logs, the admin API and the CLI.
+    pub fn label(self) -> &'static str {
+        self.into()
+    }
+}
+
+impl From<&State> for StateKind {
+    fn from(state: &State) -> Self {
+        match state {
+            State::Claimed => Self::Claimed,
+            State::Completed(_) => Self::Completed,
+            State::Unknown { reason, .. } => Self::Unknown(*reason),
         }
     }
 }
@@ -234,110 +368,14 @@ impl StoredRecord {
     pub fn min_time_to_live(&self) -> Duration {
         /// Allows for drift between the local clock and the store's clock.
         const TOLERANCE: Duration = Duration::from_secs(1);
-        self.record
-            .retention
-            .saturating_sub(self.idle)
-            .saturating_sub(TOLERANCE)
+
+        let remaining = self.record.retention.saturating_sub(self.idle);
+        remaining.saturating_sub(TOLERANCE)
     }
 
     /// Returns how long the outcome has been unknown. See [`Record::unknown_for`].
     pub fn unknown_for(&self) -> Option<Duration> {
         self.record.unknown_for(self.idle)
-    }
-}
-
-impl Record {
-    /// Copies the response, if any, out of shared network buffers, so that it does not keep them
-    /// allocated.
-    pub fn detach_response(&mut self) {
-        let response = match &mut self.state {
-            State::Claimed => None,
-            State::Completed(response) => Some(response),
-            State::Unknown { response, .. } => response.as_mut(),
-        };
-        if let Some(response) = response {
-            response.detach();
-        }
-    }
-
-    /// Returns whether the outcome is unknown, given the time `idle` since the last write. A lease
-    /// expires when `idle` is strictly greater than its duration.
-    pub fn is_outcome_unknown_after(&self, idle: Duration) -> bool {
-        self.unknown_for(idle).is_some()
-    }
-
-    /// Returns the time since the record was marked unknown or its lease expired, or `None` if
-    /// neither has happened.
-    pub fn unknown_for(&self, idle: Duration) -> Option<Duration> {
-        match self.state {
-            State::Claimed if idle > self.lease => Some(idle - self.lease),
-            State::Unknown { .. } => Some(idle),
-            State::Claimed | State::Completed(_) => None,
-        }
-    }
-
-    /// Returns whether an outcome was stored, so that the record remains until it expires or an
-    /// operator releases it.
-    ///
-    /// This is false for a claim, even one marked `LeaseExpired`: the holder may still find that
-    /// the request was not sent, and delete the record.
-    pub fn has_recorded_outcome(&self) -> bool {
-        match self.state {
-            State::Claimed => false,
-            State::Unknown { reason, .. } => reason != UnknownReason::LeaseExpired,
-            State::Completed(_) => true,
-        }
-    }
-
-    /// Returns the time and stamp of the request that created the record, also after a takeover.
-    pub fn first_attempt(&self) -> FirstAttempt {
-        let details = self.details.as_deref();
-        let started_at = details
-            .and_then(|details| details.first_started_at)
-            .map_or(self.started_at, WallMillis);
-        FirstAttempt {
-            started_at,
-            stamp: details.and_then(|details| details.stamp),
-        }
-    }
-
-    /// Returns a copy marked unknown with [`UnknownReason::LeaseExpired`].
-    #[must_use]
-    pub fn with_lease_expired(&self) -> Self {
-        Self {
-            state: State::Unknown {
-                reason: UnknownReason::LeaseExpired,
-                response: None,
-            },
-            ..self.clone()
-        }
-    }
-
-    /// Returns a copy in which the `Claimed` state is replaced by `Unknown`.
-    #[must_use]
-    pub(super) fn to_unknown(&self) -> Self {
-        match self.state {
-            State::Claimed => self.with_lease_expired(),
-            State::Completed(_) | State::Unknown { .. } => self.clone(),
-        }
-    }
-
-    /// Returns a copy completed with a `response` from an operator or probe.
-    ///
-    /// `token` comes from [`ClaimToken::for_resolver`]. If the original request finishes later, its
-    /// write fails because the token has changed, and its result is then compared with `response`.
-    #[must_use]
-    pub fn resolved(&self, token: ClaimToken, response: StoredResponse) -> Self {
-        let details = self
-            .details
-            .as_deref()
-            .and_then(RequestDetails::after_completion);
-        Self {
-            token,
-            details,
-            state: State::Completed(response),
-            ..self.clone()
-        }
     }
 }
 
@@ -368,35 +406,6 @@ pub struct RecordSummary {
     pub idle: Duration,
 }
 
-/// A [`State`] without its response.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum StateKind {
-    /// See [`State::Claimed`].
-    Claimed,
-    /// See [`State::Completed`].
-    Completed,
-    /// See [`State::Unknown`].
-    Unknown(UnknownReason),
-}
-
-impl StateKind {
-    /// Returns the name used in logs, the admin API and the CLI.
-    pub fn label(self) -> &'static str {
-        self.into()
-    }
-}
-
-impl From<&State> for StateKind {
-    fn from(state: &State) -> Self {
-        match state {
-            State::Claimed => Self::Claimed,
-            State::Completed(_) => Self::Completed,
-            State::Unknown { reason, .. } => Self::Unknown(*reason),
-        }
-    }
-}
-
 impl RecordSummary {
     /// Summarizes `record`, which was last written `idle` ago.
     pub fn new(record: &Record, idle: Duration) -> Self {
@@ -420,7 +429,7 @@ impl RecordSummary {
             StateKind::Claimed if self.idle > self.lease => {
                 StateKind::Unknown(UnknownReason::LeaseExpired)
             }
-            state @ (StateKind::Claimed | StateKind::Completed | StateKind::Unknown(_)) => state,
+            StateKind::Claimed | StateKind::Completed | StateKind::Unknown(_) => self.state,
         }
     }
 }
@@ -432,7 +441,7 @@ impl From<&StoredRecord> for RecordSummary {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+mod tests {
     use super::*;
     use crate::idempotency::{
         StoredBody, StoredResponse,
@@ -440,6 +449,7 @@ pub(super) mod tests {
         samples::{claim, policy},
     };
 
+    /// Returns a record in each state.
     fn records() -> Vec<Record> {
         let claim = claim(1, &policy());
         let response = StoredResponse {
@@ -451,6 +461,7 @@ pub(super) mod tests {
             reason: UnknownReason::ResponseLost,
             response: None,
         };
+
         [State::Claimed, State::Completed(response), unknown]
             .map(|state| claim.record(state))
             .to_vec()
@@ -459,12 +470,9 @@ pub(super) mod tests {
     #[test]
     fn effective_state_agrees_with_record() {
         for record in records() {
-            for idle in [
-                Duration::ZERO,
-                record.lease,
-                record.lease + Duration::from_nanos(1),
-                record.retention,
-            ] {
+            let just_expired = record.lease + Duration::from_nanos(1);
+
+            for idle in [Duration::ZERO, record.lease, just_expired, record.retention] {
                 let state = RecordSummary::new(&record, idle).effective_state();
                 assert_eq!(
                     matches!(state, StateKind::Unknown(_)),
@@ -478,10 +486,8 @@ pub(super) mod tests {
     #[test]
     fn stored_state_ignores_lease_expiry() {
         for record in records() {
-            assert_eq!(
-                RecordSummary::new(&record, record.retention).state,
-                StateKind::from(&record.state)
-            );
+            let summary = RecordSummary::new(&record, record.retention);
+            assert_eq!(summary.state, StateKind::from(&record.state));
         }
     }
 }

@@ -62,8 +62,9 @@ pub const SUMMARY_LEN: usize = 4096;
 /// The room that [`SUMMARY_LEN`] leaves for [`RequestDetails::later_fields`], in bytes.
 pub const MAX_LATER_FIELDS_LEN: usize = 256;
 
-const ENCODING_OFFSET: usize = 122;
+// The positions of two fields in the header, as in the table above.
 const FINGERPRINT_OFFSET: usize = 50;
+const ENCODING_OFFSET: usize = 122;
 
 /// Number of record ID bytes embedded in a record, to detect a record stored under the wrong ID.
 pub const ID_PREFIX_LEN: usize = 16;
@@ -80,6 +81,44 @@ pub const UNREADABLE_RETENTION: Duration = Duration::from_millis(MAX_MILLIS);
 /// The maximum number of headers, or of trailers, in a record. No upstream response exceeds it:
 /// HTTP/1.1 is limited to 500 headers, and HTTP/2 to 256 KiB at a minimum of 32 bytes each.
 const MAX_HEADERS: usize = 8192;
+
+/// The state byte of a claimed record.
+pub const STATE_CLAIMED: u8 = b'I';
+const STATE_COMPLETED: u8 = b'C';
+const STATE_UNKNOWN: u8 = b'U';
+
+// The values of the byte that says whether a body follows, or why none does.
+const BODY_FULL: u8 = 0;
+const BODY_TOO_LARGE: u8 = 1;
+const BODY_STREAMED: u8 = 2;
+const BODY_BROKEN: u8 = 3;
+const BODY_RESOLVED: u8 = 4;
+
+// The values of the byte that holds an `UnknownReason`.
+const REASON_RESPONSE_LOST: u8 = 1;
+const REASON_UPSTREAM_TIMEOUT: u8 = 2;
+const REASON_UPSTREAM_STATUS: u8 = 3;
+const REASON_LEASE_EXPIRED: u8 = 4;
+const REASON_SHUTDOWN: u8 = 5;
+const REASON_INTERNAL_ERROR: u8 = 6;
+
+// The values of the flag that precedes the references.
+const REFERENCES_PLAIN: u8 = 0;
+const REFERENCES_ENCRYPTED: u8 = 1;
+
+/// The status of a response that has none.
+const NO_STATUS: u16 = 0;
+
+// Each byte of a LEB128 number holds seven of its bits, starting with the lowest. The highest bit
+// of the byte says whether another byte follows.
+const LEB128_BITS: usize = 7;
+const LEB128_VALUE: u8 = 0x7F;
+const LEB128_MORE: u8 = 0x80;
+
+const TRUNCATED: DecodeError = DecodeError::Corrupt("unexpected end of data");
+const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
+const INVALID_ENCODING: DecodeError = DecodeError::Corrupt("invalid encoding");
+const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request details");
 
 /// An error from decoding a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -116,18 +155,19 @@ pub enum DecodeError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, strum::FromRepr)]
 #[repr(u8)]
 pub enum Encoding {
-    /// As described above. Also used if there is no response.
+    /// The format that this module describes. A record without a response has it too.
     Plain = 0,
-    /// See `store::encoder`.
+    /// The response is encrypted, by `store::rows::encoder`.
     Encrypted = 1,
-    /// See `store::compress`.
+    /// The response is compressed, by `store::rows::compress`.
     Compressed = 2,
 }
 
 impl Encoding {
     /// Reads the encoding from a record's header. Returns `None` if that is truncated or invalid.
     pub fn of(record: &[u8]) -> Option<Self> {
-        Self::from_repr(*record.get(ENCODING_OFFSET)?)
+        let byte = *record.get(ENCODING_OFFSET)?;
+        Self::from_repr(byte)
     }
 
     /// Writes the encoding to a record's header.
@@ -145,30 +185,66 @@ pub fn id_prefix(id: &RecordId) -> &[u8] {
 
 /// Converts a duration to milliseconds, rounded up and clamped between 1 and [`MAX_MILLIS`].
 pub fn millis(duration: Duration) -> u64 {
-    let rounded_up = duration.as_nanos().div_ceil(1_000_000);
-    u64::try_from(rounded_up)
-        .unwrap_or(MAX_MILLIS)
-        .clamp(1, MAX_MILLIS)
+    const NANOS_PER_MILLI: u128 = 1_000_000;
+
+    let rounded_up = duration.as_nanos().div_ceil(NANOS_PER_MILLI);
+    let millis = u64::try_from(rounded_up).unwrap_or(MAX_MILLIS);
+    millis.clamp(1, MAX_MILLIS)
 }
 
 /// Encodes `record` for storage under `id`.
 pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
-    let details = record
-        .details
-        .as_deref()
-        .map(encode_details)
-        .unwrap_or_default();
-    // The constants allow for the route name and the length prefixes.
-    let response_len = record.state.response().map_or(0, |response| {
-        response.size() + 4 * response.headers.len() + 32
-    });
-    let mut out = Vec::with_capacity(HEADER_LEN + 64 + details.len() + response_len);
-    out.push(VERSION);
-    out.push(match record.state {
+    let details = match &record.details {
+        Some(details) => encode_details(details),
+        None => Vec::new(),
+    };
+    let response = record.state.response();
+    let mut out = Vec::with_capacity(estimate_len(&details, response));
+
+    put_fixed_header(&mut out, id, record);
+    put_bytes(&mut out, record.route.0.as_bytes());
+    put_bytes(&mut out, &details);
+
+    match record.state {
+        State::Unknown { reason, .. } => {
+            put_unknown_reason(&mut out, reason);
+            out.push(u8::from(response.is_some()));
+        }
+        State::Claimed | State::Completed(_) => {}
+    }
+    if let Some(response) = response {
+        put_response(&mut out, response);
+    }
+
+    out
+}
+
+/// Returns a capacity that is usually enough for a record with these parts.
+fn estimate_len(details: &[u8], response: Option<&StoredResponse>) -> usize {
+    const ROUTE_NAME_ROOM: usize = 64;
+    // These two allow for the length prefixes and the status.
+    const ROOM_PER_HEADER: usize = 4;
+    const RESPONSE_ROOM: usize = 32;
+
+    let response_len = match response {
+        Some(response) => {
+            response.size() + ROOM_PER_HEADER * response.headers.len() + RESPONSE_ROOM
+        }
+        None => 0,
+    };
+    HEADER_LEN + ROUTE_NAME_ROOM + details.len() + response_len
+}
+
+/// Writes the first [`HEADER_LEN`] bytes of a record.
+fn put_fixed_header(out: &mut Vec<u8>, id: &RecordId, record: &Record) {
+    let state = match record.state {
         State::Claimed => STATE_CLAIMED,
         State::Completed(_) => STATE_COMPLETED,
         State::Unknown { .. } => STATE_UNKNOWN,
-    });
+    };
+
+    out.push(VERSION);
+    out.push(state);
     out.extend_from_slice(&record.token.0);
     out.extend_from_slice(&millis(record.lease).to_be_bytes());
     out.extend_from_slice(&millis(record.retention).to_be_bytes());
@@ -177,232 +253,7 @@ pub fn encode(id: &RecordId, record: &Record) -> Vec<u8> {
     out.extend_from_slice(&record.caller.0);
     out.extend_from_slice(&record.started_at.0.to_be_bytes());
     out.push(Encoding::Plain as u8);
-    put_bytes(&mut out, record.route.0.as_bytes());
-    put_bytes(&mut out, &details);
-    if let State::Unknown { reason, response } = &record.state {
-        put_unknown_reason(&mut out, *reason);
-        out.push(u8::from(response.is_some()));
-    }
-    if let Some(response) = record.state.response() {
-        put_response(&mut out, response);
-    }
-    out
 }
-
-/// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
-///
-/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
-/// length.
-///
-/// # Errors
-/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
-pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
-    let (record, kind, mut reader) = decode_metadata(id, bytes)?;
-    if Encoding::of(bytes) != Some(Encoding::Plain) {
-        return Err(INVALID_ENCODING);
-    }
-    let response = if reader.has_response(kind)? {
-        Some(reader.response()?)
-    } else {
-        None
-    };
-    if reader.rest.has_remaining() {
-        return Err(TRAILING_BYTES);
-    }
-    Ok(Record {
-        state: build_state(kind, response)?,
-        ..record
-    })
-}
-
-/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as
-/// [`StoredBody::NotLoaded`].
-///
-/// # Errors
-/// Fails if the bytes before the response are invalid. Also fails if the record's state has no
-/// response: `prefix` must come from a longer value, and without a response the remaining bytes
-/// indicate corruption.
-pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
-    let (record, kind, mut reader) = decode_metadata(id, prefix)?;
-    if !reader.has_response(kind)? {
-        return Err(TRAILING_BYTES);
-    }
-    let response = StoredResponse {
-        status: None,
-        headers: Vec::new(),
-        body: StoredBody::NotLoaded,
-    };
-    Ok(Record {
-        state: build_state(kind, Some(response))?,
-        ..record
-    })
-}
-
-/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
-/// response.
-///
-/// # Errors
-/// Fails if the bytes before the response are invalid.
-pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
-    let (_, kind, mut reader) = decode_metadata(id, bytes)?;
-    Ok(reader
-        .has_response(kind)?
-        .then(|| bytes.len() - reader.rest.len()))
-}
-
-/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
-/// references.
-///
-/// `idle` is the time since the record's last write.
-///
-/// # Errors
-/// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
-pub fn decode_summary(
-    id: &RecordId,
-    bytes: &Bytes,
-    idle: Duration,
-) -> Result<RecordSummary, DecodeError> {
-    let (
-        Record {
-            lease,
-            retention,
-            started_at,
-            route,
-            token,
-            caller,
-            details,
-            ..
-        },
-        state,
-        _,
-    ) = decode_metadata(id, bytes)?;
-    Ok(RecordSummary {
-        state,
-        lease,
-        retention,
-        started_at,
-        route,
-        token,
-        caller,
-        details,
-        idle,
-    })
-}
-
-fn build_state(kind: StateKind, response: Option<StoredResponse>) -> Result<State, DecodeError> {
-    match kind {
-        StateKind::Claimed => Ok(State::Claimed),
-        StateKind::Completed => response.map(State::Completed).ok_or(TRUNCATED),
-        StateKind::Unknown(reason) => Ok(State::Unknown { reason, response }),
-    }
-}
-
-/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
-///
-/// # Errors
-/// Fails if those bytes are invalid, or belong to another record ID.
-pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
-    match bytes.first() {
-        None => return Err(DecodeError::Corrupt("empty value")),
-        Some(0) => return Err(DecodeError::Corrupt("invalid version")),
-        Some(&VERSION) => {}
-        Some(&later) => return Err(DecodeError::Version(later)),
-    }
-    let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
-    let phase = match fields.get_u8() {
-        STATE_CLAIMED => RecordPhase::Running,
-        STATE_COMPLETED => RecordPhase::Completed,
-        STATE_UNKNOWN => RecordPhase::Unknown,
-        _ => return Err(DecodeError::Corrupt("invalid state")),
-    };
-    let token = ClaimToken(fields.get_u128().to_be_bytes());
-    let mut duration = || match fields.get_u64() {
-        millis @ 1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
-        _ => Err(DecodeError::Corrupt("duration out of range")),
-    };
-    let header = Header {
-        phase,
-        token,
-        lease: duration()?,
-        retention: duration()?,
-    };
-    if fields.starts_with(id_prefix(id)) {
-        Ok(header)
-    } else {
-        Err(DecodeError::WrongId)
-    }
-}
-
-/// Decodes the fields before the response. Returns the record with `State::Claimed` as a
-/// placeholder, the kind of its actual state, and a reader for the remaining bytes.
-fn decode_metadata(
-    id: &RecordId,
-    bytes: &Bytes,
-) -> Result<(Record, StateKind, Reader), DecodeError> {
-    let Header {
-        phase,
-        token,
-        lease,
-        retention,
-    } = decode_header(id, bytes)?;
-    let mut reader = Reader {
-        rest: bytes.slice(FINGERPRINT_OFFSET..),
-    };
-    let fingerprint = Fingerprint(reader.array()?);
-    let caller = CallerTag(reader.array()?);
-    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
-    Encoding::from_repr(reader.byte()?).ok_or(INVALID_ENCODING)?;
-    let route = reader.bytes()?;
-    let route =
-        std::str::from_utf8(&route).map_err(|_| DecodeError::Corrupt("route name is not UTF-8"))?;
-    let route = RouteName::from(route);
-    let details = reader
-        .optional()?
-        .map(decode_details)
-        .transpose()?
-        .map(Arc::new);
-    let kind = match phase {
-        RecordPhase::Completed => StateKind::Completed,
-        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
-        // Of these, `decode_header` returns only `Running`.
-        RecordPhase::Absent
-        | RecordPhase::Released
-        | RecordPhase::Running
-        | RecordPhase::LeaseExpired => StateKind::Claimed,
-    };
-    let record = Record {
-        token,
-        fingerprint,
-        caller,
-        lease,
-        retention,
-        started_at,
-        route,
-        details,
-        state: State::Claimed,
-    };
-    Ok((record, kind, reader))
-}
-
-const TRAILING_BYTES: DecodeError = DecodeError::Corrupt("trailing bytes");
-const INVALID_ENCODING: DecodeError = DecodeError::Corrupt("invalid encoding");
-
-pub const STATE_CLAIMED: u8 = b'I';
-const STATE_COMPLETED: u8 = b'C';
-const STATE_UNKNOWN: u8 = b'U';
-
-const BODY_FULL: u8 = 0;
-const BODY_TOO_LARGE: u8 = 1;
-const BODY_STREAMED: u8 = 2;
-const BODY_BROKEN: u8 = 3;
-const BODY_RESOLVED: u8 = 4;
-
-const REASON_RESPONSE_LOST: u8 = 1;
-const REASON_UPSTREAM_TIMEOUT: u8 = 2;
-const REASON_UPSTREAM_STATUS: u8 = 3;
-const REASON_LEASE_EXPIRED: u8 = 4;
-const REASON_SHUTDOWN: u8 = 5;
-const REASON_INTERNAL_ERROR: u8 = 6;
 
 fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
     match reason {
@@ -419,13 +270,10 @@ fn put_unknown_reason(out: &mut Vec<u8>, reason: UnknownReason) {
 }
 
 fn put_response(out: &mut Vec<u8>, response: &StoredResponse) {
-    out.extend_from_slice(
-        &response
-            .status
-            .map_or(0, |status| status.as_u16())
-            .to_be_bytes(),
-    );
+    let status = response.status.map_or(NO_STATUS, |status| status.as_u16());
+    out.extend_from_slice(&status.to_be_bytes());
     put_headers(out, &response.headers);
+
     match &response.body {
         StoredBody::Full { bytes, trailers } => {
             out.push(BODY_FULL);
@@ -449,17 +297,228 @@ fn put_headers(out: &mut Vec<u8>, headers: &HeaderList) {
     }
 }
 
+/// Writes the length of `bytes`, and then the bytes.
 fn put_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     put_length(out, bytes.len());
     out.extend_from_slice(bytes);
 }
 
+/// Writes a length or count as LEB128.
 fn put_length(out: &mut Vec<u8>, mut length: usize) {
-    while length >= 0x80 {
-        out.push((length & 0x7F) as u8 | 0x80);
-        length >>= 7;
+    while length > usize::from(LEB128_VALUE) {
+        let lowest_bits = length as u8 & LEB128_VALUE;
+        out.push(lowest_bits | LEB128_MORE);
+        length >>= LEB128_BITS;
     }
     out.push(length as u8);
+}
+
+/// Decodes the record stored under `id`. The body and header values share memory with `bytes`.
+///
+/// Safe for untrusted input: it never panics, and allocates at most a small multiple of the input
+/// length.
+///
+/// # Errors
+/// Fails if `bytes` is not a valid [plain](Encoding::Plain) record for `id`.
+pub fn decode(id: &RecordId, bytes: &Bytes) -> Result<Record, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+    if Encoding::of(bytes) != Some(Encoding::Plain) {
+        return Err(INVALID_ENCODING);
+    }
+
+    let has_response = reader.has_response(metadata.state)?;
+    let response = if has_response {
+        Some(reader.response()?)
+    } else {
+        None
+    };
+    if reader.rest.has_remaining() {
+        return Err(TRAILING_BYTES);
+    }
+
+    metadata.into_record(response)
+}
+
+/// Decodes a record of any encoding from a prefix of its bytes, leaving the response as
+/// [`StoredBody::NotLoaded`].
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid. Also fails if the record's state has no
+/// response: `prefix` must come from a longer value, and without a response the remaining bytes
+/// indicate corruption.
+pub fn decode_without_response(id: &RecordId, prefix: &Bytes) -> Result<Record, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, prefix)?;
+
+    let has_response = reader.has_response(metadata.state)?;
+    if !has_response {
+        return Err(TRAILING_BYTES);
+    }
+
+    let response = StoredResponse {
+        status: None,
+        headers: Vec::new(),
+        body: StoredBody::NotLoaded,
+    };
+    metadata.into_record(Some(response))
+}
+
+/// Returns the offset of the response in a record of any encoding, or `None` if the record has no
+/// response.
+///
+/// # Errors
+/// Fails if the bytes before the response are invalid.
+pub fn response_offset(id: &RecordId, bytes: &Bytes) -> Result<Option<usize>, DecodeError> {
+    let (metadata, mut reader) = decode_metadata(id, bytes)?;
+
+    let has_response = reader.has_response(metadata.state)?;
+    if !has_response {
+        return Ok(None);
+    }
+
+    Ok(Some(bytes.len() - reader.rest.len()))
+}
+
+/// Decodes a summary from a whole record or its first [`SUMMARY_LEN`] bytes. Does not decrypt
+/// references.
+///
+/// `idle` is the time since the record's last write.
+///
+/// # Errors
+/// Fails if the metadata or the [`UnknownReason`] is invalid. The response is not validated.
+pub fn decode_summary(
+    id: &RecordId,
+    bytes: &Bytes,
+    idle: Duration,
+) -> Result<RecordSummary, DecodeError> {
+    let (metadata, _) = decode_metadata(id, bytes)?;
+
+    Ok(RecordSummary {
+        state: metadata.state,
+        lease: metadata.header.lease,
+        retention: metadata.header.retention,
+        started_at: metadata.started_at,
+        route: metadata.route,
+        token: metadata.header.token,
+        caller: metadata.caller,
+        details: metadata.details,
+        idle,
+    })
+}
+
+/// Decodes the fields that a backend needs from the first [`HEADER_LEN`] bytes of a record.
+///
+/// # Errors
+/// Fails if those bytes are invalid, or belong to another record ID.
+pub fn decode_header(id: &RecordId, bytes: &[u8]) -> Result<Header, DecodeError> {
+    match bytes.first() {
+        None => return Err(DecodeError::Corrupt("empty value")),
+        Some(0) => return Err(DecodeError::Corrupt("invalid version")),
+        Some(&VERSION) => {}
+        Some(&later) => return Err(DecodeError::Version(later)),
+    }
+
+    // The length is checked here, so the reads below cannot panic.
+    let mut fields = bytes.get(1..HEADER_LEN).ok_or(TRUNCATED)?;
+    let phase = match fields.get_u8() {
+        STATE_CLAIMED => RecordPhase::Running,
+        STATE_COMPLETED => RecordPhase::Completed,
+        STATE_UNKNOWN => RecordPhase::Unknown,
+        _ => return Err(DecodeError::Corrupt("invalid state")),
+    };
+    let token = ClaimToken(fields.get_u128().to_be_bytes());
+    let lease = decode_duration(fields.get_u64())?;
+    let retention = decode_duration(fields.get_u64())?;
+
+    if !fields.starts_with(id_prefix(id)) {
+        return Err(DecodeError::WrongId);
+    }
+
+    Ok(Header {
+        phase,
+        token,
+        lease,
+        retention,
+    })
+}
+
+fn decode_duration(millis: u64) -> Result<Duration, DecodeError> {
+    match millis {
+        1..=MAX_MILLIS => Ok(Duration::from_millis(millis)),
+        _ => Err(DecodeError::Corrupt("duration out of range")),
+    }
+}
+
+/// The fields of a record that come before its response.
+struct Metadata {
+    header: Header,
+    fingerprint: Fingerprint,
+    caller: CallerTag,
+    started_at: WallMillis,
+    route: RouteName,
+    details: Option<Arc<RequestDetails>>,
+    state: StateKind,
+}
+
+impl Metadata {
+    fn into_record(self, response: Option<StoredResponse>) -> Result<Record, DecodeError> {
+        let state = match self.state {
+            StateKind::Claimed => State::Claimed,
+            StateKind::Completed => State::Completed(response.ok_or(TRUNCATED)?),
+            StateKind::Unknown(reason) => State::Unknown { reason, response },
+        };
+
+        Ok(Record {
+            token: self.header.token,
+            fingerprint: self.fingerprint,
+            caller: self.caller,
+            lease: self.header.lease,
+            retention: self.header.retention,
+            started_at: self.started_at,
+            route: self.route,
+            details: self.details,
+            state,
+        })
+    }
+}
+
+/// Decodes the fields before the response, and returns a reader for the remaining bytes.
+fn decode_metadata(id: &RecordId, bytes: &Bytes) -> Result<(Metadata, Reader), DecodeError> {
+    let header = decode_header(id, bytes)?;
+
+    let mut reader = Reader {
+        rest: bytes.slice(FINGERPRINT_OFFSET..),
+    };
+    let fingerprint = Fingerprint(reader.array()?);
+    let caller = CallerTag(reader.array()?);
+    let started_at = WallMillis(u64::from_be_bytes(reader.array()?));
+    let encoding = reader.byte()?;
+    if Encoding::from_repr(encoding).is_none() {
+        return Err(INVALID_ENCODING);
+    }
+
+    let route = reader.route_name()?;
+    let details = reader.optional(decode_details)?.map(Arc::new);
+
+    let state = match header.phase {
+        RecordPhase::Completed => StateKind::Completed,
+        RecordPhase::Unknown => StateKind::Unknown(reader.unknown_reason()?),
+        // Of these, `decode_header` returns only `Running`.
+        RecordPhase::Absent
+        | RecordPhase::Released
+        | RecordPhase::Running
+        | RecordPhase::LeaseExpired => StateKind::Claimed,
+    };
+
+    let metadata = Metadata {
+        header,
+        fingerprint,
+        caller,
+        started_at,
+        route,
+        details,
+        state,
+    };
+    Ok((metadata, reader))
 }
 
 /// A bounds-checked cursor over the remaining bytes.
@@ -467,11 +526,10 @@ struct Reader {
     rest: Bytes,
 }
 
-const TRUNCATED: DecodeError = DecodeError::Corrupt("unexpected end of data");
-
 impl Reader {
     fn byte(&mut self) -> Result<u8, DecodeError> {
-        self.array().map(|[byte]| byte)
+        let [byte] = self.array()?;
+        Ok(byte)
     }
 
     fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
@@ -483,22 +541,28 @@ impl Reader {
     /// Reads a LEB128 length or count. Only the shortest encoding is accepted.
     fn length(&mut self) -> Result<usize, DecodeError> {
         const INVALID_LENGTH: DecodeError = DecodeError::Corrupt("invalid length");
+
         let mut length: u64 = 0;
-        for shift in (0..64).step_by(7) {
+        for shift in (0..u64::BITS).step_by(LEB128_BITS) {
             let byte = self.byte()?;
-            let bits = u64::from(byte & 0x7F);
-            // Reject bits beyond the 64th, and a redundant final zero byte.
-            if (bits << shift) >> shift != bits || (byte == 0 && shift > 0) {
+            let bits = u64::from(byte & LEB128_VALUE);
+
+            let overflows = (bits << shift) >> shift != bits;
+            let is_redundant = byte == 0 && shift > 0;
+            if overflows || is_redundant {
                 return Err(INVALID_LENGTH);
             }
+
             length |= bits << shift;
-            if byte & 0x80 == 0 {
+            if byte & LEB128_MORE == 0 {
                 return usize::try_from(length).map_err(|_| INVALID_LENGTH);
             }
         }
+
         Err(INVALID_LENGTH)
     }
 
+    /// Reads a length, and then that many bytes.
     fn bytes(&mut self) -> Result<Bytes, DecodeError> {
         let length = self.length()?;
         if length > self.rest.len() {
@@ -507,19 +571,38 @@ impl Reader {
         Ok(self.rest.split_to(length))
     }
 
-    /// Like `bytes`, where an empty value stands for `None`.
-    fn optional(&mut self) -> Result<Option<Bytes>, DecodeError> {
-        self.bytes()
-            .map(|bytes| (!bytes.is_empty()).then_some(bytes))
+    /// Reads [`bytes`](Self::bytes) and decodes them. An empty value stands for `None`.
+    fn optional<T>(
+        &mut self,
+        decode: impl FnOnce(Bytes) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        let bytes = self.bytes()?;
+        if bytes.is_empty() {
+            return Ok(None);
+        }
+        decode(bytes).map(Some)
+    }
+
+    fn route_name(&mut self) -> Result<RouteName, DecodeError> {
+        let bytes = self.bytes()?;
+        match str::from_utf8(&bytes) {
+            Ok(name) => Ok(RouteName::from(name)),
+            Err(_) => Err(DecodeError::Corrupt("route name is not UTF-8")),
+        }
     }
 
     fn status(&mut self) -> Result<Option<StatusCode>, DecodeError> {
-        match u16::from_be_bytes(self.array()?) {
-            0 => Ok(None),
-            code if code < 200 => Err(DecodeError::Corrupt("status below 200")),
-            code => StatusCode::from_u16(code)
-                .map(Some)
-                .map_err(|_| DecodeError::Corrupt("status out of range")),
+        let code = u16::from_be_bytes(self.array()?);
+        if code == NO_STATUS {
+            return Ok(None);
+        }
+        if code < 200 {
+            return Err(DecodeError::Corrupt("status below 200"));
+        }
+
+        match StatusCode::from_u16(code) {
+            Ok(status) => Ok(Some(status)),
+            Err(_) => Err(DecodeError::Corrupt("status out of range")),
         }
     }
 
@@ -527,10 +610,10 @@ impl Reader {
         match self.byte()? {
             REASON_RESPONSE_LOST => Ok(UnknownReason::ResponseLost),
             REASON_UPSTREAM_TIMEOUT => Ok(UnknownReason::UpstreamTimeout),
-            REASON_UPSTREAM_STATUS => self
-                .status()?
-                .map(UnknownReason::UpstreamStatus)
-                .ok_or(DecodeError::Corrupt("missing upstream status")),
+            REASON_UPSTREAM_STATUS => match self.status()? {
+                Some(status) => Ok(UnknownReason::UpstreamStatus(status)),
+                None => Err(DecodeError::Corrupt("missing upstream status")),
+            },
             REASON_LEASE_EXPIRED => Ok(UnknownReason::LeaseExpired),
             REASON_SHUTDOWN => Ok(UnknownReason::Shutdown),
             REASON_INTERNAL_ERROR => Ok(UnknownReason::InternalError),
@@ -567,6 +650,7 @@ impl Reader {
             BODY_RESOLVED => StoredBody::NotStored(NotStored::Resolved),
             _ => return Err(DecodeError::Corrupt("invalid body kind")),
         };
+
         Ok(StoredResponse {
             status,
             headers,
@@ -574,114 +658,116 @@ impl Reader {
         })
     }
 
-    /// Reads headers or trailers. They are validated like network input, so that an attacker with
-    /// write access to the store cannot inject a line break into a replay.
+    /// Reads headers or trailers.
     fn headers(&mut self) -> Result<HeaderList, DecodeError> {
-        // Each header takes at least three bytes. Check the count before allocating for it.
+        /// The size of two length prefixes and a name of one byte.
+        const MIN_HEADER_LEN: usize = 3;
+
+        // The count is checked before memory is allocated for it.
         let count = self.length()?;
-        if count > self.rest.len() / 3 {
+        if count > self.rest.len() / MIN_HEADER_LEN {
             return Err(TRUNCATED);
         }
         if count > MAX_HEADERS {
             return Err(DecodeError::Corrupt("too many headers"));
         }
+
         let mut headers = Vec::with_capacity(count);
         for _ in 0..count {
-            const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
-            let name = HeaderName::from_lowercase(&self.bytes()?).map_err(|_| INVALID_NAME)?;
-            // `from_lowercase` accepts a double quote, which RFC 9110 §5.6.2 forbids.
-            if name.as_str().contains('"') {
-                return Err(INVALID_NAME);
-            }
-            let value = HeaderValue::from_maybe_shared(self.bytes()?)
-                .map_err(|_| DecodeError::Corrupt("invalid header value"))?;
-            headers.push((name, value));
+            let header = self.header()?;
+            headers.push(header);
         }
         Ok(headers)
     }
+
+    /// Reads one header or trailer. It is validated like network input, so that an attacker with
+    /// write access to the store cannot inject a line break into a replay.
+    fn header(&mut self) -> Result<(HeaderName, HeaderValue), DecodeError> {
+        const INVALID_NAME: DecodeError = DecodeError::Corrupt("invalid header name");
+        const INVALID_VALUE: DecodeError = DecodeError::Corrupt("invalid header value");
+
+        let name = self.bytes()?;
+        let name = HeaderName::from_lowercase(&name).map_err(|_| INVALID_NAME)?;
+        // `from_lowercase` accepts a double quote, which RFC 9110 §5.6.2 forbids.
+        if name.as_str().contains('"') {
+            return Err(INVALID_NAME);
+        }
+
+        let value = self.bytes()?;
+        let value = HeaderValue::from_maybe_shared(value).map_err(|_| INVALID_VALUE)?;
+        Ok((name, value))
+    }
 }
 
-const INVALID_DETAILS: DecodeError = DecodeError::Corrupt("invalid request details");
-
-const REFERENCES_PLAIN: u8 = 0;
-const REFERENCES_ENCRYPTED: u8 = 1;
-
-/// Encodes the request details:
-/// ```text
-/// method │ request ID │ trace ID │ stamp and field hash │ first attempt's time │ flag │ references │ later fields
-/// ```
+/// Encodes the request details. Each of the first five parts has a length prefix, and is empty if
+/// its value is absent.
 ///
-/// Each part before the flag has a length prefix, and is empty if the value is absent. The flag
-/// says whether the references are encrypted. They have a length prefix too, as do the source and
-/// the value of each plain one.
+/// ```text
+/// method
+/// request ID
+/// trace ID
+/// stamp (UUID, then the hash of its field)
+/// time of the first attempt
+/// flag that says whether the references are encrypted
+/// references (length, bytes)
+/// fields of later releases, up to the end
+/// ```
 fn encode_details(details: &RequestDetails) -> Vec<u8> {
-    let mut out = Vec::with_capacity(128);
-    put_bytes(
-        &mut out,
-        details
-            .method
-            .as_ref()
-            .map_or("", Method::as_str)
-            .as_bytes(),
-    );
-    put_bytes(
-        &mut out,
-        details.request_id.as_deref().unwrap_or_default().as_bytes(),
-    );
-    put_bytes(&mut out, details.trace_id.as_slice().as_flattened());
-    put_bytes(
-        &mut out,
-        &details
-            .stamp
-            .map(|stamp| [&stamp.uuid[..], &stamp.field_hash].concat())
-            .unwrap_or_default(),
-    );
-    put_bytes(
-        &mut out,
-        details
-            .first_started_at
-            .map(u64::to_be_bytes)
-            .as_slice()
-            .as_flattened(),
-    );
-    let (flag, references) = match &details.references {
-        References::Plain(references) => (REFERENCES_PLAIN, &encode_references(references)),
-        References::Encrypted(bytes) => (REFERENCES_ENCRYPTED, bytes),
-    };
-    out.push(flag);
-    put_bytes(&mut out, references);
+    const USUAL_LEN: usize = 128;
+
+    let method = details.method.as_ref().map(Method::as_str);
+    let stamp = details.stamp.map(encode_stamp);
+    let first_started_at = details.first_started_at.map(u64::to_be_bytes);
+
+    let mut out = Vec::with_capacity(USUAL_LEN);
+    put_optional(&mut out, method);
+    put_optional(&mut out, details.request_id.as_deref());
+    put_optional(&mut out, details.trace_id);
+    put_optional(&mut out, stamp);
+    put_optional(&mut out, first_started_at);
+
+    match &details.references {
+        References::Plain(references) => {
+            out.push(REFERENCES_PLAIN);
+            put_bytes(&mut out, &encode_references(references));
+        }
+        References::Encrypted(bytes) => {
+            out.push(REFERENCES_ENCRYPTED);
+            put_bytes(&mut out, bytes);
+        }
+    }
+
     out.extend_from_slice(&details.later_fields);
     out
 }
 
+/// Like [`put_bytes`], where an empty value stands for `None`.
+fn put_optional(out: &mut Vec<u8>, value: Option<impl AsRef<[u8]>>) {
+    match value {
+        Some(bytes) => put_bytes(out, bytes.as_ref()),
+        None => put_length(out, 0),
+    }
+}
+
 fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     let mut reader = Reader { rest: bytes };
-    let method = reader
-        .optional()?
-        .map(|bytes| Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS))
-        .transpose()?;
-    let request_id = reader.optional()?.map(|bytes| text(&bytes)).transpose()?;
-    let trace_id = reader.optional()?.as_deref().map(exact).transpose()?;
-    let stamp = reader.optional()?.as_deref().map(exact::<20>).transpose()?;
-    let stamp = stamp.map(|[uuid @ .., a, b, c, d]| Stamp {
-        uuid,
-        field_hash: [a, b, c, d],
-    });
-    let first_started_at = reader
-        .optional()?
-        .as_deref()
-        .map(exact)
-        .transpose()?
-        .map(u64::from_be_bytes);
+    let method = reader.optional(decode_method)?;
+    let request_id = reader.optional(decode_text)?;
+    let trace_id = reader.optional(decode_array)?;
+    let stamp = reader.optional(decode_stamp)?;
+    let first_started_at = reader.optional(decode_array)?.map(u64::from_be_bytes);
+
     let references = match reader.byte()? {
         REFERENCES_PLAIN => References::Plain(decode_references(reader.bytes()?)?),
         REFERENCES_ENCRYPTED => References::Encrypted(reader.bytes()?.to_vec()),
         _ => return Err(INVALID_DETAILS),
     };
+
     if reader.rest.len() > MAX_LATER_FIELDS_LEN {
         return Err(INVALID_DETAILS);
     }
     let later_fields = reader.rest.to_vec();
+
     Ok(RequestDetails {
         method,
         request_id,
@@ -693,10 +779,7 @@ fn decode_details(bytes: Bytes) -> Result<RequestDetails, DecodeError> {
     })
 }
 
-fn exact<const N: usize>(bytes: &[u8]) -> Result<[u8; N], DecodeError> {
-    bytes.try_into().map_err(|_| INVALID_DETAILS)
-}
-
+/// Encodes the source and the value of each reference, each with a length prefix.
 pub fn encode_references(references: &[Reference]) -> Vec<u8> {
     let mut out = Vec::new();
     for Reference { source, value } in references {
@@ -706,22 +789,50 @@ pub fn encode_references(references: &[Reference]) -> Vec<u8> {
     out
 }
 
+/// Decodes the result of [`encode_references`].
+///
+/// # Errors
+/// Fails if a reference is truncated or not UTF-8, or if there are more than [`MAX_REFERENCES`].
 pub fn decode_references(bytes: Bytes) -> Result<Vec<Reference>, DecodeError> {
-    let (mut reader, mut references) = (Reader { rest: bytes }, Vec::new());
-    while !reader.rest.is_empty() {
+    let mut reader = Reader { rest: bytes };
+
+    let mut references = Vec::new();
+    while reader.rest.has_remaining() {
         if references.len() == MAX_REFERENCES {
             return Err(INVALID_DETAILS);
         }
-        references.push(Reference {
-            source: text(&reader.bytes()?)?,
-            value: text(&reader.bytes()?)?,
-        });
+
+        let source = decode_text(reader.bytes()?)?;
+        let value = decode_text(reader.bytes()?)?;
+        references.push(Reference { source, value });
     }
     Ok(references)
 }
 
-fn text(bytes: &[u8]) -> Result<String, DecodeError> {
+fn encode_stamp(stamp: Stamp) -> Vec<u8> {
+    [stamp.uuid.as_slice(), &stamp.field_hash].concat()
+}
+
+fn decode_stamp(bytes: Bytes) -> Result<Stamp, DecodeError> {
+    let (uuid, field_hash) = bytes.split_first_chunk().ok_or(INVALID_DETAILS)?;
+    let field_hash = field_hash.try_into().map_err(|_| INVALID_DETAILS)?;
+    Ok(Stamp {
+        uuid: *uuid,
+        field_hash,
+    })
+}
+
+fn decode_method(bytes: Bytes) -> Result<Method, DecodeError> {
+    Method::from_bytes(&bytes).map_err(|_| INVALID_DETAILS)
+}
+
+fn decode_text(bytes: Bytes) -> Result<String, DecodeError> {
     String::from_utf8(bytes.to_vec()).map_err(|_| INVALID_DETAILS)
+}
+
+/// Fails unless there are exactly `N` bytes.
+fn decode_array<const N: usize>(bytes: Bytes) -> Result<[u8; N], DecodeError> {
+    bytes[..].try_into().map_err(|_| INVALID_DETAILS)
 }
 
 #[cfg(test)]

@@ -34,7 +34,7 @@ pub struct RequestDetails {
     pub trace_id: Option<[u8; 16]>,
     /// The values selected by the route's `reference` and `keep_path` settings.
     pub references: References,
-    /// The stamp, if every attempt carried it.
+    /// The UUID that oncegate added to the forwarded request, if every attempt carried it.
     pub stamp: Option<Stamp>,
     /// After a takeover, when the record's first attempt arrived, in milliseconds since the Unix
     /// epoch.
@@ -49,8 +49,8 @@ pub struct RequestDetails {
 pub enum References {
     /// Readable references, at most [`MAX_REFERENCES`].
     Plain(Vec<Reference>),
-    /// References encrypted by `store::encoder`. A store returns this variant only if it cannot
-    /// decrypt them.
+    /// References encrypted by `store::rows::encoder`. A store returns this variant only if it
+    /// cannot decrypt them.
     Encrypted(Vec<u8>),
 }
 
@@ -73,38 +73,41 @@ impl RequestDetails {
         if let References::Plain(list) = &mut references {
             list.retain(|reference| reference.source != KEPT_PATH);
         }
+
         let kept = Self {
             references,
             stamp: self.stamp,
             later_fields: self.later_fields.clone(),
             ..Self::default()
         };
-        (kept != Self::default()).then(|| Arc::new(kept))
+        if kept == Self::default() {
+            return None;
+        }
+
+        Some(Arc::new(kept))
     }
 
     /// Fills in missing values from the record that a retry takes over. A retry need not repeat
     /// every header.
+    ///
+    /// `first_started_at` is when the first attempt arrived, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn inheriting(&self, earlier: &Self, first_started_at: u64) -> Self {
-        let own = self.references.readable();
-        let is_missing = |old: &&Reference| own.iter().all(|new| new.source != old.source);
-        let references = own
-            .iter()
-            .chain(earlier.references.readable().iter().filter(is_missing));
+        let request_id = self.request_id.as_ref().or(earlier.request_id.as_ref());
+
+        // The absence of a stamp proves something only if all attempts had the same one, in the
+        // same field.
+        let stamp = match (earlier.stamp, self.stamp) {
+            (Some(first), Some(own)) if own.field_hash == first.field_hash => Some(first),
+            _ => None,
+        };
+
         Self {
             method: self.method.clone(),
-            request_id: self
-                .request_id
-                .clone()
-                .or_else(|| earlier.request_id.clone()),
+            request_id: request_id.cloned(),
             trace_id: self.trace_id.or(earlier.trace_id),
-            references: References::Plain(references.take(MAX_REFERENCES).cloned().collect()),
-            // The absence of a stamp proves something only if all attempts had the same one, in the
-            // same field.
-            stamp: earlier.stamp.filter(|first| {
-                self.stamp
-                    .is_some_and(|own| own.field_hash == first.field_hash)
-            }),
+            references: self.references.inheriting(&earlier.references),
+            stamp,
             first_started_at: Some(first_started_at),
             later_fields: earlier.later_fields.clone(),
         }
@@ -112,6 +115,22 @@ impl RequestDetails {
 }
 
 impl References {
+    /// Appends the `earlier` references whose source is missing here, as far as they fit.
+    fn inheriting(&self, earlier: &Self) -> Self {
+        let own = self.readable();
+
+        let mut merged = own.to_vec();
+        for reference in earlier.readable() {
+            let is_replaced = own.iter().any(|new| new.source == reference.source);
+            if !is_replaced {
+                merged.push(reference.clone());
+            }
+        }
+
+        merged.truncate(MAX_REFERENCES);
+        Self::Plain(merged)
+    }
+
     /// Returns the references, or an empty slice if they are encrypted.
     pub fn readable(&self) -> &[Reference] {
         match self {

@@ -16,22 +16,43 @@ pub fn collect(
     body: &[u8],
     key: &IdempotencyKey,
 ) -> Vec<Reference> {
-    let read = |source: &ReferenceSource| {
-        let value = match source {
-            ReferenceSource::Field(field) => field
-                .extract(&Message::request(head, body))
-                .ok()
-                .flatten()?,
-            ReferenceSource::Path => head.target.split('?').next()?.to_owned(),
-            ReferenceSource::Key if key.is_request_hash() => return None,
-            ReferenceSource::Key => key.parts().collect::<Vec<_>>().join(" "),
-        };
-        (!value.is_empty()).then(|| Reference {
-            source: source.to_string(),
-            value: shorten(value),
-        })
-    };
-    sources.iter().filter_map(read).collect()
+    let mut references = Vec::new();
+    for source in sources {
+        if let Some(value) = read(source, head, body, key)
+            && !value.is_empty()
+        {
+            references.push(Reference {
+                source: source.to_string(),
+                value: shorten(value),
+            });
+        }
+    }
+    references
+}
+
+/// Returns the value of `source` in a request, or `None` if it is missing or cannot be read.
+fn read(
+    source: &ReferenceSource,
+    head: &RequestHead<'_>,
+    body: &[u8],
+    key: &IdempotencyKey,
+) -> Option<String> {
+    match source {
+        ReferenceSource::Field(field) => {
+            let request = Message::request(head, body);
+            field.extract(&request).ok().flatten()
+        }
+        ReferenceSource::Path => {
+            let path = head.target.split('?').next()?;
+            Some(path.to_owned())
+        }
+        // The client did not send this key, so an operator could not look it up anywhere.
+        ReferenceSource::Key if key.is_request_hash() => None,
+        ReferenceSource::Key => {
+            let parts: Vec<_> = key.parts().collect();
+            Some(parts.join(" "))
+        }
+    }
 }
 
 /// Returns the extra reference in which the `keep_path` setting stores the request path until the
@@ -45,11 +66,12 @@ pub fn kept_path(path: &str) -> Reference {
 
 /// Ends a shortened value with an ellipsis, so that it is not mistaken for another complete value.
 fn shorten(value: String) -> String {
+    const ELLIPSIS: &str = "…";
+
     if value.len() <= MAX_VALUE_LEN {
         return value;
     }
-    format!(
-        "{}…",
-        &value[..value.floor_char_boundary(MAX_VALUE_LEN - '…'.len_utf8())]
-    )
+
+    let end = value.floor_char_boundary(MAX_VALUE_LEN - ELLIPSIS.len());
+    format!("{}{ELLIPSIS}", &value[..end])
 }

@@ -9,6 +9,43 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header::CONTENT_TYPE}
 
 use crate::idempotency::policy::ReplayRules;
 
+/// Headers that start like this are never stored from the upstream and never replayed.
+const METADATA_PREFIX: &str = "oncegate.";
+
+/// The header name under which a record stores the original request's `traceparent`, so that a
+/// replay's span can link to that trace. If present, it is the first stored header.
+pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
+
+/// The header name under which a record stores a short hash of the request body, on a route that
+/// does not compare bodies. It is used only to report replays to a request with a different body.
+pub const BODY_HASH_HEADER: &str = "oncegate.body-hash";
+
+/// The header name under which a record stores a hash of the `replay.echo` value of the request to
+/// which the upstream responded.
+pub const ECHO_HASH_HEADER: &str = "oncegate.echo";
+
+/// The header name that marks a stored response whose content coding the first request did not
+/// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
+/// decodes it.
+pub const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
+
+/// The header name under which a record stores the reason phrase, unless that is the standard one
+/// for the status.
+pub const REASON_HEADER: &str = "oncegate.reason";
+
+/// The header name that marks a stored response as a [`StoredResponse::cancellation`].
+const CANCELLED_HEADER: &str = "oncegate.cancelled";
+
+/// The response header that reports how a request with an idempotency key was handled.
+pub const STATUS_HEADER: &str = "idempotency-status";
+
+/// The response header that marks a replay.
+pub const REPLAYED_HEADER: &str = "idempotent-replayed";
+
+/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying
+/// them would save little memory.
+const MAX_DETACHED_BODY: usize = 64 << 10;
+
 /// Headers or trailers in order, including repeated names.
 pub type HeaderList = Vec<(HeaderName, HeaderValue)>;
 
@@ -68,10 +105,6 @@ impl NotStored {
     }
 }
 
-/// The largest body that `detach` copies. Larger bodies fill most of their read buffer, so copying
-/// them would save little memory.
-const MAX_DETACHED_BODY: usize = 64 << 10;
-
 impl StoredResponse {
     /// Returns what is stored for an operation that was cancelled before it was executed.
     ///
@@ -105,36 +138,41 @@ impl StoredResponse {
 
     /// Returns the total size in bytes of the headers, body and trailers.
     pub fn size(&self) -> usize {
-        let size_of = |list: &HeaderList| {
-            list.iter()
-                .map(|(name, value)| name.as_str().len() + value.len())
-                .sum::<usize>()
+        let body_size = match &self.body {
+            StoredBody::Full { bytes, trailers } => bytes.len() + headers_size(trailers),
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => 0,
         };
-        match &self.body {
-            StoredBody::Full { bytes, trailers } => {
-                size_of(&self.headers) + bytes.len() + size_of(trailers)
-            }
-            StoredBody::NotStored(_) | StoredBody::NotLoaded => size_of(&self.headers),
-        }
+        headers_size(&self.headers) + body_size
     }
 
     /// Copies header values and small bodies into their own allocations. Otherwise they would keep
     /// the connection's entire read buffer alive.
     pub fn detach(&mut self) {
-        let copy_values = |headers: &mut HeaderList| {
-            for (_, value) in headers {
-                // Cannot fail, because the bytes come from a valid header value.
-                if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
-                    *value = copy;
-                }
-            }
-        };
-        copy_values(&mut self.headers);
+        detach_headers(&mut self.headers);
+
         if let StoredBody::Full { bytes, trailers } = &mut self.body {
-            copy_values(trailers);
+            detach_headers(trailers);
             if bytes.len() <= MAX_DETACHED_BODY {
                 *bytes = Bytes::copy_from_slice(bytes);
             }
+        }
+    }
+}
+
+/// Returns the total size in bytes of the names and values.
+fn headers_size(headers: &HeaderList) -> usize {
+    headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len())
+        .sum()
+}
+
+/// Copies each value into its own allocation.
+fn detach_headers(headers: &mut HeaderList) {
+    for (_, value) in headers {
+        // This cannot fail, because the bytes come from a valid header value.
+        if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
+            *value = copy;
         }
     }
 }
@@ -166,60 +204,16 @@ pub fn is_replayable(name: &HeaderName, rules: &ReplayRules) -> bool {
         STATUS_HEADER,
         REPLAYED_HEADER,
     ];
-    if NEVER.contains(&name.as_str())
-        || name.as_str().starts_with(METADATA_PREFIX)
-        || rules.drop_headers.contains(name)
-    {
+
+    if NEVER.contains(&name.as_str()) || name.as_str().starts_with(METADATA_PREFIX) {
         return false;
     }
+    if rules.drop_headers.contains(name) {
+        return false;
+    }
+
     rules.keep_headers.contains(name) || !is_per_response(name.as_str())
 }
-
-/// Headers that start like this are never stored from the upstream and never replayed.
-const METADATA_PREFIX: &str = "oncegate.";
-
-/// The header name under which a record stores the original request's `traceparent`, so that a
-/// replay's span can link to that trace. If present, it is the first stored header.
-pub const TRACE_LINK_HEADER: &str = "oncegate.trace";
-
-/// Inserts [`TRACE_LINK_HEADER`] as the first header.
-pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
-    headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
-}
-
-/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be
-/// treated as untrusted.
-pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
-    headers
-        .first()
-        .filter(|(name, _)| name == TRACE_LINK_HEADER)
-        .map(|(_, value)| value)
-}
-
-/// The header name under which a record stores a short hash of the request body, on a route that
-/// does not compare bodies. It is used only to report replays to a request with a different body.
-pub const BODY_HASH_HEADER: &str = "oncegate.body-hash";
-
-/// The header name under which a record stores a hash of the `replay.echo` value of the request to
-/// which the upstream responded.
-pub const ECHO_HASH_HEADER: &str = "oncegate.echo";
-
-/// The header name that marks a stored response whose content coding the first request did not
-/// accept. The upstream sends that coding regardless of `Accept-Encoding`, so a replay never
-/// decodes it.
-pub const UNREQUESTED_CODING_HEADER: &str = "oncegate.unrequested-coding";
-
-/// The header name under which a record stores the reason phrase, unless that is the standard one
-/// for the status.
-pub const REASON_HEADER: &str = "oncegate.reason";
-
-/// The header name that marks a stored response as a [`StoredResponse::cancellation`].
-const CANCELLED_HEADER: &str = "oncegate.cancelled";
-
-/// The response header that reports how a request with an idempotency key was handled.
-pub const STATUS_HEADER: &str = "idempotency-status";
-/// The response header that marks a replay.
-pub const REPLAYED_HEADER: &str = "idempotent-replayed";
 
 /// Returns whether a header applies to a single response only, and would be wrong in a later
 /// replay.
@@ -238,7 +232,24 @@ fn is_per_response(name: &str) -> bool {
         "set-cookie",
     ];
     const PREFIXES: [&str; 3] = ["ratelimit", "x-ratelimit-", "x-amzn-"];
+
     EXACT.contains(&name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// Inserts [`TRACE_LINK_HEADER`] as the first header.
+pub fn set_trace_link(headers: &mut HeaderList, traceparent: HeaderValue) {
+    headers.insert(0, (HeaderName::from_static(TRACE_LINK_HEADER), traceparent));
+}
+
+/// Returns the stored [`TRACE_LINK_HEADER`], if any. The value comes from the store and must be
+/// treated as untrusted.
+pub fn trace_link(headers: &HeaderList) -> Option<&HeaderValue> {
+    let (name, value) = headers.first()?;
+    if name == TRACE_LINK_HEADER {
+        Some(value)
+    } else {
+        None
+    }
 }
 
 /// Returns whether `status` reports a success. A redirect does, because it is how a server answers
@@ -260,6 +271,13 @@ mod tests {
 
     fn name(name: &str) -> HeaderName {
         name.parse().unwrap()
+    }
+
+    fn keeping(headers: &[&str]) -> ReplayRules {
+        ReplayRules {
+            keep_headers: names(headers),
+            ..ReplayRules::default()
+        }
     }
 
     fn names(list: &[&str]) -> Vec<HeaderName> {
@@ -314,11 +332,7 @@ mod tests {
             "Idempotent-Replayed",
         ] {
             assert!(!replayed_by_default(header), "{header}");
-            let keep = ReplayRules {
-                keep_headers: names(&[header]),
-                drop_headers: Vec::new(),
-                authorize: None,
-            };
+            let keep = keeping(&[header]);
             assert!(!is_replayable(&name(header), &keep), "{header}");
         }
     }
@@ -354,11 +368,8 @@ mod tests {
 
     #[test]
     fn keep_headers_overrides_defaults() {
-        let rules = ReplayRules {
-            keep_headers: names(&["Set-Cookie", "X-RateLimit-Limit"]),
-            drop_headers: Vec::new(),
-            authorize: None,
-        };
+        let rules = keeping(&["Set-Cookie", "X-RateLimit-Limit"]);
+
         assert!(is_replayable(&name("set-cookie"), &rules));
         assert!(is_replayable(&name("x-ratelimit-limit"), &rules));
         assert!(!is_replayable(&name("x-ratelimit-remaining"), &rules));
@@ -371,6 +382,7 @@ mod tests {
             drop_headers: names(&["ETag"]),
             authorize: None,
         };
+
         assert!(!is_replayable(&name("etag"), &rules));
         assert!(is_replayable(&name("location"), &rules));
     }
@@ -382,6 +394,7 @@ mod tests {
             drop_headers: names(&["Set-Cookie", "ETag"]),
             authorize: None,
         };
+
         assert!(!is_replayable(&name("set-cookie"), &rules));
         assert!(!is_replayable(&name("etag"), &rules));
     }
@@ -399,18 +412,18 @@ mod tests {
             ("link", "<1>"),
             ("x-a", ""),
         ] {
-            headers.append(
-                name(header),
-                HeaderValue::from_bytes(value.as_bytes()).unwrap(),
-            );
+            let value = HeaderValue::from_bytes(value.as_bytes()).unwrap();
+            headers.append(name(header), value);
         }
+
         let stored = replayable_headers(&headers, &ReplayRules::default());
-        let stored: Vec<(&str, &[u8])> = stored
+
+        let lines: Vec<(&str, &[u8])> = stored
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_bytes()))
             .collect();
         assert_eq!(
-            stored,
+            lines,
             [
                 ("content-type", &b"text/plain"[..]),
                 ("link", b"<1>"),
@@ -432,6 +445,7 @@ mod tests {
                 trailers: Vec::new(),
             },
         };
+
         assert_eq!(
             format!("{stored:?}"),
             "StoredResponse { status: None, headers: 1 lines, body: 6 bytes, 0 trailers }"
@@ -444,33 +458,30 @@ mod tests {
 
     #[test]
     fn trace_link_is_never_replayed() {
-        let header = HeaderName::from_static(TRACE_LINK_HEADER);
-        let rules = ReplayRules {
-            keep_headers: vec![header.clone()],
-            ..ReplayRules::default()
-        };
-        assert!(
-            !is_replayable(&header, &rules) && !is_replayable(&header, &ReplayRules::default())
-        );
+        let rules = keeping(&[TRACE_LINK_HEADER]);
+        assert!(!is_replayable(&name(TRACE_LINK_HEADER), &rules));
+        assert!(!replayed_by_default(TRACE_LINK_HEADER));
+
         // The upstream cannot forge a trace link either.
-        let forged =
-            HeaderMap::from_iter([(header.clone(), HeaderValue::from_static("00-forged"))]);
+        let mut forged = HeaderMap::new();
+        forged.insert(TRACE_LINK_HEADER, HeaderValue::from_static("00-forged"));
         assert!(replayable_headers(&forged, &rules).is_empty());
     }
 
     #[test]
     fn trace_link_must_be_first_header() {
-        let line = (name("x-a"), HeaderValue::from_static("1"));
-        let mut lines = vec![line.clone()];
-        assert_eq!(trace_link(&lines), None);
-        set_trace_link(&mut lines, HeaderValue::from_static("00-trace"));
-        assert_eq!(
-            trace_link(&lines),
-            Some(&HeaderValue::from_static("00-trace"))
-        );
-        lines.insert(0, line);
-        assert_eq!(trace_link(&lines), None);
+        let other = (name("x-a"), HeaderValue::from_static("1"));
+        let traceparent = HeaderValue::from_static("00-trace");
         assert_eq!(trace_link(&Vec::new()), None);
+
+        let mut headers = vec![other.clone()];
+        assert_eq!(trace_link(&headers), None);
+
+        set_trace_link(&mut headers, traceparent.clone());
+        assert_eq!(trace_link(&headers), Some(&traceparent));
+
+        headers.insert(0, other);
+        assert_eq!(trace_link(&headers), None);
     }
 
     #[test]
@@ -485,9 +496,11 @@ mod tests {
                 trailers: vec![(name("x-sum"), value(17..19))],
             },
         };
+
         let mut detached = response.clone();
         detached.detach();
         assert!(detached == response);
+
         drop(response);
         assert!(buffer.is_unique());
     }
