@@ -255,34 +255,42 @@ mod tests {
         }
     }
 
+    fn stored(state: State, idle: Duration) -> StoredRecord {
+        let record = sample_claim().record(state);
+        StoredRecord { record, idle }
+    }
+
+    fn unknown_record() -> StoredRecord {
+        let state = State::Unknown {
+            reason: UnknownReason::ResponseLost,
+            response: None,
+        };
+        stored(state, Duration::ZERO)
+    }
+
     /// Returns a named record in each state.
     fn stored_records() -> [(&'static str, StoredRecord); 4] {
-        let claim = sample_claim();
-        let stored = |state, idle| StoredRecord {
-            record: claim.record(state),
-            idle,
-        };
+        let lease = sample_claim().lease;
+        let over_lease = lease + Duration::from_millis(1);
+        let completed = State::Completed(response(201, "paid"));
+
         [
-            ("live", stored(State::Claimed, claim.lease)),
-            (
-                "lease expired",
-                stored(State::Claimed, claim.lease + Duration::from_millis(1)),
-            ),
-            (
-                "unknown",
-                stored(
-                    State::Unknown {
-                        reason: UnknownReason::ResponseLost,
-                        response: None,
-                    },
-                    Duration::ZERO,
-                ),
-            ),
-            (
-                "completed",
-                stored(State::Completed(response(201, "paid")), Duration::ZERO),
-            ),
+            ("live", stored(State::Claimed, lease)),
+            ("lease expired", stored(State::Claimed, over_lease)),
+            ("unknown", unknown_record()),
+            ("completed", stored(completed, Duration::ZERO)),
         ]
+    }
+
+    /// Returns what is written if an operator resolves [`unknown_record`] without a response.
+    fn resolved_without_response() -> Record {
+        let action = OperatorAction::Resolve(Resolution::Executed(None));
+
+        let decided = decide(&action, Lookup::Record(&unknown_record()), operator_token());
+        let Ok((_, Write::Complete(resolved))) = decided else {
+            panic!("{decided:?}")
+        };
+        resolved
     }
 
     fn actions() -> [OperatorAction; 5] {
@@ -297,226 +305,165 @@ mod tests {
 
     #[test]
     fn allowed_actions_by_record_state() {
-        let resolvable = |name: &str| match name {
-            "live" => Err(ActionError::InProgress),
-            "completed" => Err(ActionError::AlreadyCompleted),
-            _ => Ok(()),
-        };
         for (name, current) in stored_records() {
             for action in actions() {
-                let expected = match &action {
-                    OperatorAction::Resolve(_) => resolvable(name),
-                    OperatorAction::Release { force: false } if name == "live" => {
-                        Err(ActionError::InProgress)
+                let case = format!("{action:?} on {name}");
+                let expected_error = match (name, &action) {
+                    ("live", OperatorAction::Release { force: true }) => None,
+                    ("live", _) => Some(ActionError::InProgress),
+                    ("completed", OperatorAction::Resolve(_)) => {
+                        Some(ActionError::AlreadyCompleted)
                     }
-                    OperatorAction::Release { .. } => Ok(()),
+                    _ => None,
                 };
+
                 let decided = decide(&action, Lookup::Record(&current), operator_token());
-                assert_eq!(
-                    decided.clone().map(|_| ()),
-                    expected,
-                    "{action:?} on {name}"
-                );
+                assert_eq!(decided.clone().err(), expected_error, "{case}");
+                let Ok((expect, write)) = decided else {
+                    continue;
+                };
+
                 // An allowed action must succeed if the record has not changed.
-                if let Ok((expect, write)) = decided {
-                    let written_at = StoreTime(Duration::from_secs(1000));
-                    let now = StoreTime(written_at.0 + current.idle);
-                    let mut slot = RecordSlot::new(current.record.clone(), written_at);
-                    assert_eq!(
-                        slot.swap(expect, &write.clone(), now),
-                        SwapResult::Applied,
-                        "{action:?} on {name}"
-                    );
-                    let remaining = slot.get(now).map(|current| current.record);
-                    assert_eq!(remaining.as_ref(), write.record(), "{action:?} on {name}");
-                }
+                let written_at = StoreTime(Duration::from_secs(1000));
+                let now = StoreTime(written_at.0 + current.idle);
+                let mut slot = RecordSlot::new(current.record.clone(), written_at);
+                let result = slot.swap(expect, &write, now);
+                assert_eq!(result, SwapResult::Applied, "{case}");
+
+                let remaining = slot.get(now).map(|current| current.record);
+                assert_eq!(remaining.as_ref(), write.record(), "{case}");
             }
         }
+    }
+
+    #[test]
+    fn missing_record_allows_no_action_and_unreadable_one_needs_force() {
         for action in actions() {
-            assert_eq!(
-                decide(&action, Lookup::NotFound, operator_token()),
-                Err(ActionError::NotFound)
-            );
-            let expected = match action {
-                OperatorAction::Release { force: true } => Ok((Expect::Unreadable, Write::Delete)),
-                OperatorAction::Release { force: false } | OperatorAction::Resolve(_) => {
-                    Err(ActionError::Unreadable)
-                }
-            };
-            assert_eq!(
-                decide(&action, Lookup::Unreadable, operator_token()),
-                expected
-            );
+            let on_missing = decide(&action, Lookup::NotFound, operator_token());
+            assert_eq!(on_missing, Err(ActionError::NotFound));
+
+            let on_unreadable = decide(&action, Lookup::Unreadable, operator_token());
+            if action == (OperatorAction::Release { force: true }) {
+                assert_eq!(on_unreadable, Ok((Expect::Unreadable, Write::Delete)));
+            } else {
+                assert_eq!(on_unreadable, Err(ActionError::Unreadable));
+            }
         }
     }
 
     #[test]
     fn action_does_not_overwrite_concurrent_completion() {
         let claim = sample_claim();
+        let completion = claim.finish(Disposition::Complete(response(201, "paid")));
+        let now = StoreTime::default();
+
         for (name, current) in stored_records() {
-            if name == "completed" {
+            if current.record.state.is_completed() {
                 continue;
             }
+
             for action in actions() {
-                let Ok((expect, write)) =
-                    decide(&action, Lookup::Record(&current), operator_token())
-                else {
+                let decided = decide(&action, Lookup::Record(&current), operator_token());
+                let Ok((expect, write)) = decided else {
                     continue;
                 };
-                let mut slot = RecordSlot::new(current.record.clone(), StoreTime::default());
-                let late = claim.finish(Disposition::Complete(response(201, "paid")));
-                assert_eq!(
-                    slot.swap(Expect::HeldBy(claim.token), &late, StoreTime::default()),
-                    SwapResult::Applied
-                );
-                let before = slot.clone();
-                let result = slot.swap(expect, &write, StoreTime::default());
+
+                // The holder completes the record after the operator has read it.
+                let mut slot = RecordSlot::new(current.record.clone(), now);
+                let result = slot.swap(Expect::HeldBy(claim.token), &completion, now);
+                assert_eq!(result, SwapResult::Applied);
+                let completed = slot.clone();
+
+                let result = slot.swap(expect, &write, now);
                 assert!(
                     matches!(result, SwapResult::Conflict { .. }),
                     "{action:?} on {name}"
                 );
-                assert_eq!(slot, before);
+                assert_eq!(slot, completed);
             }
         }
     }
 
     #[test]
     fn resolving_changes_only_token_and_state() {
-        let (_, unknown) = &stored_records()[2];
-        let decided = decide(
-            &OperatorAction::Resolve(Resolution::Executed(None)),
-            Lookup::Record(unknown),
-            operator_token(),
-        );
-        let Ok((_, Write::Complete(resolved))) = decided else {
-            panic!("{decided:?}")
+        let original = unknown_record().record;
+        let empty_response = StoredResponse {
+            status: None,
+            headers: Vec::new(),
+            body: StoredBody::NotStored(NotStored::Resolved),
         };
-        assert_eq!(
-            Record {
-                token: sample_claim().token,
-                state: State::Claimed,
-                ..resolved.clone()
-            },
-            sample_claim().record(State::Claimed)
-        );
-        assert!(
-            resolved.token.resolver() == Some(Resolver::Operator)
-                && sample_claim().token.resolver().is_none()
-        );
-        let State::Completed(stored) = resolved.state else {
-            panic!("not completed")
+
+        let resolved = resolved_without_response();
+
+        assert_eq!(original.token.resolver(), None);
+        assert_eq!(resolved.token.resolver(), Some(Resolver::Operator));
+        let expected = Record {
+            token: resolved.token,
+            state: State::Completed(empty_response),
+            ..original
         };
-        assert_eq!(
-            (stored.status, stored.body),
-            (None, StoredBody::NotStored(NotStored::Resolved))
-        );
+        assert_eq!(resolved, expected);
     }
 
     #[test]
     fn late_outcome_is_compared_with_resolution() {
-        let claim = sample_claim();
-        let record_with = |token, state| Record {
-            token,
-            ..claim.record(state)
-        };
-        let resolved_with =
-            |status, body| record_with(operator_token(), State::Completed(response(status, body)));
-        let resolved_without_response = {
-            let action = OperatorAction::Resolve(Resolution::Executed(None));
-            let (_, unknown) = &stored_records()[2];
-            decide(&action, Lookup::Record(unknown), operator_token())
-                .unwrap()
-                .1
-                .record()
-                .unwrap()
-                .clone()
-        };
-        let reclaimed = record_with(ClaimToken([9; 16]), State::Claimed);
-        let re_executed = record_with(ClaimToken([9; 16]), State::Completed(response(201, "paid")));
+        use LateOutcome::{Consistent, MayHaveRunTwice, ResponseDiffers, WronglyMarkedExecuted};
+        use Resolver::{Operator, Probe};
 
-        let probed = claim.record(State::Claimed).resolved(
-            ClaimToken::for_resolver(Resolver::Probe, [7; 12]),
-            response(200, "is paid"),
-        );
-        // An aborted takeover does not contradict a resolution, which concerns the earlier
-        // execution.
-        let restored = Claim {
-            previous: Some(Box::new(reclaimed.clone())),
-            ..claim.clone()
-        }
-        .finish(Disposition::Release);
+        // These are the records that the late write finds.
+        let resolved = |resolver, status, body| {
+            let token = ClaimToken::for_resolver(resolver, [7; 12]);
+            unknown_record()
+                .record
+                .resolved(token, response(status, body))
+        };
+        let no_response = resolved_without_response();
+        let same_response = resolved(Operator, 201, "paid");
+        let other_body = resolved(Operator, 201, "other");
+        let other_status = resolved(Operator, 402, "paid");
+        let probed = resolved(Probe, 200, "is paid");
 
-        let completed = claim.finish(Disposition::Complete(response(201, "paid")));
-        let marked_unknown = claim.finish(Disposition::Unknown {
+        let later_claim = claim(9, &policy());
+        let reclaimed = later_claim.record(State::Claimed);
+        let re_executed = later_claim.record(State::Completed(response(201, "paid")));
+
+        // These are the late writes.
+        let completed = sample_claim().finish(Disposition::Complete(response(201, "paid")));
+        let marked_unknown = sample_claim().finish(Disposition::Unknown {
             reason: UnknownReason::ResponseLost,
             response: None,
         });
-        let released = claim.finish(Disposition::Release);
+        let released = sample_claim().finish(Disposition::Release);
+        let takeover = Claim {
+            previous: Some(Box::new(reclaimed.clone())),
+            ..sample_claim()
+        };
+        let restored = takeover.finish(Disposition::Release);
+
         for (write, current, expected) in [
-            (
-                &completed,
-                &resolved_without_response,
-                LateOutcome::Consistent,
-            ),
-            (
-                &completed,
-                &resolved_with(201, "paid"),
-                LateOutcome::Consistent,
-            ),
-            (
-                &completed,
-                &resolved_with(201, "other"),
-                LateOutcome::ResponseDiffers(Resolver::Operator),
-            ),
-            (
-                &completed,
-                &resolved_with(402, "paid"),
-                LateOutcome::ResponseDiffers(Resolver::Operator),
-            ),
-            (&completed, &reclaimed, LateOutcome::MayHaveRunTwice),
-            (&completed, &re_executed, LateOutcome::MayHaveRunTwice),
-            (
-                &completed,
-                &probed,
-                LateOutcome::ResponseDiffers(Resolver::Probe),
-            ),
-            (&marked_unknown, &probed, LateOutcome::Consistent),
-            (
-                &released,
-                &probed,
-                LateOutcome::WronglyMarkedExecuted(Resolver::Probe),
-            ),
-            (&restored, &probed, LateOutcome::Consistent),
-            (&restored, &reclaimed, LateOutcome::Consistent),
-            (
-                &marked_unknown,
-                &resolved_without_response,
-                LateOutcome::Consistent,
-            ),
-            (
-                &marked_unknown,
-                &resolved_with(201, "paid"),
-                LateOutcome::Consistent,
-            ),
-            (&marked_unknown, &reclaimed, LateOutcome::MayHaveRunTwice),
-            (
-                &released,
-                &resolved_without_response,
-                LateOutcome::WronglyMarkedExecuted(Resolver::Operator),
-            ),
-            (
-                &released,
-                &resolved_with(201, "paid"),
-                LateOutcome::WronglyMarkedExecuted(Resolver::Operator),
-            ),
-            (&released, &reclaimed, LateOutcome::Consistent),
-            (&released, &re_executed, LateOutcome::Consistent),
+            (&completed, &no_response, Consistent),
+            (&completed, &same_response, Consistent),
+            (&completed, &other_body, ResponseDiffers(Operator)),
+            (&completed, &other_status, ResponseDiffers(Operator)),
+            (&completed, &probed, ResponseDiffers(Probe)),
+            (&completed, &reclaimed, MayHaveRunTwice),
+            (&completed, &re_executed, MayHaveRunTwice),
+            (&marked_unknown, &no_response, Consistent),
+            (&marked_unknown, &same_response, Consistent),
+            (&marked_unknown, &probed, Consistent),
+            (&marked_unknown, &reclaimed, MayHaveRunTwice),
+            (&released, &no_response, WronglyMarkedExecuted(Operator)),
+            (&released, &same_response, WronglyMarkedExecuted(Operator)),
+            (&released, &probed, WronglyMarkedExecuted(Probe)),
+            (&released, &reclaimed, Consistent),
+            (&released, &re_executed, Consistent),
+            // An aborted takeover does not contradict a resolution, which concerns the earlier
+            // execution.
+            (&restored, &probed, Consistent),
+            (&restored, &reclaimed, Consistent),
         ] {
-            assert_eq!(
-                classify_late_outcome(write, current),
-                expected,
-                "{write:?} found {current:?}"
-            );
+            let outcome = classify_late_outcome(write, current);
+            assert_eq!(outcome, expected, "{write:?} found {current:?}");
         }
     }
 

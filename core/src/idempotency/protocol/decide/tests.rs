@@ -1,146 +1,129 @@
-//! Table-driven tests for the idempotency rules.
+//! Table-driven tests for the idempotency rules, in three parts: `admit`, `on_existing` and
+//! `on_outcome`.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderName, HeaderValue, Method};
+use http::{HeaderValue, Method};
 
 use super::*;
 use crate::idempotency::{
-    CallerTag, Claim, Fingerprint, NotStored, Record, SwapResult, WallMillis,
-    policy::{KeyRules, KeySource, Preset, ScopeRules, StatusClasses, StatusPattern},
+    NotStored, Record, SwapResult,
+    policy::{KeySource, Preset, StatusClasses, StatusPattern},
     protocol::acquire::Event,
     samples,
 };
 
-fn headers(lines: &[(&'static str, &[u8])]) -> HeaderMap {
-    lines
-        .iter()
-        .map(|(name, value)| {
-            (
-                HeaderName::from_static(name),
-                HeaderValue::from_bytes(value).expect("valid header value"),
-            )
-        })
-        .collect()
+// admit
+
+/// The name and value of a header.
+type Line<'a> = (&'static str, &'a [u8]);
+
+const KEY_VALUE: &[u8] = b"8e03978e-40d5-43dd-bc93-6894a57f9324";
+const KEY: Line = ("idempotency-key", KEY_VALUE);
+const JSON: Line = ("content-type", b"application/json");
+const GRPC: Line = ("content-type", b"application/grpc");
+
+const KEY_MISSING: Admission = Admission::Reject(Rejection::KeyMissing);
+const NO_KEY: Admission = Admission::Passthrough(PassthroughReason::NoKey);
+const OTHER_METHOD: Admission = Admission::Passthrough(PassthroughReason::Method);
+const HOP_BY_HOP_ABUSE: Admission =
+    Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse));
+
+fn headers(lines: &[Line<'_>]) -> HeaderMap {
+    let mut headers = HeaderMap::new();
+    for (name, value) in lines {
+        headers.append(*name, HeaderValue::from_bytes(value).unwrap());
+    }
+    headers
 }
 
-const KEY: (&str, &[u8]) = ("idempotency-key", b"8e03978e-40d5-43dd-bc93-6894a57f9324");
-
-fn admit(policy: &Policy, method: &Method, headers: &HeaderMap) -> Admission {
-    super::admit(
-        policy,
-        &RequestHead {
-            method,
-            authority: "api.test",
-            target: "/",
-            headers,
-        },
-        None,
-    )
+fn connection(names: &str) -> Line<'_> {
+    ("connection", names.as_bytes())
 }
 
-fn protected(policy: &Policy) -> Admission {
-    Admission::Protect(IdempotencyKey::parse(KEY.1, &policy.key).expect("a key"))
+fn admit_method(policy: &Policy, method: &Method, lines: &[Line<'_>]) -> Admission {
+    let head = RequestHead {
+        method,
+        authority: "api.test",
+        target: "/",
+        headers: &headers(lines),
+    };
+    admit(policy, &head, None)
 }
 
-fn hop_by_hop_abuse() -> Admission {
-    Admission::Reject(Rejection::RequestInvalid(InvalidRequest::HopByHopAbuse))
+fn admit_post(policy: &Policy, lines: &[Line<'_>]) -> Admission {
+    admit_method(policy, &Method::POST, lines)
+}
+
+/// Returns the admission of a request that is protected with [`KEY_VALUE`].
+fn protected() -> Admission {
+    let key = IdempotencyKey::parse(KEY_VALUE, &key_optional().key).unwrap();
+    Admission::Protect(key)
+}
+
+fn key_optional() -> Policy {
+    samples::policy()
 }
 
 fn key_required() -> Policy {
-    let policy = samples::policy();
-    Policy {
-        key: KeyRules {
-            required: true,
-            ..policy.key.clone()
-        },
-        ..policy
-    }
+    let mut policy = samples::policy();
+    policy.key.required = true;
+    policy
 }
-
-// admit
 
 #[test]
 fn keyed_request_is_protected() {
-    for policy in [samples::policy(), key_required()] {
+    for policy in [key_optional(), key_required()] {
         for method in [Method::POST, Method::PATCH] {
-            assert_eq!(
-                admit(&policy, &method, &headers(&[KEY])),
-                protected(&policy),
-                "{method}"
-            );
+            let admission = admit_method(&policy, &method, &[KEY]);
+            assert_eq!(admission, protected(), "{method}");
         }
     }
 }
 
 #[test]
 fn key_is_read_from_configured_header() {
-    let policy = samples::policy();
-    let header = HeaderName::from_static("x-request-key");
-    let policy = Policy {
-        key: KeyRules {
-            sources: vec![KeySource::header(header)],
-            required: true,
-            ..policy.key.clone()
-        },
-        ..policy
-    };
-    assert_eq!(
-        admit(
-            &policy,
-            &Method::POST,
-            &headers(&[("x-request-key", KEY.1)])
-        ),
-        protected(&policy)
-    );
-    assert_eq!(
-        admit(&policy, &Method::POST, &headers(&[KEY])),
-        Admission::Reject(Rejection::KeyMissing)
-    );
+    let mut policy = key_required();
+    policy.key.sources = vec![KeySource::header(HeaderName::from_static("x-request-key"))];
+
+    let configured = ("x-request-key", KEY_VALUE);
+    assert_eq!(admit_post(&policy, &[configured]), protected());
+    assert_eq!(admit_post(&policy, &[KEY]), KEY_MISSING);
 }
 
 #[test]
 fn missing_key_passes_through_unless_required() {
-    let none = headers(&[("authorization", b"Bearer a")]);
-    assert_eq!(
-        admit(&samples::policy(), &Method::POST, &none),
-        Admission::Passthrough(PassthroughReason::NoKey)
-    );
-    assert_eq!(
-        admit(&key_required(), &Method::POST, &none),
-        Admission::Reject(Rejection::KeyMissing)
-    );
+    let keyless: [Line; 1] = [("authorization", b"Bearer a")];
+
+    assert_eq!(admit_post(&key_optional(), &keyless), NO_KEY);
+    assert_eq!(admit_post(&key_required(), &keyless), KEY_MISSING);
 }
 
 #[test]
 fn invalid_key_is_rejected_even_if_optional() {
-    for policy in [samples::policy(), key_required()] {
-        let twice = headers(&[KEY, KEY]);
-        assert_eq!(
-            admit(&policy, &Method::POST, &twice),
-            Admission::Reject(Rejection::KeyInvalid(KeyError::DuplicateHeader))
-        );
-        for value in [
-            &b""[..],
-            b" ",
-            b"\"\"",
-            b"a, b",
-            b"\"a\";p=1",
-            b"\"a",
-            b"a b",
-            b"\xff",
-            &[b'k'; 256],
-        ] {
-            let admission = admit(
-                &policy,
-                &Method::POST,
-                &headers(&[("idempotency-key", value)]),
-            );
+    let duplicate = Admission::Reject(Rejection::KeyInvalid(KeyError::DuplicateHeader));
+    let invalid_values: &[&[u8]] = &[
+        b"",
+        b" ",
+        b"\"\"",
+        b"a, b",
+        b"\"a\";p=1",
+        b"\"a",
+        b"a b",
+        b"\xff",
+        &[b'k'; 256],
+    ];
+
+    for policy in [key_optional(), key_required()] {
+        assert_eq!(admit_post(&policy, &[KEY, KEY]), duplicate);
+
+        for value in invalid_values {
+            let admission = admit_post(&policy, &[("idempotency-key", value)]);
             assert!(
                 matches!(admission, Admission::Reject(Rejection::KeyInvalid(_))),
-                "{:?} is {admission:?}",
-                value.escape_ascii().to_string()
+                "`{}` is {admission:?}",
+                value.escape_ascii()
             );
         }
     }
@@ -152,19 +135,16 @@ fn mode_off_passes_everything_through() {
         mode: Mode::Off,
         ..key_required()
     };
-    let cases: [&[(&'static str, &[u8])]; 5] = [
-        &[],
-        &[KEY],
-        &[KEY, KEY],
-        &[("connection", b"idempotency-key"), KEY],
-        &[("content-type", b"application/grpc")],
-    ];
-    for lines in cases {
-        assert_eq!(
-            admit(&policy, &Method::POST, &headers(lines)),
-            Admission::Passthrough(PassthroughReason::Off),
-            "{lines:?}"
-        );
+    let off = Admission::Passthrough(PassthroughReason::Off);
+
+    for lines in [
+        vec![],
+        vec![KEY],
+        vec![KEY, KEY],
+        vec![connection("idempotency-key"), KEY],
+        vec![GRPC],
+    ] {
+        assert_eq!(admit_post(&policy, &lines), off, "{lines:?}");
     }
 }
 
@@ -177,364 +157,289 @@ fn unlisted_method_passes_through() {
         Method::PUT,
         Method::DELETE,
     ] {
-        for lines in [&[][..], &[KEY], &[KEY, KEY]] {
-            assert_eq!(
-                admit(&key_required(), &method, &headers(lines)),
-                Admission::Passthrough(PassthroughReason::Method),
-                "{method}"
-            );
+        for lines in [vec![], vec![KEY], vec![KEY, KEY]] {
+            let admission = admit_method(&key_required(), &method, &lines);
+            assert_eq!(admission, OTHER_METHOD, "{method}");
         }
     }
-    let policy = Policy {
+
+    let only_put = Policy {
         methods: vec![Method::PUT],
         ..key_required()
     };
-    assert_eq!(
-        admit(&policy, &Method::POST, &headers(&[KEY])),
-        Admission::Passthrough(PassthroughReason::Method)
-    );
-    assert_eq!(
-        admit(&policy, &Method::PUT, &headers(&[KEY])),
-        protected(&policy)
-    );
+    assert_eq!(admit_post(&only_put, &[KEY]), OTHER_METHOD);
+    assert_eq!(admit_method(&only_put, &Method::PUT, &[KEY]), protected());
+
     // Some servers treat methods as case-insensitive.
-    let lower = Method::from_bytes(b"put").expect("a method");
-    assert_eq!(admit(&policy, &lower, &headers(&[KEY])), protected(&policy));
+    let lowercase = Method::from_bytes(b"put").unwrap();
+    assert_eq!(admit_method(&only_put, &lowercase, &[KEY]), protected());
 }
 
 #[test]
 fn cors_preflight_passes_through() {
-    const ORIGIN: (&str, &[u8]) = ("origin", b"https://shop.example");
-    const REQUEST_METHOD: (&str, &[u8]) = ("access-control-request-method", b"POST");
+    const ORIGIN: Line = ("origin", b"https://shop.example");
+    const ASKS_METHOD: Line = ("access-control-request-method", b"POST");
+    const PREFLIGHT: Admission = Admission::Passthrough(PassthroughReason::Preflight);
     let policy = Policy {
         methods: vec![Method::OPTIONS, Method::POST],
         ..key_required()
     };
-    let missing = Admission::Reject(Rejection::KeyMissing);
+
     for (method, lines, expected) in [
-        (
-            Method::OPTIONS,
-            &[ORIGIN, REQUEST_METHOD][..],
-            Admission::Passthrough(PassthroughReason::Preflight),
-        ),
-        (
-            Method::OPTIONS,
-            &[ORIGIN, REQUEST_METHOD, KEY],
-            Admission::Passthrough(PassthroughReason::Preflight),
-        ),
-        (Method::OPTIONS, &[ORIGIN], missing.clone()),
-        (Method::OPTIONS, &[REQUEST_METHOD], missing.clone()),
-        (Method::OPTIONS, &[], missing.clone()),
-        (Method::POST, &[ORIGIN, REQUEST_METHOD], missing),
-        (
-            Method::POST,
-            &[ORIGIN, REQUEST_METHOD, KEY],
-            protected(&policy),
-        ),
+        (Method::OPTIONS, vec![ORIGIN, ASKS_METHOD], PREFLIGHT),
+        (Method::OPTIONS, vec![ORIGIN, ASKS_METHOD, KEY], PREFLIGHT),
+        (Method::OPTIONS, vec![ORIGIN], KEY_MISSING),
+        (Method::OPTIONS, vec![ASKS_METHOD], KEY_MISSING),
+        (Method::OPTIONS, vec![], KEY_MISSING),
+        (Method::POST, vec![ORIGIN, ASKS_METHOD], KEY_MISSING),
+        (Method::POST, vec![ORIGIN, ASKS_METHOD, KEY], protected()),
     ] {
-        assert_eq!(
-            admit(&policy, &method, &headers(lines)),
-            expected,
-            "{method} {lines:?}"
-        );
+        let admission = admit_method(&policy, &method, &lines);
+        assert_eq!(admission, expected, "{method} {lines:?}");
     }
 }
 
 #[test]
 fn grpc_passes_through_unless_key_is_required() {
-    for (content_type, grpc) in [
-        (&b"application/grpc"[..], true),
-        (b"application/grpc+proto", true),
-        (b"application/grpc-web", true),
-        (b"application/grpc; charset=utf-8", true),
-        (b"Application/GRPC+json", true),
-        (b" \tapplication/grpc", true),
-        (b"application/grp", false),
-        (b"application/json", false),
-        (b"text/application/grpc", false),
-        (b"", false),
-        (b"\xffapplication/grpc", false),
-        // A list is ambiguous.
-        (b"application/grpc, application/json", false),
+    let passthrough = Admission::Passthrough(PassthroughReason::Grpc);
+    let rejected = reject_as_invalid(InvalidRequest::Grpc);
+
+    for value in [
+        "application/grpc",
+        "application/grpc+proto",
+        "application/grpc-web",
+        "application/grpc; charset=utf-8",
+        "Application/GRPC+json",
+        " \tapplication/grpc",
     ] {
-        let keyed = headers(&[("content-type", content_type), KEY]);
-        let plain = headers(&[("content-type", content_type)]);
-        let name = content_type.escape_ascii().to_string();
-        assert_eq!(is_grpc(&keyed), grpc, "{name}");
-        let optional = samples::policy();
-        let required = key_required();
-        if grpc {
-            let rejected = Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Grpc));
-            for lines in [&keyed, &plain] {
-                assert_eq!(
-                    admit(&optional, &Method::POST, lines),
-                    Admission::Passthrough(PassthroughReason::Grpc),
-                    "{name}"
-                );
-                assert_eq!(admit(&required, &Method::POST, lines), rejected, "{name}");
-            }
-        } else {
-            assert_eq!(
-                admit(&optional, &Method::POST, &keyed),
-                protected(&optional),
-                "{name}"
-            );
-            assert_eq!(
-                admit(&required, &Method::POST, &plain),
-                Admission::Reject(Rejection::KeyMissing),
-                "{name}"
-            );
+        let content_type = ("content-type", value.as_bytes());
+
+        for lines in [vec![content_type, KEY], vec![content_type]] {
+            assert!(is_grpc(&headers(&lines)), "{value}");
+            assert_eq!(admit_post(&key_optional(), &lines), passthrough, "{value}");
+            assert_eq!(admit_post(&key_required(), &lines), rejected, "{value}");
         }
     }
+}
+
+#[test]
+fn other_content_types_are_not_grpc() {
+    let values: &[&[u8]] = &[
+        b"application/grp",
+        b"application/json",
+        b"text/application/grpc",
+        b"",
+        b"\xffapplication/grpc",
+        // A list is ambiguous.
+        b"application/grpc, application/json",
+    ];
+
+    for value in values {
+        let keyless = [("content-type", *value)];
+        let keyed = [("content-type", *value), KEY];
+        let name = value.escape_ascii();
+
+        assert!(!is_grpc(&headers(&keyed)), "{name}");
+        assert_eq!(admit_post(&key_optional(), &keyed), protected(), "{name}");
+        assert_eq!(admit_post(&key_required(), &keyless), KEY_MISSING, "{name}");
+    }
+
     assert!(!is_grpc(&HeaderMap::new()));
 }
 
 #[test]
 fn duplicate_content_type_cannot_disable_protection() {
-    const JSON: (&str, &[u8]) = ("content-type", b"application/json");
-    const GRPC: (&str, &[u8]) = ("content-type", b"application/grpc");
-    let rejected = Admission::Reject(Rejection::RequestInvalid(InvalidRequest::Http(
-        "more than one Content-Type header",
-    )));
-    for types in [[JSON, GRPC], [GRPC, JSON], [GRPC, GRPC], [JSON, JSON]] {
-        assert!(!is_grpc(&headers(&types)), "{types:?}");
-        let [one, two] = types;
-        let (keyed, keyless) = (headers(&[one, two, KEY]), headers(&types));
-        assert_eq!(
-            admit(&samples::policy(), &Method::POST, &keyed),
-            rejected,
-            "{types:?}"
-        );
-        assert_eq!(
-            admit(&key_required(), &Method::POST, &keyed),
-            rejected,
-            "{types:?}"
-        );
-        assert_eq!(
-            admit(&key_required(), &Method::POST, &keyless),
-            rejected,
-            "{types:?}"
-        );
+    let rejected = reject_as_invalid(InvalidRequest::Http("more than one Content-Type header"));
+    let optional = key_optional();
+    let required = key_required();
+
+    for (first, second) in [(JSON, GRPC), (GRPC, JSON), (GRPC, GRPC), (JSON, JSON)] {
+        let keyless = [first, second];
+        let keyed = [first, second, KEY];
+
+        assert!(!is_grpc(&headers(&keyless)), "{keyless:?}");
+        assert_eq!(admit_post(&optional, &keyed), rejected, "{keyed:?}");
+        assert_eq!(admit_post(&required, &keyed), rejected, "{keyed:?}");
+        assert_eq!(admit_post(&required, &keyless), rejected, "{keyless:?}");
+
         // Unprotected requests are not checked.
-        let passthrough = Admission::Passthrough(PassthroughReason::NoKey);
-        assert_eq!(
-            admit(&samples::policy(), &Method::POST, &keyless),
-            passthrough,
-            "{types:?}"
-        );
+        assert_eq!(admit_post(&optional, &keyless), NO_KEY, "{keyless:?}");
     }
 }
 
 #[test]
 fn grpc_with_hop_by_hop_content_type_is_rejected() {
-    let content_type: (&str, &[u8]) = ("content-type", b"application/grpc");
-    for nominated in ["Content-Type", "close, content-type", "Content-Encoding"] {
-        let lines = headers(&[content_type, ("connection", nominated.as_bytes()), KEY]);
-        for policy in [samples::policy(), key_required()] {
-            assert_eq!(
-                admit(&policy, &Method::POST, &lines),
-                hop_by_hop_abuse(),
-                "{nominated}"
-            );
+    for names in ["Content-Type", "close, content-type", "Content-Encoding"] {
+        for policy in [key_optional(), key_required()] {
+            let admission = admit_post(&policy, &[GRPC, connection(names), KEY]);
+            assert_eq!(admission, HOP_BY_HOP_ABUSE, "{names}");
         }
     }
 }
 
 #[test]
 fn connection_listing_essential_header_is_rejected() {
-    let policy = samples::policy();
-    for (lines, rejected) in [
-        (&[&b"idempotency-key"[..]][..], true),
-        (&[b"Idempotency-Key"], true),
-        (&[b"close, IDEMPOTENCY-KEY"], true),
-        (&[b"close,\tidempotency-key \t, x"], true),
-        (&[b",,idempotency-key,"], true),
-        (&[b"keep-alive", b"idempotency-key"], true),
-        (&[b"authorization"], true),
-        (&[b"X-Api-Key"], true),
-        (&[b"Host"], true),
-        (&[b"close, Content-Length"], true),
-        (&[b"Transfer-Encoding"], true),
-        (&[b"Content-Type"], true),
-        (&[b"content-encoding"], true),
-        (&[b"X-HTTP-Method-Override"], true),
-        (&[b"x-http-method"], true),
-        (&[b"x-method-override"], true),
-        (&[b"X_HTTP_Method-Override"], true),
-        (&[b"Idempotency_Key"], true),
-        (&[b"x_api_key"], true),
-        (&[b"content_type"], true),
-        // The joined lines may have 256 bytes.
-        (&[&[b'x'; 256]], false),
-        (&[&[b'x'; 257]], true),
-        (&[&[b'x'; 200], &[b'x'; 55]], false),
-        (&[&[b'x'; 200], &[b'x'; 56]], true),
-        (&[b"x-http-methods"], false),
-        (&[b"content-language"], false),
+    // Each row holds the `Connection` headers of one request.
+    let rejected: &[&[&[u8]]] = &[
+        &[b"idempotency-key"],
+        &[b"Idempotency-Key"],
+        &[b"close, IDEMPOTENCY-KEY"],
+        &[b"close,\tidempotency-key \t, x"],
+        &[b",,idempotency-key,"],
+        &[b"keep-alive", b"idempotency-key"],
+        &[b"authorization"],
+        &[b"X-Api-Key"],
+        &[b"Host"],
+        &[b"close, Content-Length"],
+        &[b"Transfer-Encoding"],
+        &[b"Content-Type"],
+        &[b"content-encoding"],
+        &[b"X-HTTP-Method-Override"],
+        &[b"x-http-method"],
+        &[b"x-method-override"],
+        &[b"X_HTTP_Method-Override"],
+        &[b"Idempotency_Key"],
+        &[b"x_api_key"],
+        &[b"content_type"],
+        // Joined with a comma, the lines have more than 256 bytes.
+        &[&[b'x'; 257]],
+        &[&[b'x'; 200], &[b'x'; 56]],
         // A non-ASCII byte in an earlier name or header does not hide later names.
-        (&[b"\xff, idempotency-key"], true),
-        (&[b"x-\xe9t\xe9", b"idempotency-key, \xff"], true),
-        (&[b"idempotency-key\xff"], false),
-        (&[b"idempotency-keys"], false),
-        (&[b"x-idempotency-key"], false),
-        (&[b"idempotency key"], false),
-        (&[b"close"], false),
-        (&[b"te, upgrade, keep-alive"], false),
-        (&[b""], false),
+        &[b"\xff, idempotency-key"],
+        &[b"x-\xe9t\xe9", b"idempotency-key, \xff"],
+    ];
+    let accepted: &[&[&[u8]]] = &[
+        &[&[b'x'; 256]],
+        &[&[b'x'; 200], &[b'x'; 55]],
+        &[b"x-http-methods"],
+        &[b"content-language"],
+        &[b"idempotency-key\xff"],
+        &[b"idempotency-keys"],
+        &[b"x-idempotency-key"],
+        &[b"idempotency key"],
+        &[b"close"],
+        &[b"te, upgrade, keep-alive"],
+        &[b""],
         // This route's `scope` lists no cookie.
-        (&[b"cookie"], false),
-    ] {
-        let mut all = headers(&[KEY]);
-        for line in lines {
-            all.append(
-                header::CONNECTION,
-                HeaderValue::from_bytes(line).expect("valid header value"),
-            );
+        &[b"cookie"],
+    ];
+
+    for (rows, expected) in [(rejected, HOP_BY_HOP_ABUSE), (accepted, protected())] {
+        for values in rows {
+            let mut lines = vec![KEY];
+            for value in *values {
+                lines.push(("connection", value));
+            }
+
+            let admission = admit_post(&key_optional(), &lines);
+            assert_eq!(admission, expected, "{:?}", headers(&lines));
         }
-        let expected = if rejected {
-            hop_by_hop_abuse()
-        } else {
-            protected(&policy)
-        };
-        let shown: Vec<_> = lines
-            .iter()
-            .map(|line| line.escape_ascii().to_string())
-            .collect();
-        assert_eq!(admit(&policy, &Method::POST, &all), expected, "{shown:?}");
     }
 }
 
 #[test]
 fn connection_listing_key_header_is_always_rejected() {
-    for policy in [samples::policy(), key_required()] {
-        for lines in [
-            &[("connection", &b"idempotency-key"[..])][..],
-            &[("connection", b"idempotency-key"), KEY, KEY],
-        ] {
-            assert_eq!(
-                admit(&policy, &Method::POST, &headers(lines)),
-                hop_by_hop_abuse()
-            );
+    let lists_key = connection("idempotency-key");
+
+    for policy in [key_optional(), key_required()] {
+        for lines in [vec![lists_key], vec![lists_key, KEY, KEY]] {
+            assert_eq!(admit_post(&policy, &lines), HOP_BY_HOP_ABUSE);
         }
     }
 }
 
 #[test]
 fn connection_listing_scope_source_is_rejected() {
-    let policy = samples::policy();
-    let session = ScopeSource::Cookie("session".to_owned());
-    let tenant = ScopeSource::Header(HeaderName::from_static("x-tenant"));
-    let policy = Policy {
-        scope: ScopeRules {
-            sources: vec![session, tenant],
-            ..policy.scope.clone()
-        },
-        ..policy
-    };
-    for (line, rejected) in [
-        ("cookie", true),
-        ("Cookie", true),
-        ("x-tenant", true),
-        ("session", false),
+    let mut policy = samples::policy();
+    policy.scope.sources = vec![
+        ScopeSource::Cookie("session".to_owned()),
+        ScopeSource::Header(HeaderName::from_static("x-tenant")),
+    ];
+
+    for (name, expected) in [
+        ("cookie", HOP_BY_HOP_ABUSE),
+        ("Cookie", HOP_BY_HOP_ABUSE),
+        ("x-tenant", HOP_BY_HOP_ABUSE),
+        ("session", protected()),
+        // `Authorization` is not listed in this route's `scope`.
+        ("authorization", protected()),
     ] {
-        let expected = if rejected {
-            hop_by_hop_abuse()
-        } else {
-            protected(&policy)
-        };
-        assert_eq!(
-            admit(
-                &policy,
-                &Method::POST,
-                &headers(&[("connection", line.as_bytes()), KEY])
-            ),
-            expected,
-            "{line}"
-        );
+        let admission = admit_post(&policy, &[connection(name), KEY]);
+        assert_eq!(admission, expected, "{name}");
     }
-    // `Authorization` is not listed in this route's `scope`.
-    assert_eq!(
-        admit(
-            &policy,
-            &Method::POST,
-            &headers(&[("connection", b"authorization"), KEY])
-        ),
-        protected(&policy)
-    );
 }
 
 #[test]
 fn connection_listing_authorization_is_rejected_if_scope_has_a_jwt() {
     let mut policy = samples::policy();
     policy.scope.sources = vec![ScopeSource::Jwt("sub".to_owned())];
-    assert_eq!(
-        admit(
-            &policy,
-            &Method::POST,
-            &headers(&[("connection", b"authorization"), KEY])
-        ),
-        hop_by_hop_abuse()
-    );
-    assert_eq!(
-        admit(
-            &policy,
-            &Method::POST,
-            &headers(&[("connection", b"close"), KEY])
-        ),
-        protected(&policy)
-    );
+
+    for (name, expected) in [("authorization", HOP_BY_HOP_ABUSE), ("close", protected())] {
+        let admission = admit_post(&policy, &[connection(name), KEY]);
+        assert_eq!(admission, expected, "{name}");
+    }
 }
 
 #[test]
 fn connection_listing_tenant_header_is_rejected_only_with_a_key() {
-    let policy = samples::policy();
-    for (name, expected) in [
-        ("x-tenant", hop_by_hop_abuse()),
-        ("x-other", protected(&policy)),
-    ] {
-        let lines = [("connection", name.as_bytes()), (name, b"a"), KEY];
-        assert_eq!(
-            admit(&policy, &Method::POST, &headers(&lines)),
-            expected,
-            "{name}"
-        );
-        let keyless = admit(&policy, &Method::POST, &headers(&lines[..2]));
-        assert_eq!(
-            keyless,
-            Admission::Passthrough(PassthroughReason::NoKey),
-            "{name}"
-        );
+    let policy = key_optional();
+
+    for (name, expected) in [("x-tenant", HOP_BY_HOP_ABUSE), ("x-other", protected())] {
+        let listed: Line = (name, b"a");
+
+        let keyed = admit_post(&policy, &[connection(name), listed, KEY]);
+        assert_eq!(keyed, expected, "{name}");
+
+        let keyless = admit_post(&policy, &[connection(name), listed]);
+        assert_eq!(keyless, NO_KEY, "{name}");
     }
 }
 
 #[test]
 fn connection_listing_fingerprint_header_is_rejected() {
     let mut policy = samples::policy();
-    let lines = headers(&[("connection", b"X-Tenant"), KEY]);
-    assert_eq!(admit(&policy, &Method::POST, &lines), protected(&policy));
+    let lines = [connection("X-Tenant"), KEY];
+    assert_eq!(admit_post(&policy, &lines), protected());
+
     policy.fingerprint.headers = vec![HeaderName::from_static("x-tenant")];
-    assert_eq!(admit(&policy, &Method::POST, &lines), hop_by_hop_abuse());
+    assert_eq!(admit_post(&policy, &lines), HOP_BY_HOP_ABUSE);
 }
 
 #[test]
 fn connection_header_is_ignored_for_unlisted_method() {
-    let lines = headers(&[("connection", b"idempotency-key")]);
-    assert_eq!(
-        admit(&key_required(), &Method::GET, &lines),
-        Admission::Passthrough(PassthroughReason::Method)
-    );
+    let lines = [connection("idempotency-key")];
+
+    let admission = admit_method(&key_required(), &Method::GET, &lines);
+    assert_eq!(admission, OTHER_METHOD);
 }
 
 // on_existing
 
+// The owners of claims. See `samples::claim`.
 const MINE: u8 = 1;
 const OTHER: u8 = 2;
-const STARTED_AT: WallMillis = WallMillis(1_600_000_000_000);
 
-fn response(status: Option<u16>, body: StoredBody) -> StoredResponse {
-    let status = status.map(|status| StatusCode::from_u16(status).expect("a status"));
+const TICK: Duration = Duration::from_nanos(1);
+const SETTLE: Duration = Duration::from_secs(60);
+const STARTED_AT: WallMillis = WallMillis(1_600_000_000_000);
+const OTHER_CALLER: CallerTag = CallerTag([0xEE; 32]);
+const OTHER_FINGERPRINT: Fingerprint = Fingerprint([0xEE; 32]);
+
+const RESPONSE_LOST: State = State::Unknown {
+    reason: UnknownReason::ResponseLost,
+    response: None,
+};
+const IN_PROGRESS: Decision = Decision::Reject(Rejection::InProgress {
+    started_at: STARTED_AT,
+});
+
+fn status(code: u16) -> StatusCode {
+    StatusCode::from_u16(code).unwrap()
+}
+
+fn response(code: Option<u16>, body: StoredBody) -> StoredResponse {
     StoredResponse {
-        status,
+        status: code.map(status),
         headers: Vec::new(),
         body,
     }
@@ -547,301 +452,231 @@ fn full_body(bytes: &'static [u8]) -> StoredBody {
     }
 }
 
-/// Returns each record state with its name and the time since its last write.
-fn states(policy: &Policy) -> Vec<(&'static str, State, Duration)> {
-    let tick = Duration::from_nanos(1);
-    vec![
-        ("claimed", State::Claimed, Duration::ZERO),
-        ("claimed, at end of lease", State::Claimed, policy.lease),
-        ("lease expired", State::Claimed, policy.lease + tick),
-        (
-            "unknown",
-            State::Unknown {
-                reason: UnknownReason::ResponseLost,
-                response: None,
-            },
-            Duration::ZERO,
-        ),
-        (
-            "unknown with response",
-            State::Unknown {
-                reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
-                response: Some(response(Some(502), full_body(b"bad gateway"))),
-            },
-            policy.lease * 2,
-        ),
-        (
-            "completed",
-            State::Completed(response(Some(201), full_body(b"paid"))),
-            policy.lease * 2,
-        ),
-        (
-            "completed, empty",
-            State::Completed(response(Some(204), full_body(b""))),
-            Duration::ZERO,
-        ),
-        (
-            "too large",
-            State::Completed(response(
-                Some(200),
-                StoredBody::NotStored(NotStored::TooLarge),
-            )),
-            Duration::ZERO,
-        ),
-        (
-            "broken",
-            State::Completed(response(
-                Some(200),
-                StoredBody::NotStored(NotStored::Broken),
-            )),
-            Duration::ZERO,
-        ),
-        (
-            "resolved",
-            State::Completed(response(None, StoredBody::NotStored(NotStored::Resolved))),
-            Duration::ZERO,
-        ),
-        (
-            "resolved with a body alone",
-            State::Completed(response(None, full_body(b"?"))),
-            Duration::ZERO,
-        ),
-    ]
+/// Returns a record of another request with the same key, which was last written `idle` ago.
+fn stored(state: State, idle: Duration) -> StoredRecord {
+    let claim = samples::claim(OTHER, &samples::policy());
+    let record = Record {
+        started_at: STARTED_AT,
+        ..claim.record(state)
+    };
+    StoredRecord { record, idle }
 }
 
-fn stored_record(owner: u8, policy: &Policy, state: State, idle: Duration) -> StoredRecord {
-    StoredRecord {
-        record: Record {
-            started_at: STARTED_AT,
-            ..samples::claim(owner, policy).record(state)
-        },
-        idle,
-    }
+/// Returns the decision for a request with the same caller and fingerprint as `current`.
+fn on_retry(policy: &Policy, current: &StoredRecord) -> Decision {
+    let record = &current.record;
+    on_existing(policy, record.caller, record.fingerprint, current)
+}
+
+/// Returns a named record in each state.
+fn records() -> Vec<(&'static str, StoredRecord)> {
+    let lease = samples::policy().lease;
+    let fresh = |state| stored(state, Duration::ZERO);
+    let completed = |code, body| State::Completed(response(code, body));
+    let not_stored = |code, reason| completed(code, StoredBody::NotStored(reason));
+
+    let bad_gateway = State::Unknown {
+        reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+        response: Some(response(Some(502), full_body(b"bad gateway"))),
+    };
+    let paid = completed(Some(201), full_body(b"paid"));
+    let empty = completed(Some(204), full_body(b""));
+    let too_large = not_stored(Some(200), NotStored::TooLarge);
+    let body_alone = completed(None, full_body(b"?"));
+
+    vec![
+        ("claimed", fresh(State::Claimed)),
+        ("claimed, at end of lease", stored(State::Claimed, lease)),
+        ("lease expired", stored(State::Claimed, lease + TICK)),
+        ("unknown", fresh(RESPONSE_LOST)),
+        ("unknown with response", stored(bad_gateway, SETTLE)),
+        ("completed", stored(paid, lease * 2)),
+        ("completed, empty", fresh(empty)),
+        ("too large", fresh(too_large)),
+        ("broken", fresh(not_stored(Some(200), NotStored::Broken))),
+        ("resolved", fresh(not_stored(None, NotStored::Resolved))),
+        ("resolved with a body alone", fresh(body_alone)),
+    ]
 }
 
 fn probe() -> OnUnknown {
-    OnUnknown::Probe(samples::probe_plan(Some(samples::policy().lease * 2)))
+    OnUnknown::Probe(samples::probe_plan(Some(SETTLE)))
 }
 
+/// Returns policies that are named after their `in_flight` and `unknown` settings.
 fn policies() -> Vec<(&'static str, Policy)> {
+    let policy = |in_flight, unknown| Policy {
+        in_flight,
+        unknown,
+        ..samples::policy()
+    };
     let wait = InFlight::Wait {
         timeout: Duration::from_secs(10),
     };
+
     vec![
-        ("reject, hold", samples::policy()),
-        (
-            "reject, retry",
-            Policy {
-                unknown: OnUnknown::Retry,
-                ..samples::policy()
-            },
-        ),
-        (
-            "reject, probe",
-            Policy {
-                unknown: probe(),
-                ..samples::policy()
-            },
-        ),
-        (
-            "wait, hold",
-            Policy {
-                in_flight: wait,
-                ..samples::policy()
-            },
-        ),
-        (
-            "wait, retry",
-            Policy {
-                in_flight: wait,
-                unknown: OnUnknown::Retry,
-                ..samples::policy()
-            },
-        ),
+        ("reject, hold", policy(InFlight::Reject, OnUnknown::Hold)),
+        ("reject, retry", policy(InFlight::Reject, OnUnknown::Retry)),
+        ("reject, probe", policy(InFlight::Reject, probe())),
+        ("wait, hold", policy(wait, OnUnknown::Hold)),
+        ("wait, retry", policy(wait, OnUnknown::Retry)),
     ]
 }
 
-/// Returns the expected decision for a retry, by the names used in `states` and `policies`.
-fn expected(state: &str, policy: &str) -> Decision {
-    let holder = samples::claim(OTHER, &samples::policy()).token;
-    let unknown = Decision::Reject(Rejection::OutcomeUnknown {
-        since: Some(STARTED_AT),
-    });
-    let not_stored = |status: Option<u16>| {
-        let original_status = status.map(|status| StatusCode::from_u16(status).expect("a status"));
-        Decision::Reject(Rejection::ResponseNotStored { original_status })
-    };
-    match (state, policy) {
-        (
-            "claimed" | "claimed, at end of lease",
-            "reject, hold" | "reject, retry" | "reject, probe",
-        ) => Decision::Reject(Rejection::InProgress {
-            started_at: STARTED_AT,
-        }),
-        ("claimed" | "claimed, at end of lease", "wait, hold" | "wait, retry") => Decision::Wait,
-        ("lease expired", "reject, hold" | "wait, hold") => Decision::MarkUnknown,
-        ("unknown" | "unknown with response", "reject, hold" | "wait, hold") => unknown,
-        (
-            "lease expired" | "unknown" | "unknown with response",
-            "reject, retry" | "wait, retry",
-        ) => Decision::TryClaim(Expect::OutcomeUnknown(holder)),
-        ("lease expired" | "unknown", "reject, probe") => Decision::Probe { unknown_for: None },
-        ("unknown with response", "reject, probe") => Decision::Probe {
-            unknown_for: Some(samples::policy().lease * 2),
-        },
-        ("completed", _) => Decision::Replay(response(Some(201), full_body(b"paid"))),
-        ("completed, empty", _) => Decision::Replay(response(Some(204), full_body(b""))),
-        ("too large" | "broken", _) => not_stored(Some(200)),
-        ("resolved" | "resolved with a body alone", _) => not_stored(None),
-        other => panic!("{other:?} is not in the table"),
+/// One of the [`records`], found under one of the [`policies`].
+struct Case {
+    policy_name: &'static str,
+    policy: Policy,
+    record_name: &'static str,
+    current: StoredRecord,
+}
+
+impl Case {
+    fn all() -> Vec<Self> {
+        let mut cases = Vec::new();
+        for (policy_name, policy) in policies() {
+            for (record_name, current) in records() {
+                cases.push(Self {
+                    policy_name,
+                    policy: policy.clone(),
+                    record_name,
+                    current,
+                });
+            }
+        }
+        cases
+    }
+
+    fn name(&self) -> String {
+        format!("{} under {}", self.record_name, self.policy_name)
+    }
+
+    fn decide(&self, caller: CallerTag, fingerprint: Fingerprint) -> Decision {
+        on_existing(&self.policy, caller, fingerprint, &self.current)
+    }
+
+    /// Returns the decision that a retry must get.
+    fn expected(&self) -> Decision {
+        let takeover = Decision::TryClaim(Expect::OutcomeUnknown(self.current.record.token));
+        let still_unknown = Decision::Reject(Rejection::OutcomeUnknown {
+            since: Some(STARTED_AT),
+        });
+        let not_stored =
+            |original_status| Decision::Reject(Rejection::ResponseNotStored { original_status });
+
+        let (in_flight, unknown) = self.policy_name.split_once(", ").unwrap();
+        match (self.record_name, in_flight, unknown) {
+            ("claimed" | "claimed, at end of lease", "reject", _) => IN_PROGRESS,
+            ("claimed" | "claimed, at end of lease", "wait", _) => Decision::Wait,
+
+            ("lease expired", _, "hold") => Decision::MarkUnknown,
+            ("unknown" | "unknown with response", _, "hold") => still_unknown,
+            ("lease expired" | "unknown" | "unknown with response", _, "retry") => takeover,
+            ("lease expired" | "unknown", _, "probe") => Decision::Probe { unknown_for: None },
+            ("unknown with response", _, "probe") => Decision::Probe {
+                unknown_for: Some(SETTLE),
+            },
+
+            ("completed", ..) => Decision::Replay(response(Some(201), full_body(b"paid"))),
+            ("completed, empty", ..) => Decision::Replay(response(Some(204), full_body(b""))),
+            ("too large" | "broken", ..) => not_stored(Some(StatusCode::OK)),
+            ("resolved" | "resolved with a body alone", ..) => not_stored(None),
+
+            other => panic!("{other:?} is not in the table"),
+        }
     }
 }
 
 #[test]
 fn retry_decision_for_every_state_and_policy() {
-    for (name, policy) in policies() {
-        let claim = samples::claim(MINE, &policy);
-        for (state_name, state, idle) in states(&policy) {
-            let current = stored_record(OTHER, &policy, state, idle);
-            assert_eq!(
-                on_existing(&policy, claim.caller, claim.fingerprint, &current),
-                expected(state_name, name),
-                "{state_name} under {name}"
-            );
-        }
+    for case in Case::all() {
+        let decision = on_retry(&case.policy, &case.current);
+        assert_eq!(decision, case.expected(), "{}", case.name());
     }
 }
 
 #[test]
 fn conflict_without_a_record_is_not_a_success() {
     let claim = samples::claim(MINE, &samples::policy());
-    assert_eq!(
-        Event::from_claim(&claim, SwapResult::Conflict { current: None }),
-        Event::Found(None)
-    );
+
+    let event = Event::from_claim(&claim, SwapResult::Conflict { current: None });
+    assert_eq!(event, Event::Found(None));
 }
 
 #[test]
 fn own_token_is_recognized_in_every_state() {
-    for (name, policy) in policies() {
-        let claim = samples::claim(MINE, &policy);
-        for (state_name, state, idle) in states(&policy) {
-            let current = stored_record(MINE, &policy, state, idle);
-            assert_eq!(
-                Event::from_claim(
-                    &claim,
-                    SwapResult::Conflict {
-                        current: Some(current)
-                    }
-                ),
-                Event::Done,
-                "{state_name} under {name}"
-            );
-        }
+    for case in Case::all() {
+        let holder = samples::claim(OTHER, &case.policy);
+        let conflict = SwapResult::Conflict {
+            current: Some(case.current.clone()),
+        };
+
+        let event = Event::from_claim(&holder, conflict);
+        assert_eq!(event, Event::Done, "{}", case.name());
     }
 }
 
 #[test]
 fn changed_credential_is_rejected_before_other_checks() {
-    for (name, policy) in policies() {
-        let mut same = samples::claim(MINE, &policy);
-        same.request.caller = CallerTag([0xEE; 32]);
-        let mut other_request = same.clone();
-        other_request.request.fingerprint = Fingerprint([0xEE; 32]);
-        for claim in [same, other_request] {
-            for (state_name, state, idle) in states(&policy) {
-                assert_eq!(
-                    on_existing(
-                        &policy,
-                        claim.caller,
-                        claim.fingerprint,
-                        &stored_record(OTHER, &policy, state, idle)
-                    ),
-                    Decision::Reject(Rejection::CallerChanged),
-                    "{state_name} under {name}"
-                );
-            }
+    let rejected = Decision::Reject(Rejection::CallerChanged);
+
+    for case in Case::all() {
+        for fingerprint in [case.current.record.fingerprint, OTHER_FINGERPRINT] {
+            let decision = case.decide(OTHER_CALLER, fingerprint);
+            assert_eq!(decision, rejected, "{}", case.name());
         }
     }
 }
 
 #[test]
 fn different_request_is_rejected_in_every_state() {
-    for (name, policy) in policies() {
-        let mut claim = samples::claim(MINE, &policy);
-        claim.request.fingerprint = Fingerprint([0xEE; 32]);
-        for (state_name, state, idle) in states(&policy) {
-            assert_eq!(
-                on_existing(
-                    &policy,
-                    claim.caller,
-                    claim.fingerprint,
-                    &stored_record(OTHER, &policy, state, idle)
-                ),
-                Decision::Reject(Rejection::KeyReused),
-                "{state_name} under {name}"
-            );
-        }
+    let rejected = Decision::Reject(Rejection::KeyReused);
+
+    for case in Case::all() {
+        let decision = case.decide(case.current.record.caller, OTHER_FINGERPRINT);
+        assert_eq!(decision, rejected, "{}", case.name());
     }
 }
 
 #[test]
 fn different_webhook_delivery_is_rejected_only_after_a_response_or_without_retry() {
-    for (name, policy) in policies() {
-        let policy = Policy {
-            outcome: Preset::Webhook.into(),
-            ..policy
+    for mut case in Case::all() {
+        case.policy.outcome = Preset::Webhook.into();
+        assert_eq!(on_retry(&case.policy, &case.current), case.expected());
+
+        let is_like_retry = match case.record_name {
+            "claimed" | "claimed, at end of lease" => true,
+            "lease expired" | "unknown" => case.policy.unknown == OnUnknown::Retry,
+            _ => false,
         };
-        let same = samples::claim(MINE, &policy);
-        for (state_name, state, idle) in states(&policy) {
-            let current = stored_record(OTHER, &policy, state, idle);
-            let as_retry = expected(state_name, name);
-            assert_eq!(
-                on_existing(&policy, same.caller, same.fingerprint, &current),
-                as_retry
-            );
-            let is_like_retry = match state_name {
-                "claimed" | "claimed, at end of lease" => true,
-                "lease expired" | "unknown" => policy.unknown == OnUnknown::Retry,
-                _ => false,
+        let first = &case.current.record;
+
+        for (caller, fingerprint, rejection) in [
+            (OTHER_CALLER, first.fingerprint, Rejection::CallerChanged),
+            (first.caller, OTHER_FINGERPRINT, Rejection::KeyReused),
+        ] {
+            let expected = if is_like_retry {
+                case.expected()
+            } else {
+                Decision::Reject(rejection)
             };
-            for (caller, fingerprint, rejection) in [
-                (
-                    CallerTag([0xEE; 32]),
-                    same.fingerprint,
-                    Rejection::CallerChanged,
-                ),
-                (same.caller, Fingerprint([0xEE; 32]), Rejection::KeyReused),
-            ] {
-                assert_eq!(
-                    on_existing(&policy, caller, fingerprint, &current),
-                    if is_like_retry {
-                        as_retry.clone()
-                    } else {
-                        Decision::Reject(rejection)
-                    },
-                    "{state_name} under {name}"
-                );
-            }
+
+            let decision = case.decide(caller, fingerprint);
+            assert_eq!(decision, expected, "{}", case.name());
         }
     }
 }
 
 #[test]
 fn expiry_uses_lease_stored_in_record() {
-    let writer = samples::policy();
-    let reader = Policy {
-        lease: writer.lease / 10,
+    let stored_lease = samples::policy().lease;
+    let live_claim = stored(State::Claimed, stored_lease);
+    let shorter_lease = Policy {
+        lease: stored_lease / 10,
         ..samples::policy()
     };
-    let claim = samples::claim(MINE, &reader);
-    let live_claim = stored_record(OTHER, &writer, State::Claimed, writer.lease);
-    assert_eq!(
-        on_existing(&reader, claim.caller, claim.fingerprint, &live_claim),
-        Decision::Reject(Rejection::InProgress {
-            started_at: STARTED_AT
-        })
-    );
+
+    assert_eq!(on_retry(&shorter_lease, &live_claim), IN_PROGRESS);
 }
 
 #[test]
@@ -850,102 +685,128 @@ fn probe_miss_is_trusted_only_after_settle_period() {
         unknown: probe(),
         ..samples::policy()
     };
-    let (claim, tick) = (samples::claim(MINE, &policy), Duration::from_nanos(1));
-    let settle = policy.lease * 2;
-    let unknown = || State::Unknown {
-        reason: UnknownReason::ResponseLost,
-        response: None,
-    };
+
     for (state, idle, unknown_for) in [
-        (State::Claimed, policy.lease + settle - tick, None),
-        (State::Claimed, policy.lease + settle, Some(settle)),
-        (unknown(), settle - tick, None),
-        (unknown(), settle, Some(settle)),
-        (unknown(), settle * 2, Some(settle * 2)),
+        (State::Claimed, policy.lease + SETTLE - TICK, None),
+        (State::Claimed, policy.lease + SETTLE, Some(SETTLE)),
+        (RESPONSE_LOST, SETTLE - TICK, None),
+        (RESPONSE_LOST, SETTLE, Some(SETTLE)),
+        (RESPONSE_LOST, SETTLE * 2, Some(SETTLE * 2)),
     ] {
-        let decision = on_existing(
-            &policy,
-            claim.caller,
-            claim.fingerprint,
-            &stored_record(OTHER, &policy, state.clone(), idle),
-        );
-        assert_eq!(
-            decision,
-            Decision::Probe { unknown_for },
-            "{state:?}, {idle:?}"
-        );
+        let current = stored(state, idle);
+
+        let decision = on_retry(&policy, &current);
+        assert_eq!(decision, Decision::Probe { unknown_for }, "{current:?}");
     }
 }
 
 #[test]
 fn takeover_requires_retry_policy() {
-    for (name, policy) in policies() {
-        let claim = samples::claim(MINE, &policy);
-        for (state_name, state, idle) in states(&policy) {
-            let current = stored_record(OTHER, &policy, state, idle);
-            let executes = matches!(
-                on_existing(&policy, claim.caller, claim.fingerprint, &current),
-                Decision::TryClaim(_)
-            );
-            let takeover_allowed =
-                policy.unknown == OnUnknown::Retry && current.is_outcome_unknown();
-            assert_eq!(executes, takeover_allowed, "{state_name} under {name}");
-        }
+    for case in Case::all() {
+        let decision = on_retry(&case.policy, &case.current);
+
+        let takes_over = matches!(decision, Decision::TryClaim(_));
+        let may_take_over =
+            case.policy.unknown == OnUnknown::Retry && case.current.is_outcome_unknown();
+        assert_eq!(takes_over, may_take_over, "{}", case.name());
+    }
+}
+
+#[test]
+fn local_execution_is_never_taken_over() {
+    use LocalExecution::{Executing, Persisting};
+
+    let policy = samples::policy();
+    let expired = stored(State::Claimed, policy.lease + Duration::from_secs(1));
+    let adjust = |decision: &Decision, local| {
+        decision
+            .clone()
+            .with_local_execution(&policy, &expired, local)
+    };
+
+    let takeover = Decision::TryClaim(Expect::OutcomeUnknown(expired.record.token));
+    assert_eq!(adjust(&takeover, Executing), IN_PROGRESS);
+
+    for unknown in [
+        Decision::Reject(Rejection::OutcomeUnknown { since: None }),
+        Decision::MarkUnknown,
+        Decision::Probe { unknown_for: None },
+    ] {
+        assert_eq!(adjust(&unknown, Executing), unknown);
+        assert_eq!(adjust(&unknown, Persisting), IN_PROGRESS);
+    }
+
+    for unaffected in [Decision::Wait, Decision::Reject(Rejection::KeyReused)] {
+        assert_eq!(adjust(&unaffected, Persisting), unaffected);
     }
 }
 
 // on_outcome
 
-/// Decides for `POST /orders`.
-fn on_outcome(policy: &Policy, outcome: Outcome<'_>) -> Disposition {
-    let headers = HeaderMap::new();
+const RETRY_AFTER: Line = ("retry-after", b"1");
+const OTHER_HEADER: Line = ("x-other", b"1");
+
+/// Returns the disposition of `POST /orders`.
+fn disposition(policy: &Policy, outcome: Outcome<'_>) -> Disposition {
     let request = RequestHead {
         method: &Method::POST,
         authority: "api.test",
         target: "/orders",
-        headers: &headers,
+        headers: &HeaderMap::new(),
     };
-    super::on_outcome(policy, &request, outcome)
+    on_outcome(policy, &request, outcome)
 }
 
-fn responded(status: u16, headers: &HeaderMap, body: StoredBody) -> Outcome<'_> {
-    let status = StatusCode::from_u16(status).expect("a status");
-    let content = Some(&br#"{"error": "throttled"}"#[..]);
+/// Returns a response whose content, as conditions see it, is `{"error": "throttled"}`.
+fn responded(code: u16, headers: &HeaderMap, body: StoredBody) -> Outcome<'_> {
     Outcome::Responded {
-        status,
+        status: status(code),
         headers,
-        content,
-        response: response(Some(status.as_u16()), body),
+        content: Some(br#"{"error": "throttled"}"#),
+        response: response(Some(code), body),
     }
 }
 
-fn classified(policy: &Policy, status: u16, retry_after: bool) -> StatusClass {
-    classified_with(
-        policy,
-        status,
-        if retry_after {
-            ("retry-after", "1")
-        } else {
-            ("x-other", "1")
-        },
-    )
-}
+/// Returns the class of a response with this status and header.
+fn class_of(policy: &Policy, code: u16, line: Line<'_>) -> StatusClass {
+    let headers = headers(&[line]);
 
-fn classified_with(policy: &Policy, status: u16, (name, value): (&str, &str)) -> StatusClass {
-    let headers = HeaderMap::from_iter([(name.parse().unwrap(), value.parse().unwrap())]);
-    match on_outcome(policy, responded(status, &headers, full_body(b"x"))) {
+    match disposition(policy, responded(code, &headers, full_body(b"x"))) {
         Disposition::Complete(_) => StatusClass::Store,
         Disposition::Release => StatusClass::Release,
         Disposition::Unknown { .. } => StatusClass::Unknown,
     }
 }
 
+fn releasing_if(condition: &str) -> Policy {
+    Policy {
+        release_if: vec![condition.parse().unwrap()],
+        ..samples::policy()
+    }
+}
+
+fn webhook_releasing_if(condition: &str) -> Policy {
+    Policy {
+        outcome: Preset::Webhook.into(),
+        ..releasing_if(condition)
+    }
+}
+
+/// Returns whether a 200 leaves the outcome unknown. `content` is `None` if it is unavailable.
+fn is_unknown_after_ok(policy: &Policy, content: Option<&str>) -> bool {
+    let outcome = Outcome::Responded {
+        status: StatusCode::OK,
+        headers: &HeaderMap::new(),
+        content: content.map(str::as_bytes),
+        response: response(Some(200), full_body(b"x")),
+    };
+    matches!(disposition(policy, outcome), Disposition::Unknown { .. })
+}
+
 #[test]
 fn unsent_request_releases_key() {
-    assert_eq!(
-        on_outcome(&samples::policy(), Outcome::NotSent),
-        Disposition::Release
-    );
+    let unsent = disposition(&samples::policy(), Outcome::NotSent);
+    assert_eq!(unsent, Disposition::Release);
 }
 
 #[test]
@@ -956,14 +817,13 @@ fn lost_response_is_always_unknown() {
         UnknownReason::Shutdown,
         UnknownReason::InternalError,
     ] {
-        for policy in policies().into_iter().map(|(_, policy)| policy) {
-            assert_eq!(
-                on_outcome(&policy, Outcome::Lost(reason)),
-                Disposition::Unknown {
-                    reason,
-                    response: None
-                }
-            );
+        let unknown = Disposition::Unknown {
+            reason,
+            response: None,
+        };
+
+        for (_, policy) in policies() {
+            assert_eq!(disposition(&policy, Outcome::Lost(reason)), unknown);
         }
     }
 }
@@ -971,345 +831,164 @@ fn lost_response_is_always_unknown() {
 #[test]
 fn default_status_classes() {
     let policy = samples::policy();
-    for status in 100..=999_u16 {
-        let expected = match status {
-            307
-            | 308
-            | 401
-            | 403..=405
-            | 407..=409
-            | 411..=415
-            | 417
-            | 421
-            | 423
-            | 425
-            | 426
-            | 428
-            | 429
-            | 431 => StatusClass::Release,
-            419 | 521 | 523 | 525 | 526 => StatusClass::Release,
+
+    for code in 100..=999 {
+        let expected = match code {
+            307 | 308 => StatusClass::Release,
+            401 | 403..=405 | 407..=409 | 411..=415 | 417 | 419 => StatusClass::Release,
+            421 | 423 | 425 | 426 | 428 | 429 | 431 => StatusClass::Release,
+            521 | 523 | 525 | 526 => StatusClass::Release,
             502 | 503 | 504 | 520 | 522 | 524 | 530 | 600.. => StatusClass::Unknown,
-            // Not final responses. Only an unsolicited 101 gets this far.
+            // These are not final responses. Only an unsolicited 101 gets this far.
             100..=199 => StatusClass::Unknown,
             _ => StatusClass::Store,
         };
-        assert_eq!(classified(&policy, status, false), expected, "{status}");
-        let with_retry_after = if status == 503 {
+        assert_eq!(class_of(&policy, code, OTHER_HEADER), expected, "{code}");
+
+        let expected = if code == 503 {
             StatusClass::Release
         } else {
             expected
         };
-        assert_eq!(
-            classified(&policy, status, true),
-            with_retry_after,
-            "{status} with Retry-After"
-        );
+        let class = class_of(&policy, code, RETRY_AFTER);
+        assert_eq!(class, expected, "{code} with Retry-After");
     }
 }
 
 #[test]
 fn release_rules_and_slash_redirects_release_only_a_stored_status() {
-    for (rule, status, header, expected) in [
-        (
-            "json:/error=throttled",
-            200,
-            ("x-error", "none"),
-            StatusClass::Release,
-        ),
-        (
-            "json:/error=throttled",
-            502,
-            ("x-error", "none"),
-            StatusClass::Unknown,
-        ),
-        (
-            "json:/error=other",
-            200,
-            ("x-error", "none"),
-            StatusClass::Store,
-        ),
-        (
-            "header:x-error=busy",
-            500,
-            ("x-error", "busy"),
-            StatusClass::Release,
-        ),
-        (
-            "header:x-error=busy",
-            504,
-            ("x-error", "busy"),
-            StatusClass::Unknown,
-        ),
-        (
-            "header:x-error=busy",
-            301,
-            ("location", "/orders/"),
-            StatusClass::Release,
-        ),
-        (
-            "header:x-error=busy",
-            301,
-            ("location", "/orders/1"),
-            StatusClass::Store,
-        ),
-        (
-            "header:x-error=busy",
-            302,
-            ("location", "/orders/"),
-            StatusClass::Store,
-        ),
+    use StatusClass::{Release, Store, Unknown};
+
+    for (condition, code, (name, value), expected) in [
+        ("json:/error=throttled", 200, ("x-error", "none"), Release),
+        ("json:/error=throttled", 502, ("x-error", "none"), Unknown),
+        ("json:/error=other", 200, ("x-error", "none"), Store),
+        ("header:x-error=busy", 500, ("x-error", "busy"), Release),
+        ("header:x-error=busy", 504, ("x-error", "busy"), Unknown),
     ] {
-        let policy = Policy {
-            release_if: vec![rule.parse().unwrap()],
-            ..samples::policy()
-        };
-        assert_eq!(
-            classified_with(&policy, status, header),
-            expected,
-            "{rule} {status} {header:?}"
-        );
+        let class = class_of(&releasing_if(condition), code, (name, value.as_bytes()));
+        assert_eq!(class, expected, "{condition} {code} {name}: {value}");
+    }
+
+    // A condition that does not match leaves the decision to the rule for redirects.
+    let policy = releasing_if("header:x-error=busy");
+    for (code, location, expected) in [
+        (301, "/orders/", Release),
+        (301, "/orders/1", Store),
+        (302, "/orders/", Store),
+    ] {
+        let class = class_of(&policy, code, ("location", location.as_bytes()));
+        assert_eq!(class, expected, "{code} {location}");
     }
 }
 
 #[test]
 fn webhook_whose_needed_body_is_unavailable_has_an_unknown_outcome() {
-    let is_unknown = |mode, preset: Preset, condition: &str, content| {
-        let policy = Policy {
-            mode,
-            outcome: preset.into(),
-            release_if: vec![condition.parse().unwrap()],
-            ..samples::policy()
-        };
-        let outcome = Outcome::Responded {
-            status: StatusCode::OK,
-            headers: &HeaderMap::new(),
-            content,
-            response: response(Some(200), full_body(b"x")),
-        };
-        matches!(on_outcome(&policy, outcome), Disposition::Unknown { .. })
+    let needs_body = webhook_releasing_if("body=fail");
+    assert!(is_unknown_after_ok(&needs_body, None));
+    assert!(!is_unknown_after_ok(&needs_body, Some("")));
+
+    let needs_only_headers = webhook_releasing_if("header:a=b");
+    assert!(!is_unknown_after_ok(&needs_only_headers, None));
+
+    let not_a_webhook = Policy {
+        outcome: Preset::Stripe.into(),
+        ..needs_body.clone()
     };
+    assert!(!is_unknown_after_ok(&not_a_webhook, None));
 
-    assert!(is_unknown(
-        Mode::Enforce,
-        Preset::Webhook,
-        "body=fail",
-        None
-    ));
+    let shadow = Policy {
+        mode: Mode::Shadow,
+        ..needs_body
+    };
+    assert!(!is_unknown_after_ok(&shadow, None));
+}
 
-    assert!(!is_unknown(
-        Mode::Enforce,
-        Preset::Webhook,
-        "body=fail",
-        Some(&b""[..])
-    ));
-    assert!(!is_unknown(
-        Mode::Enforce,
-        Preset::Webhook,
-        "header:a=b",
-        None
-    ));
-    assert!(!is_unknown(
-        Mode::Enforce,
-        Preset::Stripe,
-        "body=fail",
-        None
-    ));
-    assert!(!is_unknown(
-        Mode::Shadow,
-        Preset::Webhook,
-        "body=fail",
-        None
-    ));
+#[test]
+fn plain_text_cannot_hide_a_webhook_failure() {
+    let policy = webhook_releasing_if("json:/status=failed");
+
+    assert!(!is_unknown_after_ok(&policy, Some("OK")));
+    assert!(is_unknown_after_ok(&policy, Some("{malformed")));
+    assert!(is_unknown_after_ok(&policy, Some("<malformed")));
 }
 
 #[test]
 fn status_class_does_not_depend_on_body() {
     let policy = samples::policy();
+    let no_headers = HeaderMap::new();
+
     for body in [
         full_body(b"all of it"),
         StoredBody::NotStored(NotStored::TooLarge),
         StoredBody::NotStored(NotStored::Streamed),
         StoredBody::NotStored(NotStored::Broken),
     ] {
-        let stored = response(Some(200), body.clone());
-        assert_eq!(
-            on_outcome(&policy, responded(200, &HeaderMap::new(), body.clone())),
-            Disposition::Complete(stored)
-        );
-        assert_eq!(
-            on_outcome(&policy, responded(409, &HeaderMap::new(), body.clone())),
-            Disposition::Release
-        );
-        let unknown_response = Some(response(Some(502), body.clone()));
-        let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-        assert_eq!(
-            on_outcome(&policy, responded(502, &HeaderMap::new(), body)),
-            Disposition::Unknown {
-                reason,
-                response: unknown_response
-            }
-        );
+        let complete = Disposition::Complete(response(Some(200), body.clone()));
+        let unknown = Disposition::Unknown {
+            reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+            response: Some(response(Some(502), body.clone())),
+        };
+
+        for (code, expected) in [(200, complete), (409, Disposition::Release), (502, unknown)] {
+            let outcome = responded(code, &no_headers, body.clone());
+            assert_eq!(disposition(&policy, outcome), expected);
+        }
     }
 }
 
 #[test]
 fn presets_and_route_lists_override_defaults() {
     use StatusClass::{Release, Store, Unknown};
-    let policy_with = |outcome: StatusClasses| Policy {
-        outcome,
-        ..samples::policy()
+
+    let check = |name: &str, outcome: StatusClasses, rows: &[(u16, StatusClass)]| {
+        let policy = Policy {
+            outcome,
+            ..samples::policy()
+        };
+        for &(code, expected) in rows {
+            for line in [OTHER_HEADER, RETRY_AFTER] {
+                let class = class_of(&policy, code, line);
+                assert_eq!(class, expected, "{code} under {name}");
+            }
+        }
     };
-    let listed = StatusClasses::new(&[
+
+    let expected = [
+        (200, Store),
+        (401, Release),
+        (409, Release),
+        (429, Release),
+        (408, Store),
+        (500, Store),
+        (503, Store),
+    ];
+    check("stripe", Preset::Stripe.into(), &expected);
+
+    let expected = [
+        (201, Store),
+        (302, Store),
+        (404, Release),
+        (500, Unknown),
+        (503, Unknown),
+        (600, Unknown),
+    ];
+    check("success-only", Preset::SuccessOnly.into(), &expected);
+
+    let listed = [
         (StatusPattern::Class(4), Store),
         (StatusPattern::Range(411, 415), Unknown),
         (StatusPattern::Exact(413), Release),
         (StatusPattern::Exact(503), Store),
-    ])
-    .expect("no conflict");
-    for (name, policy, rows) in [
-        (
-            "stripe",
-            policy_with(StatusClasses::from(Preset::Stripe)),
-            &[
-                (200, Store),
-                (401, Release),
-                (409, Release),
-                (429, Release),
-                (408, Store),
-                (500, Store),
-                (503, Store),
-            ][..],
-        ),
-        (
-            "success-only",
-            policy_with(StatusClasses::from(Preset::SuccessOnly)),
-            &[
-                (201, Store),
-                (302, Store),
-                (404, Release),
-                (500, Unknown),
-                (503, Unknown),
-                (600, Unknown),
-            ],
-        ),
-        (
-            "listed",
-            policy_with(listed),
-            &[
-                (400, Store),
-                (409, Store),
-                (411, Unknown),
-                (413, Release),
-                (415, Unknown),
-                (503, Store),
-                (502, Unknown),
-            ],
-        ),
-    ] {
-        for &(status, class) in rows {
-            for retry_after in [false, true] {
-                assert_eq!(
-                    classified(&policy, status, retry_after),
-                    class,
-                    "{status} under {name}"
-                );
-            }
-        }
-    }
-}
-
-// Rejections
-
-#[test]
-fn retry_after_is_age_clamped_to_1_through_30_seconds() {
-    use crate::idempotency::protocol::rejection::retry_after;
-    for (age_millis, seconds) in [
-        (0, 1),
-        (999, 1),
-        (1_000, 1),
-        (1_999, 1),
-        (2_000, 2),
-        (29_999, 29),
-        (30_000, 30),
-        (3_600_000, 30),
-    ] {
-        assert_eq!(
-            retry_after(Duration::from_millis(age_millis)),
-            seconds,
-            "{age_millis} ms"
-        );
-    }
-}
-
-#[test]
-fn rejection_labels_match_problem_types() {
-    for (rejection, slug) in [
-        (Rejection::KeyMissing, "key-missing"),
-        (Rejection::KeyInvalid(KeyError::Empty), "key-invalid"),
-        (Rejection::CallerUnknown, "caller-unknown"),
-        (Rejection::CallerChanged, "caller-changed"),
-        (
-            Rejection::RequestInvalid(InvalidRequest::Grpc),
-            "request-invalid",
-        ),
-        (Rejection::RequestTimeout, "request-timeout"),
-        (Rejection::RequestTooLarge { limit: 1 }, "request-too-large"),
-        (Rejection::KeyReused, "key-reused"),
-        (
-            Rejection::InProgress {
-                started_at: STARTED_AT,
-            },
-            "in-progress",
-        ),
-        (Rejection::OutcomeUnknown { since: None }, "outcome-unknown"),
-        (
-            Rejection::ResponseNotStored {
-                original_status: None,
-            },
-            "response-not-stored",
-        ),
-        (Rejection::StoreUnavailable, "store-unavailable"),
-        (Rejection::Draining, "draining"),
-    ] {
-        assert_eq!(rejection.label(), slug);
-    }
-}
-
-#[test]
-fn local_execution_is_never_taken_over() {
-    let policy = samples::policy();
-    let current = StoredRecord {
-        record: samples::record(State::Claimed),
-        idle: Duration::from_secs(31),
-    };
-    let token = current.record.token;
-    let adjust =
-        |decision: Decision, local| decision.with_local_execution(&policy, &current, local);
-    let in_progress = Decision::Reject(Rejection::InProgress {
-        started_at: current.record.started_at,
-    });
-    assert_eq!(
-        adjust(
-            Decision::TryClaim(Expect::OutcomeUnknown(token)),
-            LocalExecution::Executing
-        ),
-        in_progress
-    );
-    for decision in [
-        Decision::Reject(Rejection::OutcomeUnknown { since: None }),
-        Decision::MarkUnknown,
-        Decision::Probe { unknown_for: None },
-    ] {
-        assert_eq!(
-            adjust(decision.clone(), LocalExecution::Executing),
-            decision
-        );
-        assert_eq!(adjust(decision, LocalExecution::Persisting), in_progress);
-    }
-    for decision in [Decision::Wait, Decision::Reject(Rejection::KeyReused)] {
-        assert_eq!(
-            adjust(decision.clone(), LocalExecution::Persisting),
-            decision
-        );
-    }
+    ];
+    let expected = [
+        (400, Store),
+        (409, Store),
+        (411, Unknown),
+        (413, Release),
+        (415, Unknown),
+        (503, Store),
+        (502, Unknown),
+    ];
+    check("listed", StatusClasses::new(&listed).unwrap(), &expected);
 }

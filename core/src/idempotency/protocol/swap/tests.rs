@@ -5,21 +5,31 @@ use std::{sync::LazyLock, time::Duration};
 
 use bytes::Bytes;
 use http::StatusCode;
-use proptest::prelude::*;
+use proptest::{prelude::*, sample::select, test_runner::TestCaseResult};
 
 use super::*;
 use crate::idempotency::{
-    Claim, Disposition, Policy, StoredBody, StoredResponse, UnknownReason, samples,
+    CallerTag, Claim, Disposition, Fingerprint, Policy, StoredBody, UnknownReason, samples,
 };
 
 const LEASE: Duration = Duration::from_secs(30);
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 const TICK: Duration = Duration::from_nanos(1);
+
+/// The time of the first write. It is not zero, so that arithmetic mistakes are not masked.
+const START: StoreTime = StoreTime(Duration::from_secs(1_000));
+
+// The owners of claims. Each is the byte that its token repeats.
 const MINE: u8 = 1;
 const OTHER: u8 = 2;
+const THIRD: u8 = 3;
+
+fn after(idle: Duration) -> StoreTime {
+    StoreTime(START.0 + idle)
+}
 
 fn claim(owner: u8) -> Claim {
-    // Cached, because building a policy would dominate the run time of the property test.
+    // The policy is cached, because building it would dominate the run time of the property test.
     static POLICY: LazyLock<Policy> = LazyLock::new(|| Policy {
         lease: LEASE,
         retention: RETENTION,
@@ -44,7 +54,23 @@ fn response(owner: u8) -> StoredResponse {
     }
 }
 
-fn claim_write(owner: u8) -> Write {
+// Preconditions
+
+fn held_by(owner: u8) -> Expect {
+    Expect::HeldBy(token(owner))
+}
+
+fn outcome_unknown(owner: u8) -> Expect {
+    Expect::OutcomeUnknown(token(owner))
+}
+
+fn any_state(owner: u8) -> Expect {
+    Expect::AnyState(token(owner))
+}
+
+// Writes
+
+fn acquire(owner: u8) -> Write {
     claim(owner).acquire()
 }
 
@@ -65,30 +91,30 @@ fn mark_unknown(owner: u8) -> Write {
 
 /// Returns the write that aborts a takeover and restores the record of `owner`.
 fn restore(owner: u8) -> Write {
-    let previous = Some(Box::new(claim(owner).record(State::Claimed)));
+    let takeover = takeover_of(claim(owner).record(State::Claimed));
+    takeover.finish(Disposition::Release)
+}
+
+/// Returns the claim of `MINE` that replaces `previous`.
+fn takeover_of(previous: Record) -> Claim {
     Claim {
-        previous,
+        previous: Some(Box::new(previous)),
         ..claim(MINE)
     }
-    .finish(Disposition::Release)
 }
 
-/// Time of the first write. Nonzero, so that arithmetic mistakes are not masked.
-const START: StoreTime = StoreTime(Duration::from_secs(1_000));
-
-fn after(idle: Duration) -> StoreTime {
-    StoreTime(START.0 + idle)
+fn record_of(write: &Write) -> Record {
+    write.record().expect("a write with a record").clone()
 }
+
+// Slots that were last written at `START`
 
 fn slot_with(write: &Write) -> RecordSlot {
-    RecordSlot::new(
-        write.record().expect("a write with a record").clone(),
-        START,
-    )
+    RecordSlot::new(record_of(write), START)
 }
 
 fn claimed(owner: u8) -> RecordSlot {
-    slot_with(&claim_write(owner))
+    slot_with(&acquire(owner))
 }
 
 fn completed(owner: u8) -> RecordSlot {
@@ -99,12 +125,36 @@ fn unknown(owner: u8) -> RecordSlot {
     slot_with(&mark_unknown(owner))
 }
 
-fn state(slot: &RecordSlot) -> Option<State> {
-    slot.entry.as_ref().map(|(record, _)| record.state.clone())
-}
+impl RecordSlot {
+    /// Asserts that the swap is applied.
+    #[track_caller]
+    fn assert_applies(&mut self, expect: Expect, write: &Write, now: StoreTime) {
+        let result = self.swap(expect, write, now);
+        assert_eq!(result, SwapResult::Applied, "{expect:?} {write:?}");
+    }
 
-fn written_at(slot: &RecordSlot) -> StoreTime {
-    slot.entry.as_ref().expect("a record").1
+    /// Asserts that the swap reports a conflict with the current record, and changes nothing.
+    #[track_caller]
+    fn assert_conflicts(&self, expect: Expect, write: &Write, now: StoreTime) {
+        let conflict = SwapResult::Conflict {
+            current: self.get(now),
+        };
+
+        let mut slot = self.clone();
+        let result = slot.swap(expect, write, now);
+
+        assert_eq!(result, conflict, "{expect:?} {write:?}");
+        assert_eq!(&slot, self, "{expect:?} {write:?}");
+    }
+
+    fn state(&self) -> &State {
+        let (record, _) = self.entry.as_ref().expect("a record");
+        &record.state
+    }
+
+    fn is_outcome_unknown_at(&self, now: StoreTime) -> bool {
+        self.get(now).expect("a record").is_outcome_unknown()
+    }
 }
 
 // Single transitions
@@ -112,38 +162,31 @@ fn written_at(slot: &RecordSlot) -> StoreTime {
 #[test]
 fn absent_record_can_be_claimed() {
     let mut slot = RecordSlot::default();
-    assert_eq!(
-        slot.swap(Expect::Absent, &claim_write(MINE), START),
-        SwapResult::Applied
-    );
-    assert_eq!(
-        slot,
-        RecordSlot::new(claim(MINE).record(State::Claimed), START)
-    );
+
+    slot.assert_applies(Expect::Absent, &acquire(MINE), START);
+
+    let expected = claim(MINE).record(State::Claimed);
+    assert_eq!(slot, RecordSlot::new(expected, START));
 }
 
 #[test]
 fn holder_renews_live_claim() {
     let mut slot = claimed(MINE);
     let now = after(LEASE / 3);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), now),
-        SwapResult::Applied
-    );
-    assert_eq!(
-        slot,
-        RecordSlot::new(claim(MINE).record(State::Claimed), now)
-    );
+
+    slot.assert_applies(held_by(MINE), &renew(MINE), now);
+
+    let expected = claim(MINE).record(State::Claimed);
+    assert_eq!(slot, RecordSlot::new(expected, now));
 }
 
 #[test]
 fn holder_releases_claim() {
     let mut slot = claimed(MINE);
-    let write = claim(MINE).finish(Disposition::Release);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &write, START),
-        SwapResult::Applied
-    );
+    let release = claim(MINE).finish(Disposition::Release);
+
+    slot.assert_applies(held_by(MINE), &release, START);
+
     assert_eq!(slot, RecordSlot::default());
 }
 
@@ -151,49 +194,36 @@ fn holder_releases_claim() {
 fn holder_completes_claim() {
     let mut slot = claimed(MINE);
     let now = after(TICK);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now),
-        SwapResult::Applied
-    );
-    assert_eq!(
-        slot,
-        RecordSlot::new(claim(MINE).record(State::Completed(response(MINE))), now)
-    );
+
+    slot.assert_applies(held_by(MINE), &complete(MINE), now);
+
+    let expected = claim(MINE).record(State::Completed(response(MINE)));
+    assert_eq!(slot, RecordSlot::new(expected, now));
 }
 
 #[test]
 fn lost_response_marks_claim_unknown() {
     let mut slot = claimed(MINE);
     let now = after(TICK);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &mark_unknown(MINE), now),
-        SwapResult::Applied
-    );
-    assert_eq!(
-        state(&slot),
-        Some(State::Unknown {
-            reason: UnknownReason::ResponseLost,
-            response: None
-        })
-    );
-    assert_eq!(written_at(&slot), now);
+
+    slot.assert_applies(held_by(MINE), &mark_unknown(MINE), now);
+
+    let expected = claim(MINE).record(State::Unknown {
+        reason: UnknownReason::ResponseLost,
+        response: None,
+    });
+    assert_eq!(slot, RecordSlot::new(expected, now));
 }
 
 #[test]
 fn any_instance_can_mark_expired_lease_unknown() {
     let mut slot = claimed(OTHER);
     let now = after(LEASE + TICK);
-    let current = slot
-        .get(now)
-        .expect("the record is retained after its lease expires");
-    assert_eq!(
-        slot.swap(
-            Expect::OutcomeUnknown(token(OTHER)),
-            &Write::MarkUnknown(current.record.with_lease_expired()),
-            now
-        ),
-        SwapResult::Applied
-    );
+    let current = slot.get(now).expect("the record outlasts its lease");
+
+    let mark_expired = Write::MarkUnknown(current.record.with_lease_expired());
+    slot.assert_applies(outcome_unknown(OTHER), &mark_expired, now);
+
     let expected = claim(OTHER).record(State::Unknown {
         reason: UnknownReason::LeaseExpired,
         response: None,
@@ -204,58 +234,37 @@ fn any_instance_can_mark_expired_lease_unknown() {
 #[test]
 fn late_response_completes_expired_claim() {
     let mut slot = claimed(MINE);
-    assert_eq!(
-        slot.swap(
-            Expect::HeldBy(token(MINE)),
-            &complete(MINE),
-            after(LEASE + TICK)
-        ),
-        SwapResult::Applied
-    );
-    assert_eq!(state(&slot), Some(State::Completed(response(MINE))));
+
+    slot.assert_applies(held_by(MINE), &complete(MINE), after(LEASE + TICK));
+
+    assert_eq!(slot.state(), &State::Completed(response(MINE)));
 }
 
 #[test]
 fn late_response_completes_unknown_record() {
     let mut slot = unknown(MINE);
-    assert_eq!(
-        slot.swap(
-            Expect::HeldBy(token(MINE)),
-            &complete(MINE),
-            after(LEASE * 5)
-        ),
-        SwapResult::Applied
-    );
-    assert_eq!(state(&slot), Some(State::Completed(response(MINE))));
+
+    slot.assert_applies(held_by(MINE), &complete(MINE), after(LEASE * 5));
+
+    assert_eq!(slot.state(), &State::Completed(response(MINE)));
 }
 
 #[test]
 fn operator_completes_unknown_record() {
     let mut slot = unknown(OTHER);
-    assert_eq!(
-        slot.swap(
-            Expect::OutcomeUnknown(token(OTHER)),
-            &complete(OTHER),
-            START
-        ),
-        SwapResult::Applied
-    );
-    assert_eq!(state(&slot), Some(State::Completed(response(OTHER))));
+
+    slot.assert_applies(outcome_unknown(OTHER), &complete(OTHER), START);
+
+    assert_eq!(slot.state(), &State::Completed(response(OTHER)));
 }
 
 #[test]
 fn holder_or_operator_deletes_unknown_record() {
-    for expect in [
-        Expect::HeldBy(token(MINE)),
-        Expect::OutcomeUnknown(token(MINE)),
-        Expect::AnyState(token(MINE)),
-    ] {
+    for expect in [held_by(MINE), outcome_unknown(MINE), any_state(MINE)] {
         let mut slot = unknown(MINE);
-        assert_eq!(
-            slot.swap(expect, &Write::Delete, START),
-            SwapResult::Applied,
-            "{expect:?}"
-        );
+
+        slot.assert_applies(expect, &Write::Delete, START);
+
         assert_eq!(slot.entry, None, "{expect:?}");
     }
 }
@@ -266,159 +275,144 @@ fn expired_claim_and_unknown_record_can_be_taken_over() {
         (claimed(OTHER), after(LEASE + TICK)),
         (unknown(OTHER), START),
     ] {
-        assert_eq!(
-            slot.swap(
-                Expect::OutcomeUnknown(token(OTHER)),
-                &claim_write(MINE),
-                now
-            ),
-            SwapResult::Applied
-        );
-        assert_eq!(
-            slot.entry,
-            RecordSlot::new(claim(MINE).record(State::Claimed), now).entry
-        );
+        slot.assert_applies(outcome_unknown(OTHER), &acquire(MINE), now);
+
+        let expected = claim(MINE).record(State::Claimed);
+        assert_eq!(slot.entry, Some((expected, now)));
     }
 }
 
 #[test]
 fn second_takeover_conflicts() {
     let mut slot = unknown(OTHER);
-    assert_eq!(
-        slot.swap(
-            Expect::OutcomeUnknown(token(OTHER)),
-            &claim_write(MINE),
-            START
-        ),
-        SwapResult::Applied
-    );
-    let current = slot.get(START);
-    assert_eq!(
-        slot.swap(Expect::OutcomeUnknown(token(OTHER)), &claim_write(3), START),
-        SwapResult::Conflict { current }
-    );
+
+    slot.assert_applies(outcome_unknown(OTHER), &acquire(MINE), START);
+    slot.assert_conflicts(outcome_unknown(OTHER), &acquire(THIRD), START);
+
     assert_eq!(slot.entry, claimed(MINE).entry);
 }
 
 #[test]
 fn aborted_takeover_restores_previous_record() {
-    let stored = Some(response(OTHER));
+    let now = after(LEASE + TICK);
+    let expired_claim = claim(OTHER).record(State::Claimed);
     let bad_gateway = claim(OTHER).record(State::Unknown {
         reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
-        response: stored,
+        response: Some(response(OTHER)),
     });
+
     for (previous, restored) in [
-        (claim(OTHER).record(State::Claimed), None),
-        (bad_gateway.clone(), Some(bad_gateway)),
+        (expired_claim.clone(), expired_claim.with_lease_expired()),
+        (bad_gateway.clone(), bad_gateway),
     ] {
-        let now = after(LEASE + TICK);
         let mut slot = RecordSlot::new(previous.clone(), START);
-        let mine = Claim {
-            previous: Some(Box::new(previous.clone())),
-            ..claim(MINE)
-        };
-        assert_eq!(
-            slot.swap(Expect::OutcomeUnknown(token(OTHER)), &mine.acquire(), now),
-            SwapResult::Applied
-        );
-        let release = mine.release();
-        assert_eq!(
-            slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now),
-            SwapResult::Applied
-        );
-        assert_eq!(
-            slot.entry,
-            RecordSlot::new(
-                restored.unwrap_or_else(|| previous.with_lease_expired()),
-                now
-            )
-            .entry
-        );
+        let takeover = takeover_of(previous);
+        slot.assert_applies(outcome_unknown(OTHER), &takeover.acquire(), now);
+
+        let release = takeover.release();
+        assert!(release.is_release());
+        slot.assert_applies(held_by(MINE), &release, now);
+        assert_eq!(slot.entry, Some((restored, now)));
+
         // Repeating the release conflicts with the restored record.
-        let SwapResult::Conflict { current } =
-            slot.swap(Expect::HeldBy(token(MINE)), &release.clone(), now)
-        else {
-            panic!("the record was restored twice");
-        };
-        assert!(release.is_already_released(current.as_ref()) && release.is_release());
+        slot.assert_conflicts(held_by(MINE), &release, now);
+        assert!(release.is_already_released(slot.get(now).as_ref()));
+
         // The original claim holder can still store its outcome.
-        assert_eq!(
-            slot.swap(Expect::HeldBy(token(OTHER)), &complete(OTHER), now),
-            SwapResult::Applied
-        );
+        slot.assert_applies(held_by(OTHER), &complete(OTHER), now);
     }
 }
 
 #[test]
 fn release_is_needed_until_the_record_is_gone_or_restored() {
-    // The last columns tell whether the write is obsolete with no record, the claim of `MINE`, and
-    // that of `OTHER`.
-    for (write, is_release, is_obsolete) in [
-        (Write::Delete, true, [true, false, false]),
-        (restore(OTHER), true, [true, false, true]),
-        (renew(MINE), false, [false; 3]),
-        (complete(MINE), false, [false; 3]),
-        (mark_unknown(MINE), false, [false; 3]),
-    ] {
-        assert_eq!(write.is_release(), is_release, "{write:?}");
-        let slots = [RecordSlot::default(), claimed(MINE), claimed(OTHER)];
-        assert_eq!(
-            slots.map(|slot| write.is_already_released(slot.get(START).as_ref())),
-            is_obsolete,
-            "{write:?}"
-        );
+    let mine = claimed(MINE).get(START);
+    let other = claimed(OTHER).get(START);
+
+    let delete = Write::Delete;
+    assert!(delete.is_release());
+    assert!(delete.is_already_released(None));
+    assert!(!delete.is_already_released(mine.as_ref()));
+    assert!(!delete.is_already_released(other.as_ref()));
+
+    let restore_other = restore(OTHER);
+    assert!(restore_other.is_release());
+    assert!(restore_other.is_already_released(None));
+    assert!(!restore_other.is_already_released(mine.as_ref()));
+    assert!(restore_other.is_already_released(other.as_ref()));
+
+    for write in [renew(MINE), complete(MINE), mark_unknown(MINE)] {
+        assert!(!write.is_release(), "{write:?}");
+        for current in [None, mine.as_ref(), other.as_ref()] {
+            assert!(!write.is_already_released(current), "{write:?}");
+        }
     }
 }
 
 #[test]
 fn response_size_is_zero_without_a_response() {
-    let writes = [complete(MINE), mark_unknown(MINE), Write::Delete];
-    assert_eq!(writes.map(|write| write.response_size()), [1, 0, 0]);
+    assert_eq!(complete(MINE).response_size(), 1);
+    assert_eq!(mark_unknown(MINE).response_size(), 0);
+    assert_eq!(Write::Delete.response_size(), 0);
+}
+
+#[test]
+fn only_matching_claim_and_late_completion_need_response() {
+    let completed_by_other = record_of(&complete(OTHER));
+
+    // A retry replays the response, and a late completion is compared with it.
+    for write in [acquire(MINE), complete(MINE)] {
+        assert!(write.needs_response(&completed_by_other), "{write:?}");
+    }
+    for write in [renew(MINE), mark_unknown(MINE), Write::Delete] {
+        assert!(!write.needs_response(&completed_by_other), "{write:?}");
+    }
+
+    // These are the writer's own record, and two records without a response.
+    for current in [complete(MINE), acquire(OTHER), mark_unknown(OTHER)] {
+        for write in [acquire(MINE), complete(MINE)] {
+            assert!(!write.needs_response(&record_of(&current)), "{write:?}");
+        }
+    }
+
+    let other_request = Record {
+        fingerprint: Fingerprint([0xFF; 32]),
+        ..completed_by_other.clone()
+    };
+    assert!(!acquire(MINE).needs_response(&other_request));
+
+    let other_caller = Record {
+        caller: CallerTag([0xFF; 32]),
+        ..completed_by_other
+    };
+    assert!(!acquire(MINE).needs_response(&other_caller));
 }
 
 #[test]
 fn claims_and_outcomes_need_replication_and_only_claims_start_an_execution() {
     use WriteKind::*;
-    for (kinds, expected) in [
-        (&[Claim, Takeover][..], (true, true)),
-        (
-            &[Completion, MarkUnknown, MarkExpired, Resolution],
-            (true, false),
-        ),
-        (
-            &[Renewal, Release, Restore, OperatorRelease, Purge],
-            (false, false),
-        ),
-    ] {
-        for kind in kinds {
-            assert_eq!(
-                (kind.needs_replication(), kind.starts_execution()),
-                expected,
-                "{kind:?}"
-            );
-        }
+
+    for kind in [Claim, Takeover] {
+        assert!(kind.needs_replication(), "{kind:?}");
+        assert!(kind.starts_execution(), "{kind:?}");
+    }
+    for kind in [Completion, MarkUnknown, MarkExpired, Resolution] {
+        assert!(kind.needs_replication(), "{kind:?}");
+        assert!(!kind.starts_execution(), "{kind:?}");
+    }
+    for kind in [Renewal, Release, Restore, OperatorRelease, Purge] {
+        assert!(!kind.needs_replication(), "{kind:?}");
+        assert!(!kind.starts_execution(), "{kind:?}");
     }
 }
 
 #[test]
 fn only_operator_deletes_completed_record() {
     let mut slot = completed(MINE);
-    for expect in [
-        Expect::Absent,
-        Expect::HeldBy(token(MINE)),
-        Expect::OutcomeUnknown(token(MINE)),
-    ] {
-        let current = slot.get(START);
-        assert_eq!(
-            slot.swap(expect, &Write::Delete, START),
-            SwapResult::Conflict { current },
-            "{expect:?}"
-        );
+    for expect in [Expect::Absent, held_by(MINE), outcome_unknown(MINE)] {
+        slot.assert_conflicts(expect, &Write::Delete, START);
     }
-    assert_eq!(
-        slot.swap(Expect::AnyState(token(MINE)), &Write::Delete, START),
-        SwapResult::Applied
-    );
+
+    slot.assert_applies(any_state(MINE), &Write::Delete, START);
     assert_eq!(slot.entry, None);
 }
 
@@ -426,22 +420,104 @@ fn only_operator_deletes_completed_record() {
 fn holder_recreates_lost_record() {
     for write in [renew(MINE), complete(MINE), mark_unknown(MINE)] {
         let mut slot = RecordSlot::default();
-        let expected = slot_with(&write);
-        assert_eq!(
-            slot.swap(Expect::HeldBy(token(MINE)), &write, START),
-            SwapResult::Recreated
-        );
-        assert_eq!(slot, expected);
+
+        let result = slot.swap(held_by(MINE), &write, START);
+
+        assert_eq!(result, SwapResult::Recreated);
+        assert_eq!(slot, slot_with(&write));
     }
+}
+
+#[test]
+fn holder_cannot_overwrite_completion() {
+    let mut slot = completed(MINE);
+    let other_response = claim(MINE).finish(Disposition::Complete(response(OTHER)));
+
+    slot.assert_applies(held_by(MINE), &other_response, after(TICK));
+
+    assert_eq!(slot, completed(MINE));
+}
+
+#[test]
+fn only_holder_can_overwrite_unknown_reason() {
+    let expired = claim(MINE).record(State::Claimed).with_lease_expired();
+    let mark_expired = Write::MarkUnknown(expired);
+    let mut slot = slot_with(&mark_expired);
+
+    let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
+    let response = Some(response(MINE));
+    let own_outcome = claim(MINE).finish(Disposition::Unknown {
+        reason,
+        response: response.clone(),
+    });
+    slot.assert_applies(held_by(MINE), &own_outcome, START);
+    slot.assert_conflicts(outcome_unknown(MINE), &mark_expired, START);
+
+    assert_eq!(slot.state(), &State::Unknown { reason, response });
+}
+
+#[test]
+fn cancellation_completes_only_its_own_existing_claim() {
+    let cancel = claim(MINE).finish(Disposition::Complete(StoredResponse::cancellation()));
+
+    claimed(MINE).assert_applies(held_by(MINE), &cancel, after(TICK));
+    claimed(MINE).assert_applies(held_by(MINE), &cancel, after(LEASE + TICK));
+    unknown(MINE).assert_applies(held_by(MINE), &cancel, after(TICK));
+
+    RecordSlot::default().assert_conflicts(held_by(MINE), &cancel, after(TICK));
+    claimed(MINE).assert_conflicts(held_by(MINE), &cancel, after(RETENTION));
+    claimed(OTHER).assert_conflicts(held_by(MINE), &cancel, after(TICK));
 }
 
 // Full transition table
 
-/// Returns the name, initial slot and swap time for each row of `TABLE`.
-fn initial_slots() -> Vec<(&'static str, RecordSlot, StoreTime)> {
-    let mut all = vec![("absent", RecordSlot::default(), START)];
+/// The expected result for each initial state (rows), precondition (columns) and write.
+///
+/// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`),
+/// Delete (`D`) and Restore (`S`). All preconditions use the token `MINE`. The results are:
+///
+/// - `P`: applied.
+/// - `R`: recreated.
+/// - `K`: reported as applied, but the record is kept as it is.
+/// - `.`: a conflict.
+#[rustfmt::skip]
+const TABLE: [(&str, [&str; 4]); 15] = [
+    //                             Absent    HeldBy    Unknown   AnyState
+    //                             LRCUDS    LRCUDS    LRCUDS    LRCUDS
+    ("absent",                   ["P.....", ".RRR..", "......", "......"]),
+    ("expired claim, mine",      ["P.....", ".RRR..", "......", "......"]),
+    ("expired unknown, mine",    ["P.....", ".RRR..", "......", "......"]),
+    ("expired completed, mine",  ["P.....", ".RRR..", "......", "......"]),
+    ("live lease, mine",         ["......", ".PPPPP", "......", "....P."]),
+    ("expired lease, mine",      ["......", "..PPPP", "P.PPP.", "....P."]),
+    ("unknown, mine",            ["......", "..PPPP", "P.P.P.", "....P."]),
+    ("completed, mine",          ["......", "..K...", "......", "....P."]),
+    ("expired claim, other",     ["P.....", ".RRR..", "......", "......"]),
+    ("expired unknown, other",   ["P.....", ".RRR..", "......", "......"]),
+    ("expired completed, other", ["P.....", ".RRR..", "......", "......"]),
+    ("live lease, other",        ["......", "......", "......", "......"]),
+    ("expired lease, other",     ["......", "......", "......", "......"]),
+    ("unknown, other",           ["......", "......", "......", "......"]),
+    ("completed, other",         ["......", "......", "......", "......"]),
+];
+
+/// The initial state of a row of [`TABLE`].
+struct Row {
+    name: String,
+    slot: RecordSlot,
+    /// The time of the swap.
+    now: StoreTime,
+}
+
+fn table_rows() -> Vec<Row> {
+    let mut rows = vec![Row {
+        name: "absent".to_owned(),
+        slot: RecordSlot::default(),
+        now: START,
+    }];
+
     for (owner_name, owner) in [("mine", MINE), ("other", OTHER)] {
-        for (name, slot, now) in [
+        for (state_name, slot, now) in [
             ("expired claim", claimed(owner), after(RETENTION)),
             ("expired unknown", unknown(owner), after(RETENTION)),
             ("expired completed", completed(owner), after(RETENTION)),
@@ -450,123 +526,78 @@ fn initial_slots() -> Vec<(&'static str, RecordSlot, StoreTime)> {
             ("unknown", unknown(owner), after(LEASE)),
             ("completed", completed(owner), after(LEASE * 3)),
         ] {
-            all.push((
-                Box::leak(format!("{name}, {owner_name}").into_boxed_str()),
-                slot,
-                now,
-            ));
+            let name = format!("{state_name}, {owner_name}");
+            rows.push(Row { name, slot, now });
         }
     }
-    all
+    rows
 }
 
-/// The expected result for each initial state (rows), precondition (columns) and write.
-///
-/// The six writes in a column are Claim (`L`), Renew (`R`), Complete (`C`), MarkUnknown (`U`),
-/// Delete (`D`) and Restore (`S`). All preconditions use the token `MINE`. Results are `P` applied,
-/// `R` recreated, `K` no-op and `.` conflict.
-#[rustfmt::skip]
-const TABLE: [(&str, &str, &str, &str, &str); 15] = [
-    //                           Absent    HeldBy    Unknown   AnyState
-    //                           LRCUDS    LRCUDS    LRCUDS    LRCUDS
-    ("absent",                    "P.....", ".RRR..", "......", "......"),
-    ("expired claim, mine",       "P.....", ".RRR..", "......", "......"),
-    ("expired unknown, mine",     "P.....", ".RRR..", "......", "......"),
-    ("expired completed, mine",   "P.....", ".RRR..", "......", "......"),
-    ("live lease, mine",          "......", ".PPPPP", "......", "....P."),
-    ("expired lease, mine",       "......", "..PPPP", "P.PPP.", "....P."),
-    ("unknown, mine",             "......", "..PPPP", "P.P.P.", "....P."),
-    ("completed, mine",           "......", "..K...", "......", "....P."),
-    ("expired claim, other",      "P.....", ".RRR..", "......", "......"),
-    ("expired unknown, other",    "P.....", ".RRR..", "......", "......"),
-    ("expired completed, other",  "P.....", ".RRR..", "......", "......"),
-    ("live lease, other",         "......", "......", "......", "......"),
-    ("expired lease, other",      "......", "......", "......", "......"),
-    ("unknown, other",            "......", "......", "......", "......"),
-    ("completed, other",          "......", "......", "......", "......"),
-];
+/// Returns the writes in a column of [`TABLE`].
+fn table_writes() -> [Write; 6] {
+    [
+        acquire(MINE),
+        renew(MINE),
+        complete(MINE),
+        mark_unknown(MINE),
+        Write::Delete,
+        restore(OTHER),
+    ]
+}
 
-#[test]
-fn expect_unreadable_always_conflicts() {
-    for (name, before, now) in initial_slots() {
-        for write in [
-            claim_write(MINE),
-            renew(MINE),
-            complete(MINE),
-            mark_unknown(MINE),
-            Write::Delete,
-            restore(OTHER),
-        ] {
-            let mut slot = before.clone();
-            let result = slot.swap(Expect::Unreadable, &write, now);
-            assert_eq!(
-                result,
-                SwapResult::Conflict {
-                    current: before.get(now)
-                },
-                "{name}"
-            );
-            assert_eq!(slot, before, "{name}");
-        }
+/// Checks one swap against its result `code` in [`TABLE`].
+fn check_cell(row: &Row, expect: Expect, write: &Write, code: char) {
+    let case = format!("{write:?} expecting {expect:?} on {}", row.name);
+    let written = write.record().map(|record| (record.clone(), row.now));
+    let unchanged = row.slot.entry.clone();
+    let current = row.slot.get(row.now);
+
+    let (expected_result, expected_entry) = match code {
+        'P' => (SwapResult::Applied, written),
+        'R' => (SwapResult::Recreated, written),
+        'K' => (SwapResult::Applied, unchanged),
+        '.' => (SwapResult::Conflict { current }, unchanged),
+        other => panic!("invalid result code {other} in TABLE"),
+    };
+
+    // A write ends someone else's claim unless it comes from the holder or keeps the record
+    // unknown.
+    let is_by_holder = matches!(expect, Expect::Absent | Expect::HeldBy(_));
+    let stays_unknown = matches!(write, Write::MarkUnknown(_));
+    let mut expected_tombstones = Vec::new();
+    if code == 'P' && !is_by_holder && !stays_unknown {
+        expected_tombstones.push(token(MINE));
     }
+
+    let mut slot = row.slot.clone();
+    let result = slot.swap(expect, write, row.now);
+
+    assert_eq!(result, expected_result, "{case}");
+    assert_eq!(slot.entry, expected_entry, "{case}");
+    assert_eq!(slot.tombstones, expected_tombstones, "{case}");
 }
 
 #[test]
 fn all_transitions_match_table() {
-    let initial_slots = initial_slots();
-    assert_eq!(initial_slots.len(), TABLE.len());
+    let rows = table_rows();
+    let writes = table_writes();
+    let preconditions = [
+        Expect::Absent,
+        held_by(MINE),
+        outcome_unknown(MINE),
+        any_state(MINE),
+    ];
+    assert_eq!(rows.len(), TABLE.len());
+
     let mut checked = 0;
-    for ((name, before, now), row) in initial_slots.into_iter().zip(TABLE) {
-        assert_eq!(name, row.0);
-        for (expect, codes) in [
-            (Expect::Absent, row.1),
-            (Expect::HeldBy(token(MINE)), row.2),
-            (Expect::OutcomeUnknown(token(MINE)), row.3),
-            (Expect::AnyState(token(MINE)), row.4),
-        ] {
-            let writes = [
-                claim_write(MINE),
-                renew(MINE),
-                complete(MINE),
-                mark_unknown(MINE),
-                Write::Delete,
-                restore(OTHER),
-            ];
+    for (row, (name, columns)) in rows.iter().zip(TABLE) {
+        assert_eq!(row.name, name);
+
+        for (expect, codes) in preconditions.into_iter().zip(columns) {
             assert_eq!(codes.len(), writes.len());
-            for (write, code) in writes.into_iter().zip(codes.chars()) {
-                let case = format!("{write:?} expecting {expect:?} on {name}");
-                let mut slot = before.clone();
-                let written = write.record().map_or_else(RecordSlot::default, |record| {
-                    RecordSlot::new(record.clone(), now)
-                });
-                let result = slot.swap(expect, &write, now);
-                let (expected_result, expected_slot) = match code {
-                    'P' => (SwapResult::Applied, written),
-                    'R' => (SwapResult::Recreated, written),
-                    'K' => (SwapResult::Applied, before.clone()),
-                    '.' => (
-                        SwapResult::Conflict {
-                            current: before.get(now),
-                        },
-                        before.clone(),
-                    ),
-                    other => panic!("invalid result code {other} in TABLE"),
-                };
-                // A write ends someone else's claim unless it comes from the holder or keeps the
-                // record unknown.
-                let ends_claim = code == 'P'
-                    && !matches!(expect, Expect::Absent | Expect::HeldBy(_))
-                    && !matches!(write, Write::MarkUnknown(_));
-                assert_eq!(
-                    slot.tombstones,
-                    Vec::from_iter(ends_claim.then(|| token(MINE))),
-                    "{case}"
-                );
-                assert_eq!(
-                    (result, slot.entry),
-                    (expected_result, expected_slot.entry),
-                    "{case}"
-                );
+
+            for (write, code) in writes.iter().zip(codes.chars()) {
+                check_cell(row, expect, write, code);
                 checked += 1;
             }
         }
@@ -574,110 +605,63 @@ fn all_transitions_match_table() {
     assert_eq!(checked, 15 * 4 * 6);
 }
 
+#[test]
+fn expect_unreadable_always_conflicts() {
+    for row in table_rows() {
+        for write in table_writes() {
+            check_cell(&row, Expect::Unreadable, &write, '.');
+        }
+    }
+}
+
 // Timing
 
 #[test]
 fn record_expires_exactly_at_retention() {
     let slot = completed(MINE);
-    let last = after(RETENTION - TICK);
-    assert_eq!(
-        slot.get(last).map(|current| current.idle),
-        Some(RETENTION - TICK)
-    );
+
+    let just_before = slot.get(after(RETENTION - TICK)).expect("the record");
+    assert_eq!(just_before.idle, RETENTION - TICK);
     assert_eq!(slot.get(after(RETENTION)), None);
 }
 
 #[test]
 fn expired_record_can_be_claimed() {
-    for slot in [claimed(OTHER), unknown(OTHER), completed(OTHER)] {
-        for (now, expected) in [
-            (
-                after(RETENTION - TICK),
-                SwapResult::Conflict {
-                    current: slot.get(after(RETENTION - TICK)),
-                },
-            ),
-            (after(RETENTION), SwapResult::Applied),
-        ] {
-            assert_eq!(
-                slot.clone().swap(Expect::Absent, &claim_write(MINE), now),
-                expected
-            );
-        }
+    for mut slot in [claimed(OTHER), unknown(OTHER), completed(OTHER)] {
+        slot.assert_conflicts(Expect::Absent, &acquire(MINE), after(RETENTION - TICK));
+        slot.assert_applies(Expect::Absent, &acquire(MINE), after(RETENTION));
     }
 }
 
 #[test]
 fn lease_expires_strictly_after_its_duration() {
-    let slot = claimed(OTHER);
-    assert!(
-        !slot
-            .get(after(LEASE))
-            .expect("the claim")
-            .is_outcome_unknown()
-    );
-    assert!(
-        slot.get(after(LEASE + TICK))
-            .expect("the claim")
-            .is_outcome_unknown()
-    );
+    let last_moment = after(LEASE);
+    let expired = after(LEASE + TICK);
 
-    let take_over = |now| {
-        slot.clone().swap(
-            Expect::OutcomeUnknown(token(OTHER)),
-            &claim_write(MINE),
-            now,
-        )
-    };
-    assert_eq!(
-        take_over(after(LEASE)),
-        SwapResult::Conflict {
-            current: slot.get(after(LEASE))
-        }
-    );
-    assert_eq!(take_over(after(LEASE + TICK)), SwapResult::Applied);
+    assert!(!claimed(OTHER).is_outcome_unknown_at(last_moment));
+    assert!(claimed(OTHER).is_outcome_unknown_at(expired));
 
-    let renewal = |now| claimed(MINE).swap(Expect::HeldBy(token(MINE)), &renew(MINE), now);
-    assert_eq!(renewal(after(LEASE)), SwapResult::Applied);
-    assert_eq!(
-        renewal(after(LEASE + TICK)),
-        SwapResult::Conflict {
-            current: claimed(MINE).get(after(LEASE + TICK))
-        }
-    );
+    claimed(OTHER).assert_conflicts(outcome_unknown(OTHER), &acquire(MINE), last_moment);
+    claimed(OTHER).assert_applies(outcome_unknown(OTHER), &acquire(MINE), expired);
+
+    claimed(MINE).assert_applies(held_by(MINE), &renew(MINE), last_moment);
+    claimed(MINE).assert_conflicts(held_by(MINE), &renew(MINE), expired);
 }
 
 #[test]
 fn unknown_for_requires_minimum_age() {
     let settle = LEASE * 2;
+    let has_settled = Expect::UnknownFor(token(OTHER), settle);
+    let wrong_token = Expect::UnknownFor(token(MINE), settle);
+
     // The age starts at lease expiry for a claim, and at the last write for an unknown record.
-    for (slot, since) in [(claimed(OTHER), LEASE), (unknown(OTHER), Duration::ZERO)] {
-        let take_over = |now| {
-            slot.clone().swap(
-                Expect::UnknownFor(token(OTHER), settle),
-                &claim_write(MINE),
-                now,
-            )
-        };
-        let early = after(since + settle - TICK);
-        assert_eq!(
-            take_over(early),
-            SwapResult::Conflict {
-                current: slot.get(early)
-            }
-        );
-        assert_eq!(take_over(after(since + settle)), SwapResult::Applied);
-        let wrong_token = slot.clone().swap(
-            Expect::UnknownFor(token(MINE), settle),
-            &claim_write(MINE),
-            after(since + settle),
-        );
-        assert_eq!(
-            wrong_token,
-            SwapResult::Conflict {
-                current: slot.get(after(since + settle))
-            }
-        );
+    for (mut slot, unknown_since) in [(claimed(OTHER), LEASE), (unknown(OTHER), Duration::ZERO)] {
+        let too_early = after(unknown_since + settle - TICK);
+        let settled = after(unknown_since + settle);
+
+        slot.assert_conflicts(has_settled, &acquire(MINE), too_early);
+        slot.assert_conflicts(wrong_token, &acquire(MINE), settled);
+
         // `UnknownFor` allows only a takeover.
         for write in [
             renew(OTHER),
@@ -685,123 +669,72 @@ fn unknown_for_requires_minimum_age() {
             mark_unknown(OTHER),
             Write::Delete,
         ] {
-            let result = slot.clone().swap(
-                Expect::UnknownFor(token(OTHER), settle),
-                &write,
-                after(since + settle),
-            );
-            assert_eq!(
-                result,
-                SwapResult::Conflict {
-                    current: slot.get(after(since + settle))
-                }
-            );
+            slot.assert_conflicts(has_settled, &write, settled);
         }
+        slot.assert_applies(has_settled, &acquire(MINE), settled);
     }
+
     // Marking the record unknown resets the age, even if the lease expired earlier.
     let mut slot = claimed(OTHER);
     let late = after(LEASE + settle);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(OTHER)), &mark_unknown(OTHER), late),
-        SwapResult::Applied
-    );
-    let conflict = SwapResult::Conflict {
-        current: slot.get(late),
-    };
-    assert_eq!(
-        slot.swap(
-            Expect::UnknownFor(token(OTHER), settle),
-            &claim_write(MINE),
-            late
-        ),
-        conflict
-    );
+    slot.assert_applies(held_by(OTHER), &mark_unknown(OTHER), late);
+    slot.assert_conflicts(has_settled, &acquire(MINE), late);
+
     // Live, completed and absent records never match, even with a minimum age of zero.
+    let any_age = Expect::UnknownFor(token(OTHER), Duration::ZERO);
     for slot in [claimed(OTHER), completed(OTHER), RecordSlot::default()] {
-        let result = slot.clone().swap(
-            Expect::UnknownFor(token(OTHER), Duration::ZERO),
-            &claim_write(MINE),
-            after(LEASE),
-        );
-        assert_eq!(
-            result,
-            SwapResult::Conflict {
-                current: slot.get(after(LEASE))
-            }
-        );
+        slot.assert_conflicts(any_age, &acquire(MINE), after(LEASE));
     }
 }
 
 #[test]
 fn expired_lease_does_not_free_key() {
-    for now in [
-        after(LEASE + TICK),
-        after(LEASE * 100),
-        after(RETENTION - TICK),
-    ] {
-        let mut slot = claimed(OTHER);
-        let current = slot.get(now);
-        assert_eq!(
-            slot.swap(Expect::Absent, &claim_write(MINE), now),
-            SwapResult::Conflict { current }
-        );
+    for idle in [LEASE + TICK, LEASE * 100, RETENTION - TICK] {
+        claimed(OTHER).assert_conflicts(Expect::Absent, &acquire(MINE), after(idle));
     }
 }
 
 #[test]
 fn renewal_restarts_lease_and_retention() {
     let mut slot = claimed(MINE);
-    let renewed = after(LEASE);
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &renew(MINE), renewed),
-        SwapResult::Applied
-    );
-    let lease_end = StoreTime(renewed.0 + LEASE);
-    assert!(!slot.get(lease_end).expect("the claim").is_outcome_unknown());
-    assert!(
-        slot.get(StoreTime(lease_end.0 + TICK))
-            .expect("the claim")
-            .is_outcome_unknown()
-    );
+    let renewed = LEASE;
+
+    slot.assert_applies(held_by(MINE), &renew(MINE), after(renewed));
+
+    assert!(!slot.is_outcome_unknown_at(after(renewed + LEASE)));
+    assert!(slot.is_outcome_unknown_at(after(renewed + LEASE + TICK)));
     assert!(slot.get(after(RETENTION)).is_some());
-    assert_eq!(slot.get(StoreTime(renewed.0 + RETENTION)), None);
+    assert_eq!(slot.get(after(renewed + RETENTION)), None);
 }
 
 #[test]
 fn state_change_restarts_retention() {
-    let finished = after(RETENTION - TICK);
+    let finished = RETENTION - TICK;
+
     for write in [complete(MINE), mark_unknown(MINE)] {
         let mut slot = claimed(MINE);
-        assert_eq!(
-            slot.swap(Expect::HeldBy(token(MINE)), &write, finished),
-            SwapResult::Applied
-        );
-        assert!(slot.get(StoreTime(finished.0 + RETENTION - TICK)).is_some());
-        assert_eq!(slot.get(StoreTime(finished.0 + RETENTION)), None);
+
+        slot.assert_applies(held_by(MINE), &write, after(finished));
+
+        assert!(slot.get(after(finished + RETENTION - TICK)).is_some());
+        assert_eq!(slot.get(after(finished + RETENTION)), None);
     }
 }
 
 #[test]
 fn replays_and_repeated_completions_do_not_extend_retention() {
     let mut slot = completed(MINE);
-    let before = slot.clone();
+
     for minutes in 1..100 {
-        let now = after(Duration::from_secs(60 * minutes));
-        let current = slot.get(now);
-        assert_eq!(
-            current.as_ref().map(|current| current.idle),
-            Some(Duration::from_secs(60 * minutes))
-        );
-        assert_eq!(
-            slot.swap(Expect::Absent, &claim_write(OTHER), now),
-            SwapResult::Conflict { current }
-        );
-        assert_eq!(
-            slot.swap(Expect::HeldBy(token(MINE)), &complete(MINE), now),
-            SwapResult::Applied
-        );
+        let idle = Duration::from_secs(60 * minutes);
+        let now = after(idle);
+        assert_eq!(slot.get(now).expect("the record").idle, idle);
+
+        slot.assert_conflicts(Expect::Absent, &acquire(OTHER), now);
+        slot.assert_applies(held_by(MINE), &complete(MINE), now);
     }
-    assert_eq!(slot, before);
+
+    assert_eq!(slot, completed(MINE));
     assert_eq!(slot.get(after(RETENTION)), None);
 }
 
@@ -810,65 +743,21 @@ fn record_uses_its_own_lease_and_retention() {
     let mut long = claim(OTHER);
     long.request.lease = LEASE * 10;
     long.request.retention = RETENTION * 7;
-    let slot = RecordSlot::new(long.record(State::Claimed), START);
-    assert!(
-        !slot
-            .get(after(LEASE * 10))
-            .expect("the claim")
-            .is_outcome_unknown()
-    );
+    let slot = slot_with(&long.acquire());
+
+    assert!(!slot.is_outcome_unknown_at(after(LEASE * 10)));
     assert!(slot.get(after(RETENTION)).is_some());
     assert_eq!(slot.get(after(RETENTION * 7)), None);
 }
 
 #[test]
 fn clock_going_backwards_expires_nothing() {
-    let slot = claimed(OTHER);
-    let current = slot.get(StoreTime(Duration::ZERO)).expect("the claim");
+    let before_start = StoreTime(Duration::ZERO);
+
+    let current = claimed(OTHER).get(before_start).expect("the claim");
+
     assert_eq!(current.idle, Duration::ZERO);
     assert!(!current.is_outcome_unknown());
-}
-
-#[test]
-fn holder_cannot_overwrite_completion() {
-    let mut slot = completed(MINE);
-    let before = slot.clone();
-    let other_response = claim(MINE).finish(Disposition::Complete(response(99)));
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &other_response, after(TICK)),
-        SwapResult::Applied
-    );
-    assert_eq!(slot, before);
-}
-
-#[test]
-fn only_holder_can_overwrite_unknown_reason() {
-    let mut slot = slot_with(&Write::MarkUnknown(
-        claim(MINE).record(State::Claimed).with_lease_expired(),
-    ));
-    let stored = Some(response(MINE));
-    let reason = UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY);
-    let own = claim(MINE).finish(Disposition::Unknown {
-        reason,
-        response: stored.clone(),
-    });
-    assert_eq!(
-        slot.swap(Expect::HeldBy(token(MINE)), &own, START),
-        SwapResult::Applied
-    );
-    let current = slot.get(START);
-    let mark_expired = Write::MarkUnknown(claim(MINE).record(State::Claimed).with_lease_expired());
-    assert_eq!(
-        slot.swap(Expect::OutcomeUnknown(token(MINE)), &mark_expired, START),
-        SwapResult::Conflict { current }
-    );
-    assert_eq!(
-        state(&slot),
-        Some(State::Unknown {
-            reason,
-            response: stored
-        })
-    );
 }
 
 // Random sequences of writes
@@ -881,68 +770,138 @@ struct Step {
     write: Write,
 }
 
-fn any_expect() -> impl Strategy<Value = Expect> {
-    (0..6_u8, 1..4_u8).prop_map(|(kind, owner)| match kind {
-        0 => Expect::Absent,
-        1 => Expect::HeldBy(token(owner)),
-        2 => Expect::OutcomeUnknown(token(owner)),
-        3 => Expect::UnknownFor(token(owner), LEASE / 3),
-        4 => Expect::Unreadable,
-        _ => Expect::AnyState(token(owner)),
-    })
-}
-
-/// Generates realistic swaps: the written record has the expected token, except in a takeover or
-/// restore.
-fn any_step() -> impl Strategy<Value = Step> {
-    let elapsed = prop_oneof![
-        4 => Just(Duration::ZERO),
-        3 => Just(LEASE / 3),
-        2 => Just(LEASE),
-        2 => Just(LEASE + TICK),
-        1 => Just(RETENTION - TICK),
-        1 => Just(RETENTION),
-    ];
-    (elapsed, any_expect(), 0..6_u8, 1..4_u8).prop_map(|(elapsed, expect, kind, owner)| {
-        let owner = match (expect, kind) {
-            (Expect::HeldBy(token) | Expect::AnyState(token), _) => token.0[0],
-            (Expect::OutcomeUnknown(token) | Expect::UnknownFor(token, _), 1..) => token.0[0],
-            (Expect::OutcomeUnknown(_) | Expect::UnknownFor(..), 0)
-            | (Expect::Absent | Expect::Unreadable, _) => owner,
-        };
-        let write = match kind {
-            0 => claim_write(owner),
-            1 => renew(owner),
-            2 => complete(owner),
-            3 => mark_unknown(owner),
-            4 => restore(owner % 3 + 1),
-            _ => Write::Delete,
-        };
-        Step {
-            elapsed,
-            expect,
-            write,
-        }
-    })
-}
-
-fn is_operator_delete(step: &Step) -> bool {
-    matches!(
-        (step.expect, &step.write),
-        (Expect::AnyState(_), Write::Delete)
-    )
-}
-
-/// Returns the writer's own token, if the step creates a claim or is made by a claim holder.
-fn writer_token(step: &Step) -> Option<ClaimToken> {
-    match step.expect {
-        Expect::HeldBy(token) => Some(token),
-        Expect::Absent => step.write.record().map(|record| record.token),
-        Expect::OutcomeUnknown(_)
-        | Expect::UnknownFor(..)
-        | Expect::AnyState(_)
-        | Expect::Unreadable => None,
+impl Step {
+    fn is_operator_delete(&self) -> bool {
+        matches!(self.expect, Expect::AnyState(_)) && self.write == Write::Delete
     }
+
+    /// Returns the writer's own token, if the step creates a claim or is made by a claim holder.
+    fn writer_token(&self) -> Option<ClaimToken> {
+        match self.expect {
+            Expect::HeldBy(token) => Some(token),
+            Expect::Absent => self.write.record().map(|record| record.token),
+            Expect::OutcomeUnknown(_)
+            | Expect::UnknownFor(..)
+            | Expect::AnyState(_)
+            | Expect::Unreadable => None,
+        }
+    }
+}
+
+fn any_expect() -> impl Strategy<Value = Expect> {
+    let mut preconditions = Vec::new();
+    for owner in MINE..=THIRD {
+        preconditions.extend([
+            Expect::Absent,
+            held_by(owner),
+            outcome_unknown(owner),
+            Expect::UnknownFor(token(owner), LEASE / 3),
+            any_state(owner),
+            Expect::Unreadable,
+        ]);
+    }
+    select(preconditions)
+}
+
+/// Returns a realistic write of each kind. The written record has the expected token, except in a
+/// takeover or restore. `newcomer` is the owner wherever the precondition does not determine one.
+fn realistic_writes(expect: Expect, newcomer: u8) -> [Write; 6] {
+    let holder = match expect.token() {
+        Some(ClaimToken([owner, ..])) => owner,
+        None => newcomer,
+    };
+    let is_takeover = matches!(expect, Expect::OutcomeUnknown(_) | Expect::UnknownFor(..));
+    let claimant = if is_takeover { newcomer } else { holder };
+    let previous_holder = if holder == THIRD { MINE } else { holder + 1 };
+
+    [
+        acquire(claimant),
+        renew(holder),
+        complete(holder),
+        mark_unknown(holder),
+        restore(previous_holder),
+        Write::Delete,
+    ]
+}
+
+prop_compose! {
+    fn any_step()(
+        elapsed in prop_oneof![
+            4 => Just(Duration::ZERO),
+            3 => Just(LEASE / 3),
+            2 => Just(LEASE),
+            2 => Just(LEASE + TICK),
+            1 => Just(RETENTION - TICK),
+            1 => Just(RETENTION),
+        ],
+        expect in any_expect(),
+        newcomer in MINE..=THIRD,
+        choice in any::<prop::sample::Index>(),
+    ) -> Step {
+        let write = choice.get(&realistic_writes(expect, newcomer)).clone();
+        Step { elapsed, expect, write }
+    }
+}
+
+/// Performs `step` at the time `now`, and checks its result.
+fn check_step(slot: &mut RecordSlot, step: &Step, now: StoreTime) -> TestCaseResult {
+    let before = slot.clone();
+    let current = before.get(now);
+
+    let result = slot.swap(step.expect, &step.write, now);
+    let has_changed = *slot != before;
+
+    match result {
+        SwapResult::Conflict { current: reported } => {
+            prop_assert!(!has_changed);
+            prop_assert_eq!(&reported, &current);
+        }
+        SwapResult::Recreated => prop_assert!(current.is_none()),
+        // A repeated completion changes nothing.
+        SwapResult::Applied if !has_changed && before != RecordSlot::default() => {}
+        SwapResult::Applied => {
+            let written = step.write.record().map(|record| (record.clone(), now));
+            prop_assert_eq!(&slot.entry, &written);
+        }
+    }
+
+    if has_changed && let Some(replaced) = current {
+        check_replacement(step, &replaced)?;
+    }
+    Ok(())
+}
+
+/// Checks that `step` was entitled to overwrite or delete a record.
+fn check_replacement(step: &Step, replaced: &StoredRecord) -> TestCaseResult {
+    let record = &replaced.record;
+
+    // Only expiry or an operator's release removes a completed record.
+    if record.state.is_completed() {
+        prop_assert!(step.is_operator_delete());
+    }
+
+    // A superseded or unsuccessful token cannot change another token's record.
+    if let Some(writer_token) = step.writer_token() {
+        prop_assert_eq!(writer_token, record.token);
+    }
+
+    // Only its holder or an operator can change a live claim.
+    if record.state == State::Claimed && !replaced.is_outcome_unknown() {
+        prop_assert!(step.expect == Expect::HeldBy(record.token) || step.is_operator_delete());
+    }
+
+    // `UnknownFor` enforces its minimum age.
+    if let Expect::UnknownFor(_, min_age) = step.expect {
+        prop_assert!(replaced.unknown_for().is_some_and(|age| age >= min_age));
+        prop_assert!(matches!(step.write, Write::Claim(_)));
+    }
+
+    // A renewal never turns an unknown outcome back into a live claim.
+    if let Write::Renew(_) = step.write {
+        prop_assert!(!replaced.is_outcome_unknown());
+    }
+
+    Ok(())
 }
 
 proptest! {
@@ -952,118 +911,10 @@ proptest! {
     fn random_histories_preserve_invariants(steps in prop::collection::vec(any_step(), 1..40)) {
         let mut slot = RecordSlot::default();
         let mut now = START;
+
         for step in steps {
             now = StoreTime(now.0 + step.elapsed);
-            let before = slot.clone();
-            let current = before.get(now);
-            let result = slot.swap(step.expect, &step.write.clone(), now);
-
-            // The slot contains the written record unless the swap conflicted or was a no-op.
-            let unchanged = matches!(result, SwapResult::Applied) && slot == before && slot != RecordSlot::default();
-            match &result {
-                SwapResult::Conflict { current: reported } => {
-                    prop_assert_eq!(&slot, &before);
-                    prop_assert_eq!(reported, &current);
-                }
-                SwapResult::Recreated => prop_assert!(current.is_none()),
-                SwapResult::Applied if unchanged => {}
-                SwapResult::Applied => {
-                    let written = step.write.record().map(|record| (record.clone(), now));
-                    prop_assert_eq!(&slot.entry, &written);
-                }
-            }
-            let Some(current) = current else { continue };
-            let old_record = &current.record;
-
-            // Only expiry or an operator's release removes a completed record.
-            if matches!(old_record.state, State::Completed(_)) && !is_operator_delete(&step) {
-                prop_assert_eq!(&slot, &before);
-            }
-            // A superseded or unsuccessful token cannot change another token's record.
-            if writer_token(&step).is_some_and(|writer_token| writer_token != old_record.token) {
-                prop_assert_eq!(&slot, &before);
-            }
-            // Only its holder or an operator can change a live claim.
-            if matches!(old_record.state, State::Claimed) && !current.is_outcome_unknown() && slot != before {
-                prop_assert!(step.expect == Expect::HeldBy(old_record.token) || is_operator_delete(&step));
-            }
-            // `UnknownFor` enforces its minimum age.
-            if let (Expect::UnknownFor(_, min_age), true) = (step.expect, slot != before) {
-                prop_assert!(current.unknown_for().is_some_and(|time| time >= min_age));
-                prop_assert!(matches!(step.write, Write::Claim(_)));
-            }
-            // A renewal never turns an unknown outcome back into a live claim.
-            if current.is_outcome_unknown() && matches!(step.write, Write::Renew(_)) {
-                prop_assert_eq!(&slot, &before);
-            }
+            check_step(&mut slot, &step, now)?;
         }
     }
-}
-
-#[test]
-fn only_matching_claim_and_late_completion_need_response() {
-    let written = |write: &Write| write.record().expect("a write with a record").clone();
-    let same = |owner| Record {
-        fingerprint: claim(MINE).fingerprint,
-        caller: claim(MINE).caller,
-        ..written(&complete(owner))
-    };
-    let found = same(OTHER);
-    assert!(
-        claim_write(MINE).needs_response(&found),
-        "needed for replay"
-    );
-    assert!(
-        complete(MINE).needs_response(&found),
-        "needed for comparison with an operator's resolution"
-    );
-    for write in [renew(MINE), mark_unknown(MINE), Write::Delete] {
-        assert!(!write.needs_response(&found), "{write:?}");
-    }
-    for write in [claim_write(MINE), complete(MINE)] {
-        assert!(
-            !write.needs_response(&same(MINE)),
-            "the writer's own record: {write:?}"
-        );
-        assert!(
-            !write.needs_response(&written(&claim_write(OTHER)))
-                && !write.needs_response(&written(&mark_unknown(OTHER))),
-            "{write:?}"
-        );
-    }
-    let another = Record {
-        fingerprint: crate::idempotency::Fingerprint([0xFF; 32]),
-        ..found.clone()
-    };
-    assert!(
-        !claim_write(MINE).needs_response(&another),
-        "another request"
-    );
-    let another = Record {
-        caller: crate::idempotency::CallerTag([0xFF; 32]),
-        ..found
-    };
-    assert!(
-        !claim_write(MINE).needs_response(&another),
-        "another caller"
-    );
-}
-
-#[test]
-fn cancellation_completes_only_its_own_existing_claim() {
-    let cancel = claim(MINE).finish(Disposition::Complete(StoredResponse::cancellation()));
-    let apply =
-        |mut slot: RecordSlot, idle| slot.swap(Expect::HeldBy(token(MINE)), &cancel, after(idle));
-
-    assert_eq!(apply(claimed(MINE), TICK), SwapResult::Applied);
-    assert_eq!(apply(claimed(MINE), LEASE + TICK), SwapResult::Applied);
-    assert_eq!(apply(unknown(MINE), TICK), SwapResult::Applied);
-
-    let missing = SwapResult::Conflict { current: None };
-    assert_eq!(apply(RecordSlot::default(), TICK), missing);
-    assert_eq!(apply(claimed(MINE), RETENTION), missing);
-    assert!(matches!(
-        apply(claimed(OTHER), TICK),
-        SwapResult::Conflict { .. }
-    ));
 }

@@ -14,6 +14,13 @@ use crate::idempotency::{
 
 const ID: RecordId = RecordId([0xA5; 32]);
 
+/// The length of "create-payment", the route name of [`record`].
+const ROUTE_LEN: usize = 14;
+
+/// Where the part that depends on the state begins in a [`record`]. The route name and the empty
+/// details each have a length prefix of one byte.
+const STATE_DATA_OFFSET: usize = HEADER_LEN + 1 + ROUTE_LEN + 1;
+
 const TRACEPARENT: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
 fn header(name: &'static str, value: &'static str) -> (HeaderName, HeaderValue) {
@@ -39,81 +46,128 @@ fn response() -> StoredResponse {
     }
 }
 
-/// Pairs each record with the bytes that the first release wrote for it.
+/// A record, and the bytes that the first release wrote for it.
+struct Golden {
+    name: &'static str,
+    record: Record,
+    /// The contents of the golden file, in hexadecimal.
+    file: &'static str,
+}
+
+/// Pairs the record in each state with the golden file of that name.
 macro_rules! golden {
-    ($($name:literal: $record:expr,)*) => {
-        vec![$(($name, $record, include_str!(concat!("../../../../../tests/fixtures/formats/v1/records/", $name, ".hex")))),*]
+    ($($name:literal: $state:expr,)*) => {
+        vec![$(Golden {
+            name: $name,
+            record: record($state),
+            file: include_str!(concat!(
+                "../../../../../tests/fixtures/formats/v1/records/", $name, ".hex"
+            )),
+        }),*]
     };
 }
 
-/// Returns every kind of record, with the name and contents of its golden file.
-fn golden() -> Vec<(&'static str, Record, &'static str)> {
+/// Returns every kind of record.
+fn golden() -> Vec<Golden> {
     let not_stored = |status, reason| {
-        record(State::Completed(StoredResponse {
+        State::Completed(StoredResponse {
             status,
             headers: Vec::new(),
             body: StoredBody::NotStored(reason),
-        }))
-    };
-    let unknown = |reason, stored| {
-        record(State::Unknown {
-            reason,
-            response: stored,
         })
     };
+    let unknown = |reason| State::Unknown {
+        reason,
+        response: None,
+    };
     let ok = Some(StatusCode::OK);
-    let bad_gateway = StatusCode::BAD_GATEWAY;
-    let stored = StoredResponse {
-        status: Some(bad_gateway),
-        ..response()
+
+    let bad_gateway = State::Unknown {
+        reason: UnknownReason::UpstreamStatus(StatusCode::BAD_GATEWAY),
+        response: Some(StoredResponse {
+            status: Some(StatusCode::BAD_GATEWAY),
+            ..response()
+        }),
     };
     let mut traced = response();
     set_trace_link(&mut traced.headers, HeaderValue::from_static(TRACEPARENT));
+
     golden! {
-        "claimed": record(State::Claimed),
-        "completed": record(State::Completed(response())),
-        "completed-traced": record(State::Completed(traced)),
+        "claimed": State::Claimed,
+        "completed": State::Completed(response()),
+        "completed-traced": State::Completed(traced),
         "completed-too-large": not_stored(ok, NotStored::TooLarge),
         "completed-streamed": not_stored(ok, NotStored::Streamed),
         "completed-broken": not_stored(ok, NotStored::Broken),
         "completed-resolved": not_stored(None, NotStored::Resolved),
-        "unknown-response-lost": unknown(UnknownReason::ResponseLost, None),
-        "unknown-upstream-timeout": unknown(UnknownReason::UpstreamTimeout, None),
-        "unknown-upstream-status": unknown(UnknownReason::UpstreamStatus(bad_gateway), Some(stored)),
-        "unknown-lease-expired": unknown(UnknownReason::LeaseExpired, None),
-        "unknown-shutdown": unknown(UnknownReason::Shutdown, None),
-        "unknown-internal-error": unknown(UnknownReason::InternalError, None),
+        "unknown-response-lost": unknown(UnknownReason::ResponseLost),
+        "unknown-upstream-timeout": unknown(UnknownReason::UpstreamTimeout),
+        "unknown-upstream-status": bad_gateway,
+        "unknown-lease-expired": unknown(UnknownReason::LeaseExpired),
+        "unknown-shutdown": unknown(UnknownReason::Shutdown),
+        "unknown-internal-error": unknown(UnknownReason::InternalError),
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    let lines: Vec<String> = bytes
+/// Formats `bytes` like a golden file, with 32 bytes on each line.
+fn to_hex(bytes: &[u8]) -> String {
+    bytes
         .chunks(32)
-        .map(|chunk| chunk.iter().map(|byte| format!("{byte:02x}")).collect())
-        .collect();
-    lines.join("\n") + "\n"
+        .map(|line| hex::encode(line) + "\n")
+        .collect()
 }
 
-fn unhex(text: &str) -> Bytes {
-    let digits: Vec<u32> = text
-        .chars()
-        .filter_map(|digit| digit.to_digit(16))
-        .collect();
-    digits
-        .chunks(2)
-        .map(|pair| u8::try_from(pair[0] * 16 + pair[1]).unwrap())
-        .collect()
+fn from_hex(file: &str) -> Vec<u8> {
+    let digits: String = file.split_whitespace().collect();
+    hex::decode(digits).unwrap()
+}
+
+fn not_loaded() -> StoredResponse {
+    StoredResponse {
+        status: None,
+        headers: Vec::new(),
+        body: StoredBody::NotLoaded,
+    }
+}
+
+fn encode_claimed() -> Vec<u8> {
+    encode(&ID, &record(State::Claimed))
+}
+
+fn encode_completed(response: StoredResponse) -> Vec<u8> {
+    encode(&ID, &record(State::Completed(response)))
+}
+
+fn encode_claimed_with(details: RequestDetails) -> Vec<u8> {
+    let mut claimed = record(State::Claimed);
+    claimed.details = Some(Arc::new(details));
+    encode(&ID, &claimed)
+}
+
+/// Returns `bytes` with `replacement` written at `offset`.
+fn overwrite(mut bytes: Vec<u8>, offset: usize, replacement: &[u8]) -> Vec<u8> {
+    bytes[offset..][..replacement.len()].copy_from_slice(replacement);
+    bytes
 }
 
 fn decoded(bytes: Vec<u8>) -> Result<Record, DecodeError> {
     decode(&ID, &Bytes::from(bytes))
 }
 
+fn decoded_prefix(prefix: &[u8]) -> Result<Record, DecodeError> {
+    decode_without_response(&ID, &Bytes::copy_from_slice(prefix))
+}
+
+fn corrupt(message: &'static str) -> Result<Record, DecodeError> {
+    Err(DecodeError::Corrupt(message))
+}
+
 #[test]
 fn golden_files_round_trip() {
-    for (name, record, file) in golden() {
-        assert_eq!(decode(&ID, &unhex(file)).as_ref(), Ok(&record), "{name}");
-        let encoded = hex(&encode(&ID, &record));
+    for Golden { name, record, file } in golden() {
+        assert_eq!(decoded(from_hex(file)).as_ref(), Ok(&record), "{name}");
+
+        let encoded = to_hex(&encode(&ID, &record));
         assert_eq!(
             encoded, file,
             "{name}: the format changed; see docs/upgrading.md"
@@ -123,35 +177,33 @@ fn golden_files_round_trip() {
 
 #[test]
 fn header_offsets_match_redis_script() {
-    let bytes = encode(&ID, &record(State::Claimed));
+    let bytes = encode_claimed();
+
     assert_eq!(bytes[..2], [VERSION, b'I']);
-    assert_eq!(&bytes[2..18], b"0123456789abcdef");
-    assert_eq!(bytes[18..26], 30_000u64.to_be_bytes());
-    assert_eq!(bytes[26..34], 86_400_000u64.to_be_bytes());
-    assert_eq!(bytes[34..50], [0xA5; 16]);
-    assert_eq!(
-        bytes[HEADER_LEN], 14,
-        "the length of the route's name follows the header"
-    );
-    assert_eq!(bytes.len(), HEADER_LEN + 1 + 14 + 1);
+    assert_eq!(&bytes[2..18], b"0123456789abcdef", "token");
+    assert_eq!(bytes[18..26], 30_000u64.to_be_bytes(), "lease");
+    assert_eq!(bytes[26..34], 86_400_000u64.to_be_bytes(), "retention");
+    assert_eq!(bytes[34..50], [0xA5; 16], "record ID prefix");
+    assert_eq!(usize::from(bytes[HEADER_LEN]), ROUTE_LEN);
+    assert_eq!(bytes.len(), STATE_DATA_OFFSET);
 }
 
 #[test]
 fn summary_needs_only_a_prefix() {
-    for (name, record, _) in golden() {
-        let bytes = Bytes::from(encode(&ID, &record));
-        let prefix = bytes.slice(..response_offset(&ID, &bytes).unwrap().unwrap_or(bytes.len()));
-        let expected = RecordSummary::new(&record, Duration::from_secs(3));
-        assert_eq!(
-            decode_summary(&ID, &prefix, Duration::from_secs(3)),
-            Ok(expected),
-            "{name}"
-        );
-        assert_eq!(
-            decode_summary(&RecordId([1; 32]), &prefix, Duration::ZERO),
-            Err(DecodeError::WrongId),
-            "{name}"
-        );
+    let idle = Duration::from_secs(3);
+    let other_id = RecordId([1; 32]);
+
+    for Golden { name, record, .. } in golden() {
+        let mut prefix = Bytes::from(encode(&ID, &record));
+        if let Some(offset) = response_offset(&ID, &prefix).unwrap() {
+            prefix.truncate(offset);
+        }
+
+        let summary = decode_summary(&ID, &prefix, idle);
+        assert_eq!(summary, Ok(RecordSummary::new(&record, idle)), "{name}");
+
+        let misplaced = decode_summary(&other_id, &prefix, Duration::ZERO);
+        assert_eq!(misplaced, Err(DecodeError::WrongId), "{name}");
     }
 }
 
@@ -172,20 +224,22 @@ fn format_of_request_details_is_stable() {
         first_started_at: Some(0x0102),
         later_fields: b"\x05later".to_vec(),
     };
-    let mut expected = encode(&ID, &record(State::Claimed));
-    *expected.last_mut().unwrap() = 68; // The length of the details.
-    expected.extend_from_slice(b"\x04POST\x01r\x100123456789abcdef\x14ABCDEFGHIJKLMNOPhash");
-    expected.extend_from_slice(b"\x08\0\0\0\0\0\0\x01\x02\x00\x06\x03key\x01k\x05later");
-    assert_eq!(
-        encode(
-            &ID,
-            &Record {
-                details: Some(Arc::new(details)),
-                ..record(State::Claimed)
-            }
-        ),
-        expected
-    );
+
+    let parts: &[&[u8]] = &[
+        b"\x04POST",
+        b"\x01r",
+        b"\x100123456789abcdef",
+        b"\x14ABCDEFGHIJKLMNOPhash",
+        b"\x08\0\0\0\0\0\0\x01\x02",
+        b"\x00\x06\x03key\x01k",
+        b"\x05later",
+    ];
+    let details_len = 68;
+    let mut expected = encode_claimed();
+    *expected.last_mut().unwrap() = details_len;
+    expected.extend(parts.concat());
+
+    assert_eq!(encode_claimed_with(details), expected);
 }
 
 #[test]
@@ -195,96 +249,78 @@ fn later_fields_are_limited_to_the_room_in_a_summary() {
             later_fields: vec![7; length],
             ..RequestDetails::default()
         };
-        decoded(encode(
-            &ID,
-            &Record {
-                details: Some(Arc::new(details)),
-                ..record(State::Claimed)
-            },
-        ))
+        decoded(encode_claimed_with(details))
     };
-    assert_eq!(
-        with_later_fields(256)
-            .unwrap()
-            .details
-            .unwrap()
-            .later_fields,
-        [7; 256]
-    );
+
+    let longest = with_later_fields(256).unwrap();
+    assert_eq!(longest.details.unwrap().later_fields, [7; 256]);
     assert_eq!(with_later_fields(257), Err(INVALID_DETAILS));
 }
 
 #[test]
 fn only_a_plain_record_is_decoded() {
-    for encoding in [Encoding::Encrypted as u8, Encoding::Compressed as u8, 3] {
-        let mut bytes = encode(&ID, &record(State::Completed(response())));
+    const UNDEFINED: u8 = 3;
+
+    for encoding in [
+        Encoding::Encrypted as u8,
+        Encoding::Compressed as u8,
+        UNDEFINED,
+    ] {
+        let mut bytes = encode_completed(response());
         bytes[ENCODING_OFFSET] = encoding;
-        assert_eq!(decoded(bytes.clone()), Err(INVALID_ENCODING));
-        assert_eq!(
-            decode_without_response(&ID, &bytes.into()).is_ok(),
-            encoding != 3
-        );
+
+        assert_eq!(decoded_prefix(&bytes).is_ok(), encoding != UNDEFINED);
+        assert_eq!(decoded(bytes), Err(INVALID_ENCODING));
     }
 }
 
 #[test]
 fn unsupported_version_is_reported() {
-    let mut bytes = encode(&ID, &record(State::Claimed));
-    bytes[0] = 2;
-    assert_eq!(decoded(bytes), Err(DecodeError::Version(2)));
-    assert_eq!(
-        decoded(b"\xFFwhatever".to_vec()),
-        Err(DecodeError::Version(255))
-    );
-    assert_eq!(
-        decoded(Vec::new()),
-        Err(DecodeError::Corrupt("empty value"))
-    );
+    let mut next_version = encode_claimed();
+    next_version[0] = 2;
+    assert_eq!(decoded(next_version), Err(DecodeError::Version(2)));
+
+    let other_layout = b"\xFFwhatever".to_vec();
+    assert_eq!(decoded(other_layout), Err(DecodeError::Version(255)));
+
+    assert_eq!(decoded(Vec::new()), corrupt("empty value"));
 }
 
 #[test]
 fn record_under_wrong_id_is_rejected() {
-    let bytes = Bytes::from(encode(&ID, &record(State::Completed(response()))));
+    let bytes = Bytes::from(encode_completed(response()));
     let mut other = ID;
     other.0[15] ^= 1;
+
     assert_eq!(decode(&other, &bytes), Err(DecodeError::WrongId));
 }
 
 #[test]
 fn invalid_header_bytes_are_rejected() {
-    for (good, bad) in [
-        ("9f31", "9\r\n1"),
-        ("9f31", "9f\n1"),
-        ("9f31", "9\0f1"),
-        ("x-checksum", "X-checksum"),
-        ("x-checksum", "x-check um"),
-        ("x-checksum", "x-check\"um"),
+    for (valid, invalid, message) in [
+        ("9f31", "9\r\n1", "invalid header value"),
+        ("9f31", "9f\n1", "invalid header value"),
+        ("9f31", "9\0f1", "invalid header value"),
+        ("x-checksum", "X-checksum", "invalid header name"),
+        ("x-checksum", "x-check um", "invalid header name"),
+        ("x-checksum", "x-check\"um", "invalid header name"),
     ] {
-        let bytes = encode(&ID, &record(State::Completed(response())));
-        let at = bytes
-            .windows(good.len())
-            .position(|window| window == good.as_bytes())
-            .unwrap();
-        let mut bytes = bytes;
-        bytes[at..at + bad.len()].copy_from_slice(bad.as_bytes());
-        let message = if good == "9f31" {
-            "invalid header value"
-        } else {
-            "invalid header name"
-        };
-        assert_eq!(
-            decoded(bytes),
-            Err(DecodeError::Corrupt(message)),
-            "{bad:?}"
-        );
+        let bytes = encode_completed(response());
+        let offset = memchr::memmem::find(&bytes, valid.as_bytes()).unwrap();
+
+        let damaged = overwrite(bytes, offset, invalid.as_bytes());
+        assert_eq!(decoded(damaged), corrupt(message), "{invalid:?}");
     }
 }
 
 #[test]
 fn invalid_status_is_rejected() {
-    let good = encode(&ID, &record(State::Completed(response())));
-    let at = HEADER_LEN + 1 + 14 + 1;
-    assert_eq!(good[at..at + 2], 201u16.to_be_bytes());
+    let valid = encode_completed(response());
+    let with_status =
+        |status: u16| overwrite(valid.clone(), STATE_DATA_OFFSET, &status.to_be_bytes());
+    assert_eq!(with_status(201), valid);
+    assert!(decoded(with_status(999)).is_ok());
+
     for (status, message) in [
         (1, "status below 200"),
         (100, "status below 200"),
@@ -292,23 +328,15 @@ fn invalid_status_is_rejected() {
         (1000, "status out of range"),
         (u16::MAX, "status out of range"),
     ] {
-        let mut bytes = good.clone();
-        bytes[at..at + 2].copy_from_slice(&status.to_be_bytes());
-        assert_eq!(
-            decoded(bytes),
-            Err(DecodeError::Corrupt(message)),
-            "{status}"
-        );
+        assert_eq!(decoded(with_status(status)), corrupt(message), "{status}");
     }
-    let mut bytes = good;
-    bytes[at..at + 2].copy_from_slice(&999u16.to_be_bytes());
-    assert!(decoded(bytes).is_ok());
 }
 
 #[test]
 fn truncation_and_trailing_bytes_are_rejected() {
-    for (name, record, _) in golden() {
+    for Golden { name, record, .. } in golden() {
         let bytes = encode(&ID, &record);
+
         for length in 0..bytes.len() {
             let result = decoded(bytes[..length].to_vec());
             assert!(
@@ -316,36 +344,31 @@ fn truncation_and_trailing_bytes_are_rejected() {
                 "{name}, the first {length} bytes: {result:?}"
             );
         }
+
         let mut longer = bytes;
         longer.push(0);
-        assert_eq!(
-            decoded(longer),
-            Err(DecodeError::Corrupt("trailing bytes")),
-            "{name}"
-        );
+        assert_eq!(decoded(longer), corrupt("trailing bytes"), "{name}");
     }
 }
 
 #[test]
 fn huge_length_is_rejected_before_allocation() {
-    let head = &encode(&ID, &record(State::Completed(response())))[..HEADER_LEN];
-    let huge_length = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
-    // First as the length of the route name, then as the header count.
-    assert_eq!(decoded([head, &huge_length].concat()), Err(TRUNCATED));
-    assert_eq!(
-        decoded([head, &[0, 0, 0, 200], &huge_length].concat()),
-        Err(TRUNCATED)
-    );
-    let overflow = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
-    assert_eq!(
-        decoded([head, &overflow].concat()),
-        Err(DecodeError::Corrupt("invalid length"))
-    );
-    let overlong = [0x80, 0x00];
-    assert_eq!(
-        decoded([head, &overlong].concat()),
-        Err(DecodeError::Corrupt("invalid length"))
-    );
+    let bytes = encode_completed(response());
+    let header = &bytes[..HEADER_LEN];
+    let huge = [0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0x7F];
+
+    let huge_route_name = [header, &huge].concat();
+    assert_eq!(decoded(huge_route_name), Err(TRUNCATED));
+
+    // An empty route name, no details and the status 200 precede the header count.
+    let huge_header_count = [header, &[0, 0, 0, 200], &huge].concat();
+    assert_eq!(decoded(huge_header_count), Err(TRUNCATED));
+
+    let more_than_64_bits = [header, &[0xFF], &huge].concat();
+    assert_eq!(decoded(more_than_64_bits), corrupt("invalid length"));
+
+    let zero_in_two_bytes = [header, &[0x80, 0x00]].concat();
+    assert_eq!(decoded(zero_in_two_bytes), corrupt("invalid length"));
 }
 
 #[test]
@@ -355,87 +378,127 @@ fn durations_are_rounded_up_and_clamped() {
     assert_eq!(millis(Duration::from_micros(1_001)), 2);
     assert_eq!(millis(Duration::from_millis(250)), 250);
     assert_eq!(millis(Duration::MAX), MAX_MILLIS);
-    let mut bytes = encode(&ID, &record(State::Claimed));
-    bytes[18..26].copy_from_slice(&0u64.to_be_bytes());
-    assert_eq!(
-        decoded(bytes.clone()),
-        Err(DecodeError::Corrupt("duration out of range"))
-    );
-    bytes[18..26].copy_from_slice(&(MAX_MILLIS + 1).to_be_bytes());
-    assert_eq!(
-        decoded(bytes),
-        Err(DecodeError::Corrupt("duration out of range"))
-    );
+}
+
+#[test]
+fn duration_out_of_range_is_rejected() {
+    const LEASE_OFFSET: usize = 18;
+
+    for lease in [0, MAX_MILLIS + 1] {
+        let bytes = overwrite(encode_claimed(), LEASE_OFFSET, &lease.to_be_bytes());
+        assert_eq!(decoded(bytes), corrupt("duration out of range"));
+    }
 }
 
 #[test]
 fn body_is_decoded_without_copying() {
-    let bytes = Bytes::from(encode(&ID, &record(State::Completed(response()))));
-    let State::Completed(StoredResponse {
-        body: StoredBody::Full { bytes: body, .. },
-        ..
-    }) = decode(&ID, &bytes).unwrap().state
-    else {
-        panic!("expected a completed record with a full body");
+    let encoded = Bytes::from(encode_completed(response()));
+
+    let State::Completed(response) = decode(&ID, &encoded).unwrap().state else {
+        panic!("expected a completed record");
     };
-    assert!(bytes.as_ptr_range().contains(&body.as_ptr()));
+    let StoredBody::Full { bytes: body, .. } = response.body else {
+        panic!("expected a full body");
+    };
+
+    assert!(encoded.as_ptr_range().contains(&body.as_ptr()));
 }
 
 #[test]
 fn too_many_headers_are_rejected() {
-    let decode_with_headers = |count| {
-        let header = (HeaderName::from_static("a"), HeaderValue::from_static(""));
-        let headers = vec![header; count];
-        let response = StoredResponse {
+    let with_headers = |count| {
+        decoded(encode_completed(StoredResponse {
             status: Some(StatusCode::OK),
-            headers,
+            headers: vec![header("a", ""); count],
             body: StoredBody::NotStored(NotStored::Broken),
-        };
-        decoded(encode(&ID, &record(State::Completed(response))))
+        }))
     };
-    assert!(decode_with_headers(MAX_HEADERS).is_ok());
-    assert_eq!(
-        decode_with_headers(MAX_HEADERS + 1),
-        Err(DecodeError::Corrupt("too many headers"))
-    );
+
+    assert!(with_headers(MAX_HEADERS).is_ok());
+    assert_eq!(with_headers(MAX_HEADERS + 1), corrupt("too many headers"));
 }
 
-fn any_headers() -> impl Strategy<Value = HeaderList> {
-    let name =
-        "[a-z][a-z0-9-]{0,20}".prop_map(|name| HeaderName::from_bytes(name.as_bytes()).unwrap());
-    let value = vec(
-        prop_oneof![Just(b'\t'), 0x20u8..=0x7E, 0x80u8..=0xFF],
-        0..40,
-    )
-    .prop_map(|value| HeaderValue::from_bytes(&value).unwrap());
-    vec((name, value), 0..6)
+#[test]
+fn prefix_decodes_without_response() {
+    for Golden { name, record, .. } in golden() {
+        let mut prefix = encode(&ID, &record);
+        prefix.truncate(HEADER_LEN + 24);
+
+        let expected_state = match record.state {
+            State::Completed(_) => Ok(State::Completed(not_loaded())),
+            State::Unknown {
+                reason,
+                response: Some(_),
+            } => Ok(State::Unknown {
+                reason,
+                response: Some(not_loaded()),
+            }),
+            State::Claimed | State::Unknown { response: None, .. } => {
+                Err(DecodeError::Corrupt("trailing bytes"))
+            }
+        };
+        let expected = expected_state.map(|state| Record { state, ..record });
+
+        assert_eq!(decoded_prefix(&prefix), expected, "{name}");
+    }
 }
 
-fn any_response() -> impl Strategy<Value = StoredResponse> {
-    let body = prop_oneof![
-        (vec(any::<u8>(), 0..300), any_headers()).prop_map(|(bytes, trailers)| StoredBody::Full {
-            bytes: bytes.into(),
-            trailers
-        }),
-        prop_oneof![
-            Just(NotStored::TooLarge),
-            Just(NotStored::Streamed),
-            Just(NotStored::Broken),
-            Just(NotStored::Resolved)
-        ]
-        .prop_map(StoredBody::NotStored),
-    ];
-    (option::of(any_status()), any_headers(), body).prop_map(|(status, headers, body)| {
-        StoredResponse {
-            status,
-            headers,
-            body,
-        }
-    })
+#[test]
+fn invalid_prefix_is_rejected() {
+    let bytes = Bytes::from(encode_completed(response()));
+
+    let misplaced = decode_without_response(&RecordId([0x5A; 32]), &bytes);
+    assert_eq!(misplaced, Err(DecodeError::WrongId));
+
+    for length in 0..HEADER_LEN {
+        assert!(decoded_prefix(&bytes[..length]).is_err(), "{length}");
+    }
+
+    let garbage = vec![b'x'; 16 << 10];
+    assert!(decoded_prefix(&garbage).is_err());
 }
+
+#[test]
+fn unloaded_response_is_encoded_as_not_replayable() {
+    let bytes = encode_completed(not_loaded());
+
+    let State::Completed(response) = decoded(bytes).unwrap().state else {
+        panic!("expected a completed record");
+    };
+    assert_eq!(response.body, StoredBody::NotStored(NotStored::Broken));
+}
+
+// Property tests
 
 fn any_status() -> impl Strategy<Value = StatusCode> {
     (200u16..=999).prop_map(|code| StatusCode::from_u16(code).unwrap())
+}
+
+fn any_duration() -> impl Strategy<Value = Duration> {
+    (1..=MAX_MILLIS).prop_map(Duration::from_millis)
+}
+
+fn any_headers() -> impl Strategy<Value = HeaderList> {
+    let name = "[a-z][a-z0-9-]{0,20}".prop_map(|name| name.parse::<HeaderName>().unwrap());
+
+    let value_byte = prop_oneof![Just(b'\t'), 0x20u8..=0x7E, 0x80u8..=0xFF];
+    let value = vec(value_byte, 0..40).prop_map(|bytes| HeaderValue::from_bytes(&bytes).unwrap());
+
+    vec((name, value), 0..6)
+}
+
+fn any_body() -> impl Strategy<Value = StoredBody> {
+    let bytes = vec(any::<u8>(), 0..300).prop_map(Bytes::from);
+    let full =
+        (bytes, any_headers()).prop_map(|(bytes, trailers)| StoredBody::Full { bytes, trailers });
+    let reason = prop_oneof![
+        Just(NotStored::TooLarge),
+        Just(NotStored::Streamed),
+        Just(NotStored::Broken),
+        Just(NotStored::Resolved),
+    ];
+
+    prop_oneof![full, reason.prop_map(StoredBody::NotStored)]
 }
 
 fn any_state() -> impl Strategy<Value = State> {
@@ -447,79 +510,84 @@ fn any_state() -> impl Strategy<Value = State> {
         Just(UnknownReason::Shutdown),
         Just(UnknownReason::InternalError),
     ];
+    let completed = any_response().prop_map(State::Completed);
+    let unknown = (reason, option::of(any_response()))
+        .prop_map(|(reason, response)| State::Unknown { reason, response });
+
+    prop_oneof![Just(State::Claimed), completed, unknown]
+}
+
+fn any_references() -> impl Strategy<Value = References> {
+    let reference = (".{0,8}", ".{0,8}").prop_map(|(source, value)| Reference { source, value });
+
     prop_oneof![
-        Just(State::Claimed),
-        any_response().prop_map(State::Completed),
-        (reason, option::of(any_response())).prop_map(|(reason, stored)| State::Unknown {
-            reason,
-            response: stored
-        }),
+        vec(reference, 0..3).prop_map(References::Plain),
+        vec(any::<u8>(), 0..60).prop_map(References::Encrypted),
     ]
 }
 
-fn any_details() -> impl Strategy<Value = RequestDetails> {
-    let reference = (".{0,8}", ".{0,8}").prop_map(|(source, value)| Reference { source, value });
-    let references = prop_oneof![
-        vec(reference, 0..3).prop_map(References::Plain),
-        vec(any::<u8>(), 0..60).prop_map(References::Encrypted)
-    ];
-    let stamp = option::of(
-        any::<([u8; 16], [u8; 4])>().prop_map(|(uuid, field_hash)| Stamp { uuid, field_hash }),
-    );
-    let (method, later_fields) = (option::of(Just(Method::POST)), vec(any::<u8>(), 0..8));
-    (
-        method,
-        option::of(".{1,8}"),
-        any::<Option<[u8; 16]>>(),
-        references,
-        stamp,
-        any::<Option<u64>>(),
-        later_fields,
-    )
-        .prop_map(
-            |(method, request_id, trace_id, references, stamp, first_started_at, later_fields)| {
-                RequestDetails {
-                    method,
-                    request_id,
-                    trace_id,
-                    references,
-                    stamp,
-                    first_started_at,
-                    later_fields,
-                }
-            },
-        )
+prop_compose! {
+    fn any_response()(
+        status in option::of(any_status()),
+        headers in any_headers(),
+        body in any_body(),
+    ) -> StoredResponse {
+        StoredResponse { status, headers, body }
+    }
 }
 
-fn any_record() -> impl Strategy<Value = Record> {
-    let duration = (1u64..=MAX_MILLIS).prop_map(Duration::from_millis);
-    let digest = any::<[u8; 32]>;
-    (
-        any::<[u8; 16]>(),
-        digest(),
-        digest(),
-        duration.clone(),
-        duration,
-        any::<u64>(),
-        ".{0,200}",
-        any_state(),
-        option::of(any_details()),
-    )
-        .prop_map(
-            |(token, fingerprint, caller, lease, retention, started_at, route, state, details)| {
-                Record {
-                    token: ClaimToken(token),
-                    fingerprint: Fingerprint(fingerprint),
-                    caller: CallerTag(caller),
-                    lease,
-                    retention,
-                    started_at: WallMillis(started_at),
-                    details: details.map(Arc::new),
-                    route: RouteName::from(route.as_str()),
-                    state,
-                }
-            },
-        )
+prop_compose! {
+    fn any_stamp()(uuid: [u8; 16], field_hash: [u8; 4]) -> Stamp {
+        Stamp { uuid, field_hash }
+    }
+}
+
+prop_compose! {
+    fn any_details()(
+        method in option::of(Just(Method::POST)),
+        request_id in option::of(".{1,8}"),
+        trace_id in any::<Option<[u8; 16]>>(),
+        references in any_references(),
+        stamp in option::of(any_stamp()),
+        first_started_at in any::<Option<u64>>(),
+        later_fields in vec(any::<u8>(), 0..8),
+    ) -> RequestDetails {
+        RequestDetails {
+            method,
+            request_id,
+            trace_id,
+            references,
+            stamp,
+            first_started_at,
+            later_fields,
+        }
+    }
+}
+
+prop_compose! {
+    fn any_record()(
+        token in any::<[u8; 16]>(),
+        fingerprint in any::<[u8; 32]>(),
+        caller in any::<[u8; 32]>(),
+        lease in any_duration(),
+        retention in any_duration(),
+        started_at in any::<u64>(),
+        route in ".{0,200}",
+        details in option::of(any_details()),
+        state in any_state(),
+    ) -> Record {
+        Record {
+            token: ClaimToken(token),
+            fingerprint: Fingerprint(fingerprint),
+            caller: CallerTag(caller),
+            lease,
+            retention,
+            started_at: WallMillis(started_at),
+            route: RouteName::from(route.as_str()),
+            details: details.map(Arc::new),
+            state,
+        }
+    }
 }
 
 proptest! {
@@ -531,10 +599,9 @@ proptest! {
     }
 
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes in vec(any::<u8>(), 0..400), versioned: bool) {
-        let mut bytes = bytes;
-        if let (true, Some(first)) = (versioned, bytes.first_mut()) {
-            *first = VERSION;
+    fn arbitrary_bytes_do_not_panic(mut bytes in vec(any::<u8>(), 0..400), has_version: bool) {
+        if has_version && !bytes.is_empty() {
+            bytes[0] = VERSION;
         }
         let _ = decoded(bytes);
     }
@@ -546,77 +613,12 @@ proptest! {
         mutations in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let mut bytes = encode(&ID, &record);
-        for (at, value) in mutations {
-            let at = at.index(bytes.len());
-            bytes[at] = value;
+        for (position, value) in mutations {
+            *position.get_mut(&mut bytes) = value;
         }
+
         if let Ok(other) = decoded(bytes.clone()) {
             prop_assert_eq!(encode(&ID, &other), bytes);
         }
     }
-}
-
-#[test]
-fn prefix_decodes_without_response() {
-    for (name, record, _) in golden() {
-        let bytes = encode(&ID, &record);
-        let prefix_len = bytes.len().min(HEADER_LEN + 24);
-        let result = decode_without_response(&ID, &Bytes::copy_from_slice(&bytes[..prefix_len]));
-        let not_loaded = StoredResponse {
-            status: None,
-            headers: Vec::new(),
-            body: StoredBody::NotLoaded,
-        };
-        let expected = match record.state {
-            State::Completed(_) => Ok(Record {
-                state: State::Completed(not_loaded),
-                ..record
-            }),
-            State::Unknown {
-                reason,
-                response: Some(_),
-            } => Ok(Record {
-                state: State::Unknown {
-                    reason,
-                    response: Some(not_loaded),
-                },
-                ..record
-            }),
-            State::Claimed | State::Unknown { response: None, .. } => {
-                Err(DecodeError::Corrupt("trailing bytes"))
-            }
-        };
-        assert_eq!(result, expected, "{name}");
-    }
-    let bytes = encode(&ID, &record(State::Completed(response())));
-    let other = RecordId([0x5A; 32]);
-    assert_eq!(
-        decode_without_response(&other, &Bytes::copy_from_slice(&bytes)),
-        Err(DecodeError::WrongId)
-    );
-    for length in 0..HEADER_LEN {
-        assert!(
-            decode_without_response(&ID, &Bytes::copy_from_slice(&bytes[..length])).is_err(),
-            "{length}"
-        );
-    }
-    assert!(decode_without_response(&ID, &Bytes::from(vec![b'x'; 16 << 10])).is_err());
-}
-
-#[test]
-fn unloaded_response_is_encoded_as_not_replayable() {
-    let not_loaded = StoredResponse {
-        status: None,
-        headers: Vec::new(),
-        body: StoredBody::NotLoaded,
-    };
-    let bytes = encode(&ID, &record(State::Completed(not_loaded)));
-    let Ok(Record {
-        state: State::Completed(StoredResponse { body, .. }),
-        ..
-    }) = decode(&ID, &bytes.into())
-    else {
-        panic!("expected a completed record");
-    };
-    assert_eq!(body, StoredBody::NotStored(NotStored::Broken));
 }
