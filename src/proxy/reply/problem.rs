@@ -321,3 +321,48 @@ impl Problem {
         response
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use oncegate_core::idempotency::{
+        InvalidRequest, WallMillis, identity::key::KeyError, protocol::rejection::CancelRefusal,
+        samples,
+    };
+
+    use super::*;
+
+    /// Shadow mode reports the label of a rejection, and enforce mode the type of its problem.
+    #[test]
+    fn label_of_each_rejection_is_its_problem_type() {
+        let policy = samples::policy();
+        let started_at = WallMillis::default();
+
+        for rejection in [
+            Rejection::KeyMissing,
+            Rejection::KeyInvalid(KeyError::Empty),
+            Rejection::CallerUnknown,
+            Rejection::CallerUnverified(TokenRejection::Missing),
+            Rejection::IdentityUnavailable,
+            Rejection::CallerChanged,
+            Rejection::RequestInvalid(InvalidRequest::Grpc),
+            Rejection::RequestTimeout,
+            Rejection::RequestTooLarge { limit: 1 },
+            Rejection::KeyReused,
+            Rejection::InProgress { started_at },
+            Rejection::OutcomeUnknown { since: None },
+            Rejection::ResponseNotStored {
+                original_status: None,
+            },
+            Rejection::Cancelled,
+            Rejection::CancelUnsupported(CancelRefusal::NoKey),
+            Rejection::StoreUnavailable,
+            Rejection::Overloaded(Overload::Executions),
+            Rejection::Draining,
+        ] {
+            let problem = Problem::rejection(&rejection, &policy, &HeaderMap::new());
+
+            let problem_type: &str = problem.kind.into();
+            assert_eq!(rejection.label(), problem_type);
+        }
+    }
+}
