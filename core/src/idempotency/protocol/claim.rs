@@ -46,6 +46,7 @@ pub struct ClaimRequest {
 impl ClaimRequest {
     /// Creates a claim attempt. `token` must never have been used before. `previous` is the record
     /// that the claim takes over, if any.
+    #[must_use]
     pub fn to_claim(&self, token: ClaimToken, previous: Option<Box<Record>>) -> Claim {
         let mut request = self.clone();
 
@@ -83,7 +84,6 @@ impl ClaimRequest {
 ///
 /// It dereferences to its [`ClaimRequest`], so `claim.id` is short for `claim.request.id`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[must_use]
 pub struct Claim {
     /// The request that makes this attempt.
     pub request: ClaimRequest,
