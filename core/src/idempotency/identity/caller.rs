@@ -17,13 +17,11 @@ mod record_id;
 pub mod signed;
 mod verified;
 
-use std::borrow::Cow;
-
-use http::{HeaderMap, header};
+use http::{HeaderMap, HeaderName, header};
 
 use self::{
-    credential::{Credential, all_cookies, credential},
-    jwt::{Issuer, UnverifiedJwt},
+    credential::{Credential, ScopeValue, all_cookies, scope_values},
+    jwt::Issuer,
 };
 pub use self::{
     credential::{bearer_token, credential_headers, with_query_credentials},
@@ -37,11 +35,11 @@ pub use self::{
 use super::{digest::Digest, key::IdempotencyKey, keyring::HashKey};
 use crate::idempotency::{
     message::request::trim_ows,
-    policy::{Anonymous, ScopeRules, ScopeSource, Uniqueness},
+    policy::{Anonymous, ForwardAuth, ScopeRules, ScopeSource, Uniqueness},
 };
 
-// Domain strings, which keep the three kinds of hash distinct. These and all other literals that
-// are hashed in this file are frozen: changing one makes existing records unreachable or unusable.
+// The domain strings keep the two kinds of hash distinct. These and all other literals that are
+// hashed in this file are frozen: changing one makes existing records unreachable or unusable.
 const CALLER_ID_DOMAIN: &str = "oncegate/caller-id/v1";
 const TAG_DOMAIN: &str = "oncegate/caller-tag/v1";
 
@@ -88,169 +86,93 @@ impl Caller {
         query: &str,
         verified: &VerifiedIdentity,
     ) -> Result<Self, CallerError> {
-        let mut caller = Self {
-            uniqueness: rules.uniqueness,
-            ..Self::from_sources(rules, headers, query, verified)?
-        };
-        // With `forward-auth`, the tag also covers where the upstream reported the user ID, because
-        // the same ID from another endpoint or field can belong to another user.
-        if let (Some(auth), Some(_)) = (&rules.forward_auth, &verified.upstream) {
-            let mut tag = Digest::new(TAG_DOMAIN);
-            tag.part(b"from endpoint").part(&caller.tag.0);
-            tag.part(auth.request.target.as_str().as_bytes())
-                .part(auth.identity.to_string().as_bytes());
-            caller.tag = CallerTag(tag.finish());
+        let mut caller = Self::from_scope(rules, headers, query, verified)?;
+
+        // The same user ID from another `forward-auth` endpoint can belong to another user.
+        if let Some(auth) = &rules.forward_auth
+            && verified.upstream.is_some()
+        {
+            caller.tag = caller.tag.with_endpoint(auth);
         }
-        // The tag also covers tenant and credential headers outside `scope`, so a retry that
-        // changes one is refused.
-        let names = compared_headers(rules, headers);
-        if !names.is_empty() {
-            let mut tag = Digest::new(TAG_DOMAIN);
-            tag.part(b"with headers").part(&caller.tag.0);
-            for name in names {
-                for value in headers.get_all(name) {
-                    tag.part(name.as_str().as_bytes())
-                        .part(trim_ows(value.as_bytes()));
-                }
-            }
-            caller.tag = CallerTag(tag.finish());
+
+        // A retry that changes a tenant or credential header outside `scope` must be refused too.
+        let compared = compared_headers(rules, headers);
+        if !compared.is_empty() {
+            caller.tag = caller.tag.with_headers(&compared, headers);
         }
+
         Ok(caller)
     }
 
-    /// Identifies the caller by the entries of `scope` alone. `identify` sets the actual
-    /// `uniqueness`.
-    fn from_sources(
+    /// Identifies the caller by the entries of `scope` alone.
+    fn from_scope(
         rules: &ScopeRules,
         headers: &HeaderMap,
         query: &str,
         verified: &VerifiedIdentity,
     ) -> Result<Self, CallerError> {
         if rules.sources.is_empty() {
-            return Ok(Self::shared("everyone"));
+            return Ok(Self::shared("everyone", rules.uniqueness));
         }
-        let mut sources: Vec<&ScopeSource> = rules.sources.iter().collect();
-        sources.sort_unstable_by_key(|source| (source.kind(), source.name()));
-        sources.dedup();
-        let mut present = Vec::with_capacity(sources.len());
-        for source in sources {
-            if let Some(credential) = credential(source, headers, query, verified)? {
-                present.push((source, credential));
-            }
+
+        let values = scope_values(rules, headers, query, verified)?;
+        if !values.is_empty() {
+            return Ok(Self::from_values(&values, rules.uniqueness));
         }
-        // HTTP message signatures take the place of `Authorization`, but have their own headers.
-        if present.is_empty()
-            && let Some(source) = rules
-                .sources
-                .iter()
-                .find(|source| source.is_authorization())
-            && let Some((signer, text)) = signed::message_signature(headers)
-        {
-            present.push((source, Credential::Signed(signer, Cow::Owned(text))));
+
+        match rules.anonymous {
+            Anonymous::Reject => Err(CallerError::Unknown),
+            // Any cookie could be a login session, and logged-in users must not be treated as one
+            // caller.
+            Anonymous::Share if headers.contains_key(header::COOKIE) => Err(CallerError::Unknown),
+            Anonymous::Share => Ok(Self::shared("anonymous", rules.uniqueness)),
         }
-        if present.is_empty() {
-            return match rules.anonymous {
-                // Any cookie could be a login session, and logged-in users must not be treated as
-                // one caller.
-                Anonymous::Share if !headers.contains_key(header::COOKIE) => {
-                    Ok(Self::shared("anonymous"))
-                }
-                Anonymous::Share | Anonymous::Reject => Err(CallerError::Unknown),
-            };
-        }
-        Ok(Self::from_credentials(&present))
     }
 
     /// Returns a caller derived from `name` instead of from credentials. All requests assigned to
     /// it share one set of idempotency keys.
-    fn shared(name: &str) -> Self {
-        let digest = |domain| {
-            let mut digest = Digest::new(domain);
-            digest.part(name.as_bytes());
-            digest.finish()
-        };
+    fn shared(name: &str, uniqueness: Uniqueness) -> Self {
+        let mut digests = CallerDigests::new();
+        digests.add_to_both(name.as_bytes());
+
         Self {
-            identity: CallerId(digest(CALLER_ID_DOMAIN)),
-            tag: CallerTag(digest(TAG_DOMAIN)),
+            identity: CallerId(digests.identity.finish()),
+            tag: CallerTag(digests.tag.finish()),
             by_unverified_jwt: false,
             is_verified: false,
             has_trusted_header: false,
-            uniqueness: Uniqueness::Caller,
+            uniqueness,
         }
     }
 
-    fn from_credentials(present: &[(&ScopeSource, Credential<'_>)]) -> Self {
-        let (mut identity, mut tag) = (Digest::new(CALLER_ID_DOMAIN), Digest::new(TAG_DOMAIN));
-        let mut by_unverified_jwt = false;
-        identity.part(b"sources").number(present.len());
-        tag.part(b"sources").number(present.len());
-        for (source, credential) in present {
-            for digest in [&mut identity, &mut tag] {
-                digest
-                    .part(source.kind().as_bytes())
-                    .part(source.name().as_bytes());
-            }
-            match credential {
-                Credential::Raw(credential) => match jwt::parse_unverified(credential) {
-                    Some(UnverifiedJwt { issuer, subject }) => {
-                        by_unverified_jwt = true;
-                        match &issuer {
-                            Issuer::Text(text) => identity.part(b"jwt").part(text.as_bytes()),
-                            Issuer::Other(json) => identity
-                                .part(b"jwt of an issuer in JSON")
-                                .part(json.as_bytes()),
-                        };
-                        identity.part(subject.as_bytes());
-                        // Ignore the case of `Bearer` and the spaces after it.
-                        tag.part(b"jwt")
-                            .part(jwt::bearer(credential).unwrap_or(&credential[..]));
-                    }
-                    None => {
-                        identity.part(b"as sent").part(credential);
-                        tag.part(b"as sent").part(credential);
-                    }
-                },
-                Credential::Signed(signer, text) => {
-                    identity
-                        .part(b"signer")
-                        .list(signer.iter().map(Vec::as_slice));
-                    tag.part(b"as sent").part(text);
-                }
-                Credential::Upstream(user) => {
-                    for digest in [&mut identity, &mut tag] {
-                        digest.part(b"upstream").part(&user.0);
-                    }
-                }
-                // Hash the name rather than the certificate, so that renewal does not change the
-                // caller.
-                Credential::Certificate(name) => {
-                    for digest in [&mut identity, &mut tag] {
-                        digest.part(b"certificate").part(&name.0);
-                    }
-                }
-                // Hash the JWT claim rather than the whole token, so that a token refresh does not
-                // change the caller.
-                Credential::VerifiedClaim(issuer, claim) => {
-                    for digest in [&mut identity, &mut tag] {
-                        digest.part(b"verified jwt").part(issuer.as_bytes());
-                        digest
-                            .part(claim.kind().as_bytes())
-                            .part(claim.text().as_bytes());
-                    }
-                }
-            }
+    /// Returns the caller that `values` together identify.
+    fn from_values(values: &[ScopeValue<'_>], uniqueness: Uniqueness) -> Self {
+        let mut digests = CallerDigests::new();
+        digests.add_to_both(b"sources");
+        digests.identity.number(values.len());
+        digests.tag.number(values.len());
+
+        for value in values {
+            digests.add_to_both(value.source.kind().as_bytes());
+            digests.add_to_both(value.source.name().as_bytes());
+            digests.add_credential(&value.credential);
         }
+
+        let by_unverified_jwt = values
+            .iter()
+            .any(|value| matches!(value.credential, Credential::UnverifiedJwt { .. }));
+        let is_verified = values.iter().any(|value| value.credential.is_verified());
+        let has_trusted_header = values
+            .iter()
+            .any(|value| matches!(value.source, ScopeSource::TrustedHeader(_)));
+
         Self {
-            identity: CallerId(identity.finish()),
-            tag: CallerTag(tag.finish()),
+            identity: CallerId(digests.identity.finish()),
+            tag: CallerTag(digests.tag.finish()),
             by_unverified_jwt,
-            is_verified: present
-                .iter()
-                .any(|(_, found)| !matches!(found, Credential::Raw(_) | Credential::Signed(..))),
-            has_trusted_header: present
-                .iter()
-                .any(|(source, _)| matches!(source, ScopeSource::TrustedHeader(_))),
-            uniqueness: Uniqueness::Caller,
+            is_verified,
+            has_trusted_header,
+            uniqueness,
         }
     }
 
@@ -265,22 +187,21 @@ impl Caller {
         self.tag
     }
 
-    /// Returns the tag for the record of `key`. For a `request-hash` key it may also cover the
-    /// cookies, because two users whom `scope` does not tell apart can send identical requests.
+    /// Returns the tag for the record of `key`.
+    ///
+    /// A `request-hash` key is computed from the request, so two users whom `scope` does not tell
+    /// apart can have the same one. For such a key, the tag may therefore also cover the cookies.
     pub fn tag_for(
         &self,
         key: &IdempotencyKey,
         rules: &ScopeRules,
         headers: &HeaderMap,
     ) -> CallerTag {
-        if !rules.caller_headers.compares_cookies || !key.is_request_hash() {
-            return self.tag;
+        if rules.caller_headers.compares_cookies && key.is_request_hash() {
+            self.tag.with_cookies(headers)
+        } else {
+            self.tag
         }
-        let mut tag = Digest::new(TAG_DOMAIN);
-        tag.part(b"with cookies")
-            .part(&self.tag.0)
-            .optional(all_cookies(headers).as_deref());
-        CallerTag(tag.finish())
     }
 
     /// Returns whether a verified JWT, a client certificate or `forward-auth` identified the
@@ -301,6 +222,73 @@ impl Caller {
     }
 }
 
+/// The unfinished hashes of a caller's ID and tag.
+struct CallerDigests {
+    identity: Digest,
+    tag: Digest,
+}
+
+impl CallerDigests {
+    fn new() -> Self {
+        Self {
+            identity: Digest::new(CALLER_ID_DOMAIN),
+            tag: Digest::new(TAG_DOMAIN),
+        }
+    }
+
+    fn add_to_both(&mut self, part: &[u8]) {
+        self.identity.part(part);
+        self.tag.part(part);
+    }
+
+    /// Adds one credential. The ID gets only what stays the same when the credential is renewed.
+    /// The tag gets the whole of an unverified credential, because only that proves who sent it.
+    fn add_credential(&mut self, credential: &Credential<'_>) {
+        match credential {
+            Credential::Opaque(text) => {
+                self.add_to_both(b"as sent");
+                self.add_to_both(text);
+            }
+            Credential::UnverifiedJwt { claims, text } => {
+                match &claims.issuer {
+                    Issuer::Text(issuer) => {
+                        self.identity.part(b"jwt");
+                        self.identity.part(issuer.as_bytes());
+                    }
+                    Issuer::Other(json) => {
+                        self.identity.part(b"jwt of an issuer in JSON");
+                        self.identity.part(json.as_bytes());
+                    }
+                }
+                self.identity.part(claims.subject.as_bytes());
+
+                // The case of `Bearer` and the spaces after it must not change the tag.
+                let token = jwt::strip_bearer(text).unwrap_or(text);
+                self.tag.part(b"jwt").part(token);
+            }
+            Credential::Signed { signer, text } => {
+                let signer_values = signer.iter().map(Vec::as_slice);
+                self.identity.part(b"signer").list(signer_values);
+                self.tag.part(b"as sent").part(text);
+            }
+            Credential::Upstream(user) => {
+                self.add_to_both(b"upstream");
+                self.add_to_both(&user.0);
+            }
+            Credential::Certificate(name) => {
+                self.add_to_both(b"certificate");
+                self.add_to_both(&name.0);
+            }
+            Credential::VerifiedClaim { issuer, value } => {
+                self.add_to_both(b"verified jwt");
+                self.add_to_both(issuer.as_bytes());
+                self.add_to_both(value.kind().as_bytes());
+                self.add_to_both(value.text().as_bytes());
+            }
+        }
+    }
+}
+
 /// A hash of the caller's full credentials. Two unverified JWTs for the same subject produce the
 /// same record ID but different tags.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, derive_more::Debug)]
@@ -312,6 +300,42 @@ impl CallerTag {
     #[must_use]
     pub fn keyed(self, hmac_key: &HashKey) -> Self {
         Self(hmac_key.apply("oncegate/caller-tag/keyed/v1", self.0))
+    }
+
+    /// Returns a tag that also covers the endpoint and the field that reported the user's ID.
+    #[must_use]
+    fn with_endpoint(self, auth: &ForwardAuth) -> Self {
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"from endpoint").part(&self.0);
+        digest.part(auth.request.target.as_str().as_bytes());
+        digest.part(auth.identity.to_string().as_bytes());
+        Self(digest.finish())
+    }
+
+    /// Returns a tag that also covers every value of the headers in `names`.
+    #[must_use]
+    fn with_headers(self, names: &[&HeaderName], headers: &HeaderMap) -> Self {
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"with headers").part(&self.0);
+
+        for &name in names {
+            for value in headers.get_all(name) {
+                digest.part(name.as_str().as_bytes());
+                digest.part(trim_ows(value.as_bytes()));
+            }
+        }
+        Self(digest.finish())
+    }
+
+    /// Returns a tag that also covers all cookies in `headers`.
+    #[must_use]
+    fn with_cookies(self, headers: &HeaderMap) -> Self {
+        let cookies = all_cookies(headers);
+
+        let mut digest = Digest::new(TAG_DOMAIN);
+        digest.part(b"with cookies").part(&self.0);
+        digest.optional(cookies.as_deref());
+        Self(digest.finish())
     }
 }
 

@@ -25,11 +25,13 @@ impl Digest {
         self
     }
 
-    /// Adds a count or a variant tag, in variable-length LEB128. Fixed 8-byte numbers would be half
-    /// of the hashed data.
+    /// Adds a count or a variant tag in LEB128: seven bits per byte, the lowest first, with the
+    /// high bit set in all bytes but the last. Fixed 8-byte numbers would double the hashed data.
     pub fn number(&mut self, mut number: usize) -> &mut Self {
-        while number >= 0x80 {
-            self.0.update([number as u8 | 0x80]);
+        const HIGH_BIT: u8 = 0x80;
+
+        while number >= usize::from(HIGH_BIT) {
+            self.0.update([number as u8 | HIGH_BIT]);
             number >>= 7;
         }
         self.0.update([number as u8]);
@@ -53,6 +55,7 @@ impl Digest {
         self
     }
 
+    /// Returns the SHA-256 hash of everything that was added.
     pub fn finish(self) -> [u8; 32] {
         self.0.finalize().into()
     }
@@ -61,6 +64,7 @@ impl Digest {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use sha2::{Digest as _, Sha256};
 
     use super::Digest;
 
@@ -74,32 +78,32 @@ mod tests {
 
     #[test]
     fn parts_are_length_prefixed() {
-        use sha2::{Digest as _, Sha256};
+        let parts = [b"ab".to_vec(), Vec::new(), vec![7; 300]];
+
         let mut expected = Sha256::new();
-        expected.update(b"\x07test/v1\x02ab\0\xAC\x02");
+        expected.update(b"\x07test/v1");
+        expected.update(b"\x02ab");
+        expected.update(b"\0");
+        expected.update(b"\xAC\x02");
         expected.update([7; 300]);
         let expected: [u8; 32] = expected.finalize().into();
-        assert_eq!(
-            digest(&[b"ab".to_vec(), Vec::new(), vec![7; 300]]),
-            expected
-        );
+
+        assert_eq!(digest(&parts), expected);
     }
 
     #[test]
     fn numbers_are_leb128() {
-        use sha2::{Digest as _, Sha256};
-        for (number, bytes) in [
+        // The first byte is the length of the empty domain string.
+        for (number, hashed_bytes) in [
             (127, &b"\0\x7F"[..]),
             (128, b"\0\x80\x01"),
             (16_384, b"\0\x80\x80\x01"),
         ] {
             let mut digest = Digest::new("");
             digest.number(number);
-            assert_eq!(
-                digest.finish(),
-                <[u8; 32]>::from(Sha256::digest(bytes)),
-                "{number}"
-            );
+
+            let expected: [u8; 32] = Sha256::digest(hashed_bytes).into();
+            assert_eq!(digest.finish(), expected, "{number}");
         }
     }
 
@@ -110,6 +114,7 @@ mod tests {
             digest.optional(part);
             digest.finish()
         };
+
         assert_ne!(with(None), with(Some(b"")));
     }
 
@@ -128,11 +133,16 @@ mod tests {
         }
 
         #[test]
-        fn moving_byte_between_parts_changes_hash(left in prop::collection::vec(any::<u8>(), 1..8), right: Vec<u8>) {
-            let (moved, rest) = left.split_last().unwrap();
-            let mut grown = vec![*moved];
-            grown.extend_from_slice(&right);
-            prop_assert_ne!(digest(&[left.clone(), right]), digest(&[rest.to_vec(), grown]));
+        fn moving_byte_between_parts_changes_hash(
+            left in prop::collection::vec(any::<u8>(), 1..8),
+            right: Vec<u8>,
+        ) {
+            let mut shorter_left = left.clone();
+            let mut longer_right = right.clone();
+            let moved = shorter_left.pop().unwrap();
+            longer_right.insert(0, moved);
+
+            prop_assert_ne!(digest(&[left, right]), digest(&[shorter_left, longer_right]));
         }
     }
 }

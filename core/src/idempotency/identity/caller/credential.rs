@@ -1,4 +1,8 @@
 //! Reads the credentials that `scope` lists from a request.
+//!
+//! They identify the [`Caller`](super::Caller). They are also copied into the requests that
+//! oncegate sends on the caller's behalf, such as a probe. The tests of the parent module cover
+//! this file.
 
 use std::borrow::Cow;
 
@@ -6,7 +10,7 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 
 use super::{
     CallerError, CertificateName, ClaimValue, UpstreamIdentity, VerifiedIdentity, is_caller_header,
-    jwt,
+    jwt::{self, UnverifiedJwt},
     signed::{self, Signer},
 };
 use crate::idempotency::{
@@ -17,65 +21,153 @@ use crate::idempotency::{
     policy::{Policy, ScopeRules, ScopeSource},
 };
 
-/// The request's value for one entry of the `scope` setting.
-pub(super) enum Credential<'a> {
-    /// A header, cookie or query value that is not a request signature. It may be an unverified
-    /// JWT.
-    Raw(Cow<'a, [u8]>),
-    /// The signer of a request, and the whole signature.
-    Signed(Signer, Cow<'a, [u8]>),
-    Upstream(UpstreamIdentity),
-    Certificate(&'a CertificateName),
-    /// The JWT's issuer, and the value of the JWT claim listed in `scope`.
-    VerifiedClaim(&'a str, &'a ClaimValue),
+/// An entry of the `scope` setting, and the request's credential for it.
+pub(super) struct ScopeValue<'a> {
+    pub(super) source: &'a ScopeSource,
+    pub(super) credential: Credential<'a>,
 }
 
-/// Returns the value of `source`, or `None` if it is absent or blank.
-pub(super) fn credential<'a>(
+/// One credential of a request. `text` is the whole credential, as it was sent.
+pub(super) enum Credential<'a> {
+    /// A header, cookie or query value without a known structure, such as an API key.
+    Opaque(Cow<'a, [u8]>),
+    /// A JWT whose signature was not checked.
+    UnverifiedJwt {
+        claims: UnverifiedJwt,
+        text: Cow<'a, [u8]>,
+    },
+    /// A request signature that was not checked.
+    Signed { signer: Signer, text: Cow<'a, [u8]> },
+    /// The user that the `forward-auth` endpoint reported.
+    Upstream(UpstreamIdentity),
+    /// The name in a verified client certificate, which stays the same when that is renewed.
+    Certificate(&'a CertificateName),
+    /// The claim of a verified JWT that `scope` lists, which stays the same when that is refreshed.
+    VerifiedClaim {
+        issuer: &'a str,
+        value: &'a ClaimValue,
+    },
+}
+
+impl<'a> Credential<'a> {
+    /// Recognizes the structure of a header, cookie or query value.
+    fn from_text(text: Cow<'a, [u8]>) -> Self {
+        if let Some(signer) = signed::signer_or_kerberos(&text) {
+            return Self::Signed { signer, text };
+        }
+        if let Some(claims) = jwt::parse_unverified(&text) {
+            return Self::UnverifiedJwt { claims, text };
+        }
+        Self::Opaque(text)
+    }
+
+    /// Returns the HTTP message signature (RFC 9421) in `headers`, if there is one.
+    fn from_message_signature(headers: &HeaderMap) -> Option<Self> {
+        let signature = signed::message_signature(headers)?;
+
+        Some(Self::Signed {
+            signer: signature.signer,
+            text: Cow::Owned(signature.text),
+        })
+    }
+
+    /// Returns whether oncegate or the upstream has checked this credential.
+    pub(super) fn is_verified(&self) -> bool {
+        match self {
+            Self::Upstream(_) | Self::Certificate(_) | Self::VerifiedClaim { .. } => true,
+            Self::Opaque(_) | Self::UnverifiedJwt { .. } | Self::Signed { .. } => false,
+        }
+    }
+}
+
+/// Returns the entries of `scope` for which the request has a credential. They are sorted, so that
+/// the order of the setting does not affect record IDs.
+pub(super) fn scope_values<'a>(
+    rules: &'a ScopeRules,
+    headers: &'a HeaderMap,
+    query: &str,
+    verified: &'a VerifiedIdentity,
+) -> Result<Vec<ScopeValue<'a>>, CallerError> {
+    let mut sources: Vec<&ScopeSource> = rules.sources.iter().collect();
+    sources.sort_unstable_by_key(|source| (source.kind(), source.name()));
+    sources.dedup();
+
+    let mut values = Vec::with_capacity(sources.len());
+    for source in sources {
+        if let Some(credential) = read_credential(source, headers, query, verified)? {
+            values.push(ScopeValue { source, credential });
+        }
+    }
+
+    // HTTP message signatures take the place of `Authorization`, but have their own headers.
+    if values.is_empty()
+        && let Some(source) = rules
+            .sources
+            .iter()
+            .find(|source| source.is_authorization())
+        && let Some(credential) = Credential::from_message_signature(headers)
+    {
+        values.push(ScopeValue { source, credential });
+    }
+
+    Ok(values)
+}
+
+/// Returns the request's credential for `source`, or `None` if it is absent or blank.
+fn read_credential<'a>(
     source: &ScopeSource,
     headers: &'a HeaderMap,
     query: &str,
     verified: &'a VerifiedIdentity,
 ) -> Result<Option<Credential<'a>>, CallerError> {
-    let value = match source {
+    let text = match source {
         ScopeSource::ClientCert => {
             return Ok(verified.certificate.as_ref().map(Credential::Certificate));
         }
         ScopeSource::ForwardAuth => return Ok(verified.upstream.map(Credential::Upstream)),
-        ScopeSource::Jwt(claim) => {
+        ScopeSource::Jwt(name) => {
             let token = verified.token.as_ref().ok_or(CallerError::Unverified)?;
-            let claim = token.claim(claim).ok_or(CallerError::Unverified)?;
-            return Ok(Some(Credential::VerifiedClaim(&token.issuer, claim)));
+            let value = token.claim(name).ok_or(CallerError::Unverified)?;
+            let issuer = &token.issuer;
+            return Ok(Some(Credential::VerifiedClaim { issuer, value }));
         }
         ScopeSource::Header(name) if name == header::COOKIE => all_cookies(headers),
         ScopeSource::Header(name) | ScopeSource::TrustedHeader(name) => {
             if signed::is_message_signature_header(name)
-                && let Some((signer, text)) = signed::message_signature(headers)
+                && let Some(signature) = Credential::from_message_signature(headers)
             {
-                return Ok(Some(Credential::Signed(signer, Cow::Owned(text))));
+                return Ok(Some(signature));
             }
             single_header(headers, name)?.map(Cow::Borrowed)
         }
-        ScopeSource::Cookie(name) => single_cookie(headers, name.as_bytes())?.map(Cow::Borrowed),
+        ScopeSource::Cookie(name) => single_cookie(headers, name)?.map(Cow::Borrowed),
         ScopeSource::Query(name) => {
-            let value = FieldSource::Query(name.clone()).extract(&Message {
+            let request = Message {
                 headers,
                 query,
                 body: &[],
-            });
-            value
-                .map_err(|_| CallerError::DuplicateCredential)?
-                .map(|value| Cow::Owned(value.into_bytes()))
+            };
+            let value = FieldSource::Query(name.clone())
+                .extract(&request)
+                .map_err(|_| CallerError::DuplicateCredential)?;
+            value.map(|value| Cow::Owned(value.into_bytes()))
         }
     };
-    let is_blank =
-        |value: &[u8]| value.is_empty() || (source.is_authorization() && is_lone_scheme(value));
-    Ok(value.filter(|value| !is_blank(value)).map(|value| {
-        match signed::signer_or_kerberos(&value) {
-            Some(signer) => Credential::Signed(signer, value),
-            None => Credential::Raw(value),
-        }
-    }))
+    let Some(text) = text else {
+        return Ok(None);
+    };
+
+    let is_blank = text.is_empty() || (source.is_authorization() && is_lone_scheme(&text));
+    if is_blank {
+        return Ok(None);
+    }
+    Ok(Some(Credential::from_text(text)))
+}
+
+/// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any
+/// other single word may be an API key.
+fn is_lone_scheme(value: &[u8]) -> bool {
+    value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
 }
 
 /// Returns the request's Bearer token, or `None` if `Authorization` is absent, has another scheme
@@ -84,15 +176,14 @@ pub(super) fn credential<'a>(
 /// # Errors
 /// Fails if there is more than one `Authorization` header.
 pub fn bearer_token(headers: &HeaderMap) -> Result<Option<&[u8]>, CallerError> {
-    Ok(single_header(headers, &header::AUTHORIZATION)?
-        .and_then(jwt::bearer)
-        .filter(|token| !token.is_empty()))
-}
+    let Some(authorization) = single_header(headers, &header::AUTHORIZATION)? else {
+        return Ok(None);
+    };
 
-/// Detects `Bearer` or `Basic` with nothing after it, as sent by a client whose token is unset. Any
-/// other single word may be an API key.
-fn is_lone_scheme(value: &[u8]) -> bool {
-    value.eq_ignore_ascii_case(b"bearer") || value.eq_ignore_ascii_case(b"basic")
+    match jwt::strip_bearer(authorization) {
+        None | Some(b"") => Ok(None),
+        Some(token) => Ok(Some(token)),
+    }
 }
 
 /// Returns the value of a header, and fails if it is repeated.
@@ -102,10 +193,12 @@ fn single_header<'a>(
 ) -> Result<Option<&'a [u8]>, CallerError> {
     let mut values = headers.get_all(name).iter();
     let first = values.next();
-    match values.next() {
-        Some(_) => Err(CallerError::DuplicateCredential),
-        None => Ok(first.map(|line| trim_ows(line.as_bytes()))),
+    let second = values.next();
+
+    if second.is_some() {
+        return Err(CallerError::DuplicateCredential);
     }
+    Ok(first.map(|value| trim_ows(value.as_bytes())))
 }
 
 /// Returns the value of a cookie (RFC 6265 §4.2), and fails if it is repeated in any `Cookie`
@@ -113,82 +206,98 @@ fn single_header<'a>(
 ///
 /// A name without `=`, or with whitespace before `=`, also matches. Some servers accept those
 /// forms, so a duplicate must not go undetected.
-fn single_cookie<'a>(headers: &'a HeaderMap, name: &[u8]) -> Result<Option<&'a [u8]>, CallerError> {
-    let mut found = None;
-    for pair in headers
+fn single_cookie<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a [u8]>, CallerError> {
+    let cookies = headers
         .get_all(header::COOKIE)
         .iter()
-        .flat_map(|line| line.as_bytes().split(|&byte| byte == b';'))
-    {
-        let pair = trim_ows(pair);
-        let equals = pair
-            .iter()
-            .position(|&byte| byte == b'=')
-            .unwrap_or(pair.len());
-        let (left, right) = pair.split_at(equals);
-        if trim_ows(left) != name {
+        .flat_map(|line| line.as_bytes().split(|&byte| byte == b';'));
+
+    let mut found = None;
+    for cookie in cookies {
+        let mut halves = trim_ows(cookie).splitn(2, |&byte| byte == b'=');
+        let cookie_name = halves.next().unwrap_or_default();
+        if trim_ows(cookie_name) != name.as_bytes() {
             continue;
         }
+
         if found.is_some() {
             return Err(CallerError::DuplicateCredential);
         }
-        found = Some(right.strip_prefix(b"=").unwrap_or_default());
+        let value = halves.next().unwrap_or_default();
+        found = Some(value);
     }
     Ok(found)
 }
 
 /// Joins all `Cookie` headers into one value, because HTTP/2 clients may split them.
 pub(super) fn all_cookies(headers: &HeaderMap) -> Option<Cow<'_, [u8]>> {
-    let mut values = headers
+    let mut lines = headers
         .get_all(header::COOKIE)
         .iter()
         .map(|line| trim_ows(line.as_bytes()));
-    let first = values.next()?;
-    Some(values.fold(Cow::Borrowed(first), |joined, line| {
-        Cow::Owned([&joined, line].join(&b"; "[..]))
-    }))
+    let first = lines.next()?;
+
+    let mut joined = Cow::Borrowed(first);
+    for line in lines {
+        joined = Cow::Owned([&joined, &b"; "[..], line].concat());
+    }
+    Some(joined)
 }
 
 /// Returns the request's credential and tenant headers, for sending another request on the caller's
 /// behalf. Cookies are limited to those listed in `scope`, except with `forward-auth`.
 pub fn credential_headers(policy: &Policy, headers: &HeaderMap) -> HeaderMap {
-    let rules = &policy.scope;
+    // The name of the key's header may look like that of a credential, as `X-Key` does.
+    let carries_key = |name: &HeaderName| policy.key.headers().any(|listed| listed == name);
     let mut selected = filter_headers(headers, |name| {
-        is_caller_header(rules, name) && policy.key.headers().all(|key| key != name)
+        is_caller_header(&policy.scope, name) && !carries_key(name)
     });
-    let mut cookies: Vec<Vec<u8>> = Vec::new();
+
+    if !selected.contains_key(header::COOKIE)
+        && let Some(cookies) = listed_cookies(&policy.scope, headers)
+    {
+        selected.append(header::COOKIE, cookies);
+    }
+    selected
+}
+
+/// Returns a `Cookie` header with the request's cookies that `scope` lists, if it has any.
+fn listed_cookies(rules: &ScopeRules, headers: &HeaderMap) -> Option<HeaderValue> {
+    let mut cookies = Vec::new();
     for source in &rules.sources {
         // The error for a duplicate cookie can be ignored, because identifying the caller rejects
         // such a request.
         if let ScopeSource::Cookie(name) = source
-            && let Ok(Some(value)) = single_cookie(headers, name.as_bytes())
+            && let Ok(Some(value)) = single_cookie(headers, name)
         {
             cookies.push([name.as_bytes(), b"=", value].concat());
         }
     }
-    if !cookies.is_empty()
-        && !selected.contains_key(header::COOKIE)
-        && let Ok(value) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))
-    {
-        selected.append(header::COOKIE, value);
+    if cookies.is_empty() {
+        return None;
     }
-    selected
+
+    let joined = cookies.join(&b"; "[..]);
+    HeaderValue::from_bytes(&joined).ok()
 }
 
 /// Returns `target` with the parameters of `query` that `scope` lists, for sending a request on the
 /// caller's behalf.
 pub fn with_query_credentials(rules: &ScopeRules, target: &str, query: &str) -> String {
-    let is_credential = |pair: &&str| {
-        form_urlencoded::parse(pair.as_bytes())
-            .any(|(name, _)| rules.query_names().any(|listed| listed == name))
-    };
-    query
-        .split('&')
-        .filter(is_credential)
-        .fold(target.to_owned(), |target, pair| {
-            format!(
-                "{target}{}{pair}",
-                if target.contains('?') { '&' } else { '?' }
-            )
-        })
+    let mut extended = target.to_owned();
+
+    for parameter in query.split('&') {
+        // The name is compared after decoding, but the parameter is copied as it was sent.
+        let mut decoded = form_urlencoded::parse(parameter.as_bytes());
+        let Some((name, _)) = decoded.next() else {
+            continue;
+        };
+
+        if rules.query_names().any(|listed| listed == name) {
+            let separator = if extended.contains('?') { '&' } else { '?' };
+            extended.push(separator);
+            extended.push_str(parameter);
+        }
+    }
+    extended
 }

@@ -1,9 +1,8 @@
 //! Recognizes tenant and credential headers by name, and removes spoofed `trusted-header:` values.
 //!
 //! A tenant or credential header can change whom the upstream acts for even if `scope` does not
-//! list it. It is hashed into the record's caller tag (a hash of the credentials, which a retry
-//! must match) but not into the record ID. A retry in which it differs therefore finds the record
-//! and is refused: neither replayed nor executed again.
+//! list it. Such a header is hashed into the caller tag, but not into the record ID. A retry in
+//! which it differs therefore finds the record and is refused: neither replayed nor executed again.
 //!
 //! The word lists are documented in `docs/reference/callers.md`.
 
@@ -14,105 +13,118 @@ use crate::idempotency::{
     policy::{ScopeRules, ScopeSource},
 };
 
+/// Words that mark a credential at the end of a name, as in `X-Auth-Token`.
 #[rustfmt::skip]
 const CREDENTIAL_ENDINGS: &[&str] = &[
-    "assertion", "auth", "authentication", "authorization", "credential", "credentials", "jwt", "key",
-    "password", "secret", "session", "sig", "sign", "ticket", "token",
+    "assertion", "auth", "authentication", "authorization", "credential", "credentials", "jwt",
+    "key", "password", "secret", "session", "sig", "sign", "ticket", "token",
 ];
 
 /// Words that mark a credential anywhere in a name, as in `X-Hub-Signature-256`.
 const CREDENTIAL_WORDS: &[&str] = &["hmac", "signature", "wsse"];
 
+/// Words that mark a tenant at the end of a name, as in `Stripe-Account`.
 #[rustfmt::skip]
 const TENANT_ENDINGS: &[&str] = &[
-    "account", "actas", "appid", "applicationid", "business", "clientid", "company", "consumer", "customer", "database",
-    "environment", "group", "impersonate", "merchant", "namespace", "onbehalfof", "org", "organisation", "organization",
-    "partner", "principal", "profile", "project", "realm", "role", "runas", "seller", "shop", "site", "store",
-    "stripecontext", "subscription", "sudo", "team", "tenant", "user", "workspace",
+    "account", "actas", "appid", "applicationid", "business", "clientid", "company", "consumer",
+    "customer", "database", "environment", "group", "impersonate", "merchant", "namespace",
+    "onbehalfof", "org", "organisation", "organization", "partner", "principal", "profile",
+    "project", "realm", "role", "runas", "seller", "shop", "site", "store", "stripecontext",
+    "subscription", "sudo", "team", "tenant", "user", "workspace",
 ];
 
 /// Words that may follow an ending, as in `X-Tenant-Id`.
+#[rustfmt::skip]
 const QUALIFIERS: &[&str] = &[
-    "code",
-    "context",
-    "domain",
-    "email",
-    "guid",
-    "id",
-    "identifier",
-    "key",
-    "name",
-    "number",
-    "sid",
-    "slug",
-    "uuid",
+    "code", "context", "domain", "email", "guid", "id", "identifier", "key", "name", "number",
+    "sid", "slug", "uuid",
 ];
 
 /// Words that mark a value that belongs to one attempt rather than to the caller, as in
 /// `X-CSRF-Token`.
 #[rustfmt::skip]
 const PER_REQUEST_WORDS: &[&str] = &[
-    "antiforgery", "captcha", "correlation", "csrf", "idempoten", "nonce", "proxyauthorization", "requestkey",
-    "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
+    "antiforgery", "captcha", "correlation", "csrf", "idempoten", "nonce", "proxyauthorization",
+    "requestkey", "requesttoken", "requestverification", "secfetch", "trace", "turnstile", "xsrf",
 ];
+
+/// Words that mark a CSRF token anywhere in a name.
+const CSRF_WORDS: &[&str] = &["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"];
 
 /// Only this many letters and digits at the end of a name are examined, which bounds the work for a
 /// very long name.
-const MAX_NAME: usize = 64;
+const MAX_EXAMINED_LETTERS: usize = 64;
 
+/// What a header says about the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
+    /// It names the account or user that the request acts for.
     Tenant,
+    /// It proves who sent the request.
     Credential,
 }
 
 /// Classifies a header by the letters and digits of its name, so that `X-Tenant-Id` and `TenantId`
 /// are alike.
 fn classify(name: &HeaderName) -> Option<Kind> {
-    let name = name.as_str();
-    // A shortcut for the headers of almost every request.
-    if matches!(
-        name,
-        "host" | "user-agent" | "connection" | "accept" | "accept-encoding" | "accept-language"
-    ) || matches!(
-        name,
-        "content-type" | "content-length" | "idempotency-key" | "cookie" | "traceparent"
-    ) {
+    // Almost every request has these headers. The rules below give the same result, but are slower.
+    let is_common = matches!(
+        name.as_str(),
+        "host"
+            | "user-agent"
+            | "connection"
+            | "accept"
+            | "accept-encoding"
+            | "accept-language"
+            | "content-type"
+            | "content-length"
+            | "idempotency-key"
+            | "cookie"
+            | "traceparent"
+    );
+    if is_common {
         return None;
     }
-    let mut letters = name.to_owned();
-    letters.retain(|letter| letter.is_ascii_alphanumeric());
-    let name = &letters[letters.len().saturating_sub(MAX_NAME)..];
-    // Look for the ending both before a trailing qualifier and at the very end of the name.
-    let has_ending = |endings: &'static [&'static str]| {
-        stems(name, QUALIFIERS)
-            .chain([name])
-            .any(|stem| stems(stem, endings).next().is_some())
-    };
-    let kind = if has_ending(TENANT_ENDINGS) {
+
+    let mut all_letters = name.as_str().to_owned();
+    all_letters.retain(|letter| letter.is_ascii_alphanumeric());
+    let start = all_letters.len().saturating_sub(MAX_EXAMINED_LETTERS);
+    let letters = &all_letters[start..];
+
+    let kind = if has_ending(letters, TENANT_ENDINGS) {
         Kind::Tenant
-    } else if has_ending(CREDENTIAL_ENDINGS)
-        || CREDENTIAL_WORDS.iter().any(|word| name.contains(*word))
-    {
+    } else if has_ending(letters, CREDENTIAL_ENDINGS) || contains_any(letters, CREDENTIAL_WORDS) {
         Kind::Credential
     } else {
         return None;
     };
-    if PER_REQUEST_WORDS.iter().any(|word| name.contains(*word)) {
-        None
-    } else {
-        Some(kind)
+
+    if contains_any(letters, PER_REQUEST_WORDS) {
+        return None;
     }
+    Some(kind)
 }
 
-/// Returns what precedes each of `endings` that `name` ends with.
+/// Returns whether `name` ends with one of `endings`, which one of the [`QUALIFIERS`] may follow.
+fn has_ending(name: &str, endings: &'static [&'static str]) -> bool {
+    let ends_with_one = |text: &str| stems(text, endings).next().is_some();
+
+    stems(name, QUALIFIERS).any(ends_with_one) || ends_with_one(name)
+}
+
+/// Returns `name` without its ending, once for each of `endings` that it ends with.
 fn stems<'a>(name: &'a str, endings: &'static [&'static str]) -> impl Iterator<Item = &'a str> {
-    let last = name.as_bytes().last();
     // Comparing the last byte first avoids most calls to `memcmp`.
-    let candidates = endings
+    let last_byte = name.as_bytes().last();
+
+    endings
         .iter()
-        .filter(move |ending| ending.as_bytes().last() == last);
-    candidates.filter_map(move |ending| name.strip_suffix(*ending))
+        .filter(move |ending| ending.as_bytes().last() == last_byte)
+        .filter_map(move |ending| name.strip_suffix(*ending))
+}
+
+fn contains_any(name: &str, words: &[&str]) -> bool {
+    words.iter().any(|word| name.contains(*word))
 }
 
 /// Returns whether the header's name marks it as a credential, as opposed to a tenant ID.
@@ -123,85 +135,116 @@ pub fn is_credential_header(name: &HeaderName) -> bool {
 /// Returns whether the header is a CSRF token, such as WordPress's `X-WP-Nonce`, without which the
 /// upstream may ignore a session cookie.
 pub fn is_csrf_header(name: &HeaderName) -> bool {
-    ["antiforgery", "csrf", "nonce", "requesttoken", "xsrf"]
-        .iter()
-        .any(|word| name.as_str().contains(word))
+    contains_any(name.as_str(), CSRF_WORDS)
 }
 
 /// Returns whether the upstream may use the header `name` to determine the caller or tenant.
 pub fn is_caller_header(rules: &ScopeRules, name: &HeaderName) -> bool {
-    rules.caller_headers.include.contains(name)
-        || is_in_scope(rules, name)
-        || rules
-            .forward_auth
-            .as_ref()
-            .is_some_and(|auth| *name == header::COOKIE || auth.headers.contains(name))
-        || classify(name).is_some()
+    if rules.caller_headers.include.contains(name) || is_in_scope(rules, name) {
+        return true;
+    }
+
+    if let Some(auth) = &rules.forward_auth
+        && (*name == header::COOKIE || auth.headers.contains(name))
+    {
+        return true;
+    }
+
+    classify(name).is_some()
 }
 
 /// Returns the request's tenant and credential headers that are not listed in `scope` and must not
 /// differ in a retry, sorted by name.
 pub fn compared_headers<'a>(rules: &ScopeRules, headers: &'a HeaderMap) -> Vec<&'a HeaderName> {
-    let is_compared = |name: &&HeaderName| {
-        if is_in_scope(rules, name) {
-            return false;
-        }
-        // The `forward-auth` request carries this header, and two hosts may report the same ID for
-        // different users.
-        let selects_host = rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host";
-        let kind = if selects_host {
-            Some(Kind::Tenant)
-        } else {
-            classify(name)
-        };
-        rules.caller_headers.include.contains(name)
-            || kind.is_some_and(|kind| {
-                !rules.caller_headers.exclude.contains(name)
-                    && !may_change(rules, headers, name, kind)
-            })
-    };
-    let mut names: Vec<_> = headers.keys().filter(is_compared).collect();
+    let mut names: Vec<&HeaderName> = headers
+        .keys()
+        .filter(|name| is_compared(rules, headers, name))
+        .collect();
+
     names.sort_unstable_by(|one, other| one.as_str().cmp(other.as_str()));
     names
 }
 
-fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
-    rules
-        .sources
-        .iter()
-        .any(|source| matches!(source, ScopeSource::Header(own) | ScopeSource::TrustedHeader(own) if own == *name))
+/// Returns whether `name` is one of the [`compared_headers`].
+fn is_compared(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName) -> bool {
+    if is_in_scope(rules, name) {
+        return false;
+    }
+    if rules.caller_headers.include.contains(name) {
+        return true;
+    }
+
+    // The `forward-auth` request carries this header, and two hosts may report the same ID for
+    // different users.
+    let selects_host = rules.forward_auth.is_some() && name.as_str() == "x-forwarded-host";
+    let kind = if selects_host {
+        Kind::Tenant
+    } else if let Some(kind) = classify(name) {
+        kind
+    } else {
+        return false;
+    };
+
+    !rules.caller_headers.exclude.contains(name) && !may_change(rules, headers, name, kind)
 }
 
-/// Returns whether the header `name` may differ in a retry. A credential may, if `scope` is empty
-/// or provides a verified identity in its place. A tenant header may only if it is listed in
-/// `forward_auth.headers`.
+/// Returns whether `scope` lists `name` as `header:NAME` or `trusted-header:NAME`.
+fn is_in_scope(rules: &ScopeRules, name: &HeaderName) -> bool {
+    rules.sources.iter().any(|source| match source {
+        ScopeSource::Header(listed) | ScopeSource::TrustedHeader(listed) => listed == name,
+        ScopeSource::Cookie(_)
+        | ScopeSource::Query(_)
+        | ScopeSource::Jwt(_)
+        | ScopeSource::ClientCert
+        | ScopeSource::ForwardAuth => false,
+    })
+}
+
+/// Returns whether the tenant or credential header `name` may differ in a retry.
 fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: Kind) -> bool {
-    if rules
-        .forward_auth
-        .as_ref()
-        .is_some_and(|auth| auth.headers.contains(name))
+    // The `forward-auth` endpoint verifies these headers, and reports whom they identify.
+    if let Some(auth) = &rules.forward_auth
+        && auth.headers.contains(name)
     {
         return true;
     }
-    let is_other_credential = |other: &HeaderName| {
-        other != name && (*other == header::COOKIE || classify(other) == Some(Kind::Credential))
-    };
-    let is_verified_by = |source: &ScopeSource| match source {
+
+    match kind {
+        Kind::Tenant => false,
+        // With an empty `scope`, the route does not tell callers apart by their credentials.
+        Kind::Credential if rules.sources.is_empty() => true,
+        Kind::Credential => rules
+            .sources
+            .iter()
+            .any(|source| replaces_credential(source, headers, name)),
+    }
+}
+
+/// Returns whether `source` provides a verified identity in place of the credential header `name`.
+fn replaces_credential(source: &ScopeSource, headers: &HeaderMap, name: &HeaderName) -> bool {
+    match source {
         ScopeSource::Jwt(_) => *name == header::AUTHORIZATION,
         // The upstream is assumed to check `Authorization`, or else the request's only credential.
         ScopeSource::ForwardAuth => {
-            *name == header::AUTHORIZATION || !headers.keys().any(is_other_credential)
+            *name == header::AUTHORIZATION || !has_other_credential(headers, name)
         }
-        ScopeSource::TrustedHeader(trusted) => headers
-            .get(trusted)
-            .is_some_and(|value| !value.as_bytes().trim_ascii().is_empty()),
+        ScopeSource::TrustedHeader(trusted) => {
+            let user = headers.get(trusted);
+            user.is_some_and(|value| !value.as_bytes().trim_ascii().is_empty())
+        }
         ScopeSource::Header(_)
         | ScopeSource::Cookie(_)
         | ScopeSource::Query(_)
         | ScopeSource::ClientCert => false,
-    };
-    kind == Kind::Credential
-        && (rules.sources.is_empty() || rules.sources.iter().any(is_verified_by))
+    }
+}
+
+/// Returns whether the request has a cookie or a credential header besides `name`.
+fn has_other_credential(headers: &HeaderMap, name: &HeaderName) -> bool {
+    headers
+        .keys()
+        .filter(|other| *other != name)
+        .any(|other| *other == header::COOKIE || is_credential_header(other))
 }
 
 /// Removes the identity headers that a peer may not set.
@@ -210,11 +253,18 @@ fn may_change(rules: &ScopeRules, headers: &HeaderMap, name: &HeaderName, kind: 
 /// are removed unless the peer is in `server.trusted_proxies`. Aliases that differ only in `_` and
 /// `-` are always removed: many servers treat them as the same header, and a trusted proxy may
 /// forward them from a client.
-pub fn strip_untrusted_headers(headers: &mut HeaderMap, names: &[HeaderName], is_trusted: bool) {
-    remove_headers(headers, |name| {
-        names.iter().any(|listed| {
-            is_same_name(name.as_str(), listed.as_str()) && !(is_trusted && name == listed)
-        })
+pub fn strip_untrusted_headers(
+    headers: &mut HeaderMap,
+    names: &[HeaderName],
+    is_trusted_peer: bool,
+) {
+    let is_spoofed = |sent: &HeaderName, listed: &HeaderName| {
+        let is_allowed = is_trusted_peer && sent == listed;
+        is_same_name(sent.as_str(), listed.as_str()) && !is_allowed
+    };
+
+    remove_headers(headers, |sent| {
+        names.iter().any(|listed| is_spoofed(sent, listed))
     });
 }
 
@@ -224,15 +274,14 @@ mod tests {
 
     use super::*;
 
+    /// Asserts that each of the space-separated `names` is classified as `kind`.
     fn assert_kind(names: &str, kind: Option<Kind>) {
+        let is_credential = kind == Some(Kind::Credential);
+
         for name in names.split_whitespace() {
             let name = name.parse().unwrap();
             assert_eq!(classify(&name), kind, "{name}");
-            assert_eq!(
-                is_credential_header(&name),
-                kind == Some(Kind::Credential),
-                "{name}"
-            );
+            assert_eq!(is_credential_header(&name), is_credential, "{name}");
         }
     }
 
@@ -282,19 +331,23 @@ mod tests {
     #[test]
     fn reference_lists_every_word() {
         let page = include_str!("../../../../../docs/reference/callers.md");
-        for word in [
+        let lists = [
             CREDENTIAL_ENDINGS,
             CREDENTIAL_WORDS,
             TENANT_ENDINGS,
             QUALIFIERS,
             PER_REQUEST_WORDS,
-        ]
-        .concat()
-        {
+        ];
+
+        for word in lists.concat() {
             assert!(page.contains(&format!("`{word}`")), "{word}");
         }
     }
 
+    const TRUSTED: bool = true;
+    const UNTRUSTED: bool = false;
+
+    /// A request with three spellings of `X-User-Id`.
     const HEADERS: [(&str, &str); 6] = [
         ("host", "a"),
         ("x-user-id", "alice"),
@@ -305,27 +358,24 @@ mod tests {
     ];
 
     fn headers(lines: &[(&'static str, &'static str)]) -> HeaderMap {
-        let line = |&(name, value)| {
-            (
-                HeaderName::from_static(name),
-                HeaderValue::from_static(value),
-            )
-        };
-        lines.iter().map(line).collect()
-    }
-
-    fn stripped(mut headers: HeaderMap, names: &[HeaderName], is_trusted: bool) -> HeaderMap {
-        strip_untrusted_headers(&mut headers, names, is_trusted);
+        let mut headers = HeaderMap::new();
+        for &(name, value) in lines {
+            headers.append(name, HeaderValue::from_static(value));
+        }
         headers
     }
 
-    fn remaining(name: &'static str, is_trusted: bool) -> Vec<String> {
-        let filtered = stripped(
-            headers(&HEADERS),
-            &[HeaderName::from_static(name)],
-            is_trusted,
-        );
-        filtered
+    fn stripped(sent: &HeaderMap, listed: &[HeaderName], is_trusted_peer: bool) -> HeaderMap {
+        let mut headers = sent.clone();
+        strip_untrusted_headers(&mut headers, listed, is_trusted_peer);
+        headers
+    }
+
+    /// Returns the lines of [`HEADERS`] that remain if `scope` lists `trusted-header:NAME`.
+    fn remaining(name: &'static str, is_trusted_peer: bool) -> Vec<String> {
+        let listed = [HeaderName::from_static(name)];
+
+        stripped(&headers(&HEADERS), &listed, is_trusted_peer)
             .iter()
             .map(|(name, value)| format!("{name}: {}", value.to_str().unwrap()))
             .collect()
@@ -334,27 +384,31 @@ mod tests {
     #[test]
     fn untrusted_header_and_all_aliases_are_removed() {
         assert_eq!(
-            remaining("x-user-id", false),
+            remaining("x-user-id", UNTRUSTED),
             ["host: a", "accept: c", "x-user-id2: e"]
         );
         assert_eq!(
-            remaining("x-user-id", true),
+            remaining("x-user-id", TRUSTED),
             ["host: a", "x-user-id: alice", "accept: c", "x-user-id2: e"]
         );
+
         // If the configured name has underscores, the hyphenated spelling is the alias.
         assert_eq!(
-            remaining("x_user_id", true),
+            remaining("x_user_id", TRUSTED),
             ["host: a", "accept: c", "x_user_id: d", "x-user-id2: e"]
         );
     }
 
     #[test]
     fn only_listed_headers_are_removed() {
-        let name = [HeaderName::from_static("x-user")];
-        assert_eq!(stripped(headers(&HEADERS), &name, false), headers(&HEADERS));
-        assert_eq!(stripped(headers(&HEADERS), &[], false), headers(&HEADERS));
-        let proxied = headers(&[("x-user", "alice"), ("x-user", "bob")]);
-        assert_eq!(stripped(proxied.clone(), &name, true), proxied);
-        assert_eq!(stripped(proxied, &name, false), HeaderMap::new());
+        let listed = [HeaderName::from_static("x-user")];
+
+        let unrelated = headers(&HEADERS);
+        assert_eq!(stripped(&unrelated, &listed, UNTRUSTED), unrelated);
+        assert_eq!(stripped(&unrelated, &[], UNTRUSTED), unrelated);
+
+        let repeated = headers(&[("x-user", "alice"), ("x-user", "bob")]);
+        assert_eq!(stripped(&repeated, &listed, TRUSTED), repeated);
+        assert_eq!(stripped(&repeated, &listed, UNTRUSTED), HeaderMap::new());
     }
 }

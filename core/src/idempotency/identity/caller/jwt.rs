@@ -12,10 +12,11 @@ use base64::{
 };
 use serde::{
     Deserialize, Deserializer,
-    de::{IgnoredAny, MapAccess, Visitor},
+    de::{DeserializeOwned, IgnoredAny, MapAccess, Visitor},
 };
 use serde_json::Value;
 
+/// Whom a JWT claims to identify.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct UnverifiedJwt {
     pub(super) issuer: Issuer,
@@ -33,6 +34,19 @@ pub(super) enum Issuer {
     Other(String),
 }
 
+impl Issuer {
+    fn from_claim(mut claim: Value) -> Self {
+        match claim {
+            Value::String(text) => Self::Text(text),
+            Value::Null => Self::Text(String::new()),
+            Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
+                claim.sort_all_objects();
+                Self::Other(claim.to_string())
+            }
+        }
+    }
+}
+
 /// Parses a header or cookie value that ends with a JWT, such as `TOKEN`, `DPoP TOKEN` or
 /// `Token token="TOKEN"`.
 ///
@@ -42,54 +56,61 @@ pub(super) enum Issuer {
 /// If a claim is repeated, the last value wins, as in most parsers. Choosing the wrong subject is
 /// safe, because the token will not match that subject's records and the result is a 409.
 pub(super) fn parse_unverified(credential: &[u8]) -> Option<UnverifiedJwt> {
-    // Some issuers, such as AWS load balancers, pad the parts.
-    let mut parts = credential
-        .strip_suffix(b"\"")
-        .unwrap_or(credential)
-        .split(|&byte| byte == b'.')
-        .map(trim_padding);
-    let (start, payload, signature) = (parts.next()?, parts.next()?, parts.next()?);
-    if parts.next().is_some() || !is_base64url(signature) {
+    let unquoted = credential.strip_suffix(b"\"").unwrap_or(credential);
+    let mut parts = unquoted.split(|&byte| byte == b'.').map(trim_padding);
+    let scheme_and_header = parts.next()?;
+    let payload = parts.next()?;
+    let signature = parts.next()?;
+    let fourth_part = parts.next();
+    if fourth_part.is_some() || !is_base64url(signature) {
         return None;
     }
-    // Drop whatever precedes the token, such as the scheme.
-    let header = start
-        .rsplit(|byte| matches!(byte, b' ' | b'\t' | b'=' | b'"'))
-        .next()?;
-    // Cookie values are often percent-encoded.
-    let AnyObject {} = decode_object(header.strip_prefix(b"Bearer%20").unwrap_or(header))?;
-    let Claims { iss, sub } = decode_object(payload)?;
-    let subject = if let Value::String(subject) = sub
+
+    let header = without_scheme(scheme_and_header)?;
+    decode_object::<AnyObject>(header)?;
+    let claims = decode_object::<Claims>(payload)?;
+
+    let subject = if let Value::String(subject) = claims.sub
         && !subject.is_empty()
     {
         subject
     } else {
-        subject_from_claims(&decode_object::<Value>(payload).unwrap_or_default())
+        let all_claims = decode_object::<Value>(payload).unwrap_or_default();
+        substitute_subject(&all_claims)
     };
-    let issuer = match iss {
-        Value::String(text) => Issuer::Text(text),
-        Value::Null => Issuer::Text(String::new()),
-        mut other @ (Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_)) => {
-            other.sort_all_objects();
-            Issuer::Other(other.to_string())
-        }
-    };
-    Some(UnverifiedJwt { issuer, subject })
+
+    Some(UnverifiedJwt {
+        issuer: Issuer::from_claim(claims.iss),
+        subject,
+    })
 }
 
+/// Removes Base64 padding, which some issuers add, such as AWS load balancers.
 fn trim_padding(part: &[u8]) -> &[u8] {
-    part.strip_suffix(b"==")
-        .or_else(|| part.strip_suffix(b"="))
-        .unwrap_or(part)
+    if let Some(unpadded) = part.strip_suffix(b"==") {
+        return unpadded;
+    }
+    part.strip_suffix(b"=").unwrap_or(part)
+}
+
+/// Removes whatever precedes the first part of a token, such as `DPoP ` or `Token token="`.
+fn without_scheme(text: &[u8]) -> Option<&[u8]> {
+    let is_delimiter = |byte: &u8| matches!(byte, b' ' | b'\t' | b'=' | b'"');
+    let last_word = text.rsplit(is_delimiter).next()?;
+
+    // Cookie values are often percent-encoded.
+    Some(last_word.strip_prefix(b"Bearer%20").unwrap_or(last_word))
 }
 
 /// Returns the credentials after the case-insensitive `Bearer` scheme (RFC 6750 §2.1).
-pub(super) fn bearer(authorization: &[u8]) -> Option<&[u8]> {
+pub(super) fn strip_bearer(authorization: &[u8]) -> Option<&[u8]> {
     let space = authorization.iter().position(|&byte| byte == b' ')?;
     let (scheme, rest) = authorization.split_at(space);
-    scheme
-        .eq_ignore_ascii_case(b"bearer")
-        .then(|| rest.trim_ascii_start())
+
+    if !scheme.eq_ignore_ascii_case(b"bearer") {
+        return None;
+    }
+    Some(rest.trim_ascii_start())
 }
 
 /// Accepts any JSON object as the token's header.
@@ -123,6 +144,7 @@ impl<'de> Visitor<'de> for ClaimsVisitor {
             iss: Value::Null,
             sub: Value::Null,
         };
+
         while let Some(name) = map.next_key::<String>()? {
             match name.as_str() {
                 "iss" => claims.iss = map.next_value()?,
@@ -137,27 +159,28 @@ impl<'de> Visitor<'de> for ClaimsVisitor {
 }
 
 /// Decodes a base64url-encoded JSON object.
-fn decode_object<T: for<'de> Deserialize<'de>>(part: &[u8]) -> Option<T> {
-    let json = BASE64URL.decode(part).ok()?;
-    let json = std::str::from_utf8(&json).ok()?;
+fn decode_object<T: DeserializeOwned>(part: &[u8]) -> Option<T> {
+    let bytes = BASE64URL.decode(part).ok()?;
+    let json = str::from_utf8(&bytes).ok()?;
+
     // serde would also deserialize a struct from an array.
     let is_object = json
         .trim_start_matches([' ', '\t', '\n', '\r'])
         .starts_with('{');
-    if is_object {
-        serde_json::from_str(json).ok()
-    } else {
-        None
+    if !is_object {
+        return None;
     }
+    serde_json::from_str(json).ok()
 }
 
 /// Checks the syntax without decoding. An empty part is valid, because an unsigned token has an
 /// empty signature.
 fn is_base64url(part: &[u8]) -> bool {
-    part.len() % 4 != 1
-        && part
-            .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
+    // A character holds six bits, so a last group of one character would not encode a whole byte.
+    let has_valid_length = part.len() % 4 != 1;
+    let is_in_alphabet = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+
+    has_valid_length && part.iter().all(is_in_alphabet)
 }
 
 /// Base64url without padding (RFC 7515 §2). Nonzero trailing bits are accepted, as most verifiers
@@ -175,10 +198,11 @@ const BASE64URL: GeneralPurpose = GeneralPurpose::new(
 /// share.
 #[rustfmt::skip]
 const USER_NAMES: &[&str] = &[
-    "sub", "subject", "user", "uid", "usr", "identity", "nameid", "nameidentifier", "oid", "principal", "member",
-    "employee", "adminid", "login", "preferredusername", "uniquename", "upn", "email", "emailaddress", "phone", "id",
-    "pk", "customer", "account", "acct", "merchant", "partner", "name", "accesskey", "apikey", "device", "client",
-    "cid", "azp", "app", "application", "service", "u", "data",
+    "sub", "subject", "user", "uid", "usr", "identity", "nameid", "nameidentifier", "oid",
+    "principal", "member", "employee", "adminid", "login", "preferredusername", "uniquename", "upn",
+    "email", "emailaddress", "phone", "id", "pk", "customer", "account", "acct", "merchant",
+    "partner", "name", "accesskey", "apikey", "device", "client", "cid", "azp", "app",
+    "application", "service", "u", "data",
 ];
 
 /// Names of claims within which user IDs are unique.
@@ -201,70 +225,98 @@ const WRAPPERS: &[&str] = &[
     "data", "payload", "claims", "context", "sub", "identity", "userinfo",
 ];
 
-/// Bounds the work for a hostile token.
+/// The most claims that are examined, which bounds the work for a hostile token.
 const MAX_CLAIMS: usize = 128;
-const MAX_NAME: usize = 64;
+/// The longest name of a claim that is examined, in bytes.
+const MAX_NAME_BYTES: usize = 64;
+
+/// A string or number at any depth of a token's payload.
+struct FlatClaim {
+    /// The lowercase letters and digits of the path to the value, so `{"user": {"id": 7}}` and
+    /// `{"user_id": 7}` both have the name `userid`.
+    name: String,
+    value: String,
+}
+
+impl FlatClaim {
+    /// If the claim's name is `stem` followed by one of the [`QUALIFIERS`], returns the position of
+    /// that qualifier.
+    fn qualifier_rank(&self, stem: &str) -> Option<usize> {
+        let suffix = self.name.strip_prefix(stem)?;
+        QUALIFIERS.iter().position(|qualifier| *qualifier == suffix)
+    }
+}
 
 /// Returns a substitute for `sub` that is equal for all tokens of one user. It is empty if no claim
 /// is recognized.
 ///
 /// Only claims with known names are used. An unknown claim may change with every token, which would
 /// execute a retry again, whereas omitting one only refuses a second user of the same key.
-fn subject_from_claims(payload: &Value) -> String {
+fn substitute_subject(payload: &Value) -> String {
     let mut claims = Vec::new();
     flatten("", payload, &mut claims);
-    match (find(&claims, USER_NAMES), find(&claims, TENANT_NAMES)) {
-        (user, Some(tenant)) => format!("{}\0{tenant}", user.unwrap_or_default()),
-        (user, None) => user.unwrap_or_default().to_owned(),
+
+    let user = preferred_value(&claims, USER_NAMES).unwrap_or_default();
+    match preferred_value(&claims, TENANT_NAMES) {
+        Some(tenant) => format!("{user}\0{tenant}"),
+        None => user.to_owned(),
     }
 }
 
-/// Appends the strings and numbers in `value` to `claims`, as names and values. A name consists of
-/// the lowercase letters and digits of its path, so `{"user": {"id": 7}}` and `{"user_id": 7}` both
-/// yield `userid`.
-fn flatten(path: &str, value: &Value, claims: &mut Vec<(String, String)>) {
+/// Appends the numbers and non-empty strings in `value`, which is at `path`, to `claims`.
+fn flatten(path: &str, value: &Value, claims: &mut Vec<FlatClaim>) {
+    if claims.len() >= MAX_CLAIMS || path.len() > MAX_NAME_BYTES {
+        return;
+    }
+
     match value {
-        _ if claims.len() >= MAX_CLAIMS || path.len() > MAX_NAME => {}
-        Value::String(text) if !text.is_empty() => claims.push((path.to_owned(), text.clone())),
-        Value::Number(number) => claims.push((path.to_owned(), number.to_string())),
+        Value::String(text) if !text.is_empty() => claims.push(FlatClaim {
+            name: path.to_owned(),
+            value: text.clone(),
+        }),
+        Value::Number(number) => claims.push(FlatClaim {
+            name: path.to_owned(),
+            value: number.to_string(),
+        }),
         Value::Object(members) => {
             let prefix = if WRAPPERS.contains(&path) { "" } else { path };
             for (name, member) in members {
-                // Ignore a namespace, as in `https://example.com/user_id` or `cognito:username`.
-                let name = name
-                    .rsplit(['/', ':'])
-                    .next()
-                    .unwrap_or_default()
-                    .trim_start_matches("x-hasura-");
-                let letters = name
-                    .chars()
-                    .filter(char::is_ascii_alphanumeric)
-                    .map(|c| c.to_ascii_lowercase());
-                flatten(
-                    &prefix.chars().chain(letters).collect::<String>(),
-                    member,
-                    claims,
-                );
+                flatten(&member_path(prefix, name), member, claims);
             }
         }
         Value::String(_) | Value::Null | Value::Bool(_) | Value::Array(_) => {}
     }
 }
 
-/// Returns the value of the claim that consists of the earliest of `names` and the earliest of
-/// `QUALIFIERS`. Ties go to the smallest value, so the order of the claims in the token is
-/// irrelevant.
-fn find<'a>(claims: &'a [(String, String)], names: &[&str]) -> Option<&'a str> {
-    names.iter().find_map(|name| {
-        let ranked = claims.iter().filter_map(|(claim, value)| {
-            let rest = claim.strip_prefix(*name)?;
-            Some((
-                QUALIFIERS.iter().position(|qualifier| *qualifier == rest)?,
-                value.as_str(),
-            ))
+/// Returns `prefix`, followed by the lowercase letters and digits of a member's `name`.
+fn member_path(prefix: &str, name: &str) -> String {
+    // A namespace is ignored, as in `https://example.com/user_id` or `cognito:username`.
+    let last_segment = name.rsplit(['/', ':']).next().unwrap_or_default();
+    let local_name = last_segment.trim_start_matches("x-hasura-");
+
+    let letters = local_name
+        .chars()
+        .filter(char::is_ascii_alphanumeric)
+        .map(|letter| letter.to_ascii_lowercase());
+    prefix.chars().chain(letters).collect()
+}
+
+/// Returns the value of the claim that is named by one of `stems` and one of the [`QUALIFIERS`].
+///
+/// The earliest stem wins, then the earliest qualifier, and then the smallest value. The order of
+/// the claims in the token is therefore irrelevant.
+fn preferred_value<'a>(claims: &'a [FlatClaim], stems: &[&str]) -> Option<&'a str> {
+    for stem in stems {
+        let candidates = claims.iter().filter_map(|claim| {
+            let rank = claim.qualifier_rank(stem)?;
+            Some((rank, claim.value.as_str()))
         });
-        ranked.min().map(|(_, value)| value)
-    })
+
+        if let Some((_rank, value)) = candidates.min() {
+            return Some(value);
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -275,10 +327,13 @@ mod tests {
 
     #[test]
     fn claim_with_a_very_long_name_is_skipped() {
-        for (length, count) in [(MAX_NAME, 1), (MAX_NAME + 1, 0)] {
+        let count_with_name_of = |length: usize| {
             let mut claims = Vec::new();
             flatten(&"a".repeat(length), &Value::from(7), &mut claims);
-            assert_eq!(claims.len(), count, "{length}");
-        }
+            claims.len()
+        };
+
+        assert_eq!(count_with_name_of(MAX_NAME_BYTES), 1);
+        assert_eq!(count_with_name_of(MAX_NAME_BYTES + 1), 0);
     }
 }

@@ -1,4 +1,6 @@
 //! Derives the record ID from the caller and the idempotency key.
+//!
+//! The tests of the parent module cover this file.
 
 use std::{fmt, str::FromStr};
 
@@ -10,6 +12,8 @@ use crate::idempotency::{
     policy::Uniqueness,
 };
 
+/// This and all other literals that are hashed in this file are frozen: changing one makes existing
+/// records unreachable, so that their retries execute again.
 const RECORD_ID_DOMAIN: &str = "oncegate/record-id/v1";
 
 /// The ID of a record: a hash of the namespace, caller and idempotency key.
@@ -31,15 +35,16 @@ impl RecordId {
         Self::hash_of(namespace, b"global", key)
     }
 
+    /// `owner` is the caller's ID, or a fixed text if all callers share their keys.
     fn hash_of(namespace: &str, owner: &[u8], key: &IdempotencyKey) -> Self {
         let mut digest = Digest::new(RECORD_ID_DOMAIN);
-        digest
-            .part(namespace.as_bytes())
-            .part(owner)
-            .part(key.as_str().as_bytes());
+        digest.part(namespace.as_bytes());
+        digest.part(owner);
+        digest.part(key.as_str().as_bytes());
         if let Some(path) = key.path() {
             digest.part(path.as_bytes());
         }
+
         Self(digest.finish())
     }
 
@@ -53,10 +58,12 @@ impl RecordId {
 impl fmt::Display for RecordId {
     /// Writes 64 hexadecimal digits, as used by the admin API and the CLI.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Every Redis operation formats an ID, so avoid the allocation in `hex::encode`.
+        // Every Redis operation formats an ID, so this avoids the allocation in `hex::encode`.
         let mut digits = [0; 64];
         hex::encode_to_slice(self.0, &mut digits).map_err(|_| fmt::Error)?;
-        f.write_str(str::from_utf8(&digits).map_err(|_| fmt::Error)?)
+
+        let text = str::from_utf8(&digits).map_err(|_| fmt::Error)?;
+        f.write_str(text)
     }
 }
 
@@ -73,8 +80,8 @@ impl FromStr for RecordId {
         if text.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ParseRecordIdError);
         }
-        FromHex::from_hex(text)
-            .map(Self)
-            .map_err(|_| ParseRecordIdError)
+
+        let bytes = <[u8; 32]>::from_hex(text).map_err(|_| ParseRecordIdError)?;
+        Ok(Self(bytes))
     }
 }

@@ -8,7 +8,7 @@ use http::{HeaderMap, HeaderName};
 
 use crate::idempotency::message::request::{split_unquoted, trim_ows, unquote};
 
-/// For schemes of the form `SCHEME name=value, …`: the parameters that together identify the
+/// Schemes of the form `SCHEME name=value, …`, each with the parameters that together identify the
 /// signer.
 const PARAMETER_SCHEMES: &[(&str, &[&str])] = &[
     ("digest", &["username", "username*", "realm"]),
@@ -21,13 +21,17 @@ const PARAMETER_SCHEMES: &[(&str, &[&str])] = &[
     ("eg1-hmac-sha256", &["client_token", "access_token"]),
 ];
 
-/// In any other scheme that has one of `SIGNATURE_PARAMETERS`, the first of these identifies the
-/// signer. This covers AWS Signature Versions 4 and 4A, their derivatives, and HTTP Signatures.
+/// Parameters that name the signer in any other scheme that has one of the
+/// [`SIGNATURE_PARAMETERS`], in order of preference. This covers AWS Signature Versions 4 and 4A,
+/// their derivatives, and HTTP Signatures.
 #[rustfmt::skip]
 const SIGNER_PARAMETERS: &[&str] = &[
-    "credential", "keyid", "key_id", "awsaccesskeyid", "accesskeyid", "accesskey", "access_key", "access", "apikey",
-    "api_key", "username", "user", "client_id", "clientid", "mchid", "appid", "app_id", "key", "id",
+    "credential", "keyid", "key_id", "awsaccesskeyid", "accesskeyid", "accesskey", "access_key",
+    "access", "apikey", "api_key", "username", "user", "client_id", "clientid", "mchid", "appid",
+    "app_id", "key", "id",
 ];
+
+/// Parameters that show that a credential is a signature.
 const SIGNATURE_PARAMETERS: &[&str] = &["signature", "sig", "sign", "mac", "hmac"];
 
 /// Schemes of the form `SCHEME signer:signature`, besides those with `hmac` in their name.
@@ -46,74 +50,96 @@ const COLON_SCHEMES: &[&str] = &[
 const SIGNATURE: HeaderName = HeaderName::from_static("signature");
 const SIGNATURE_INPUT: HeaderName = HeaderName::from_static("signature-input");
 
-/// The values that identify a signer. At least one is not empty, or there are none.
+/// The values that identify a signer. The list is empty if the credential hides its signer.
 pub type Signer = Vec<Vec<u8>>;
 
 /// Returns the signer of a credential in `Authorization` syntax, or `None` if it is not a known
 /// signing scheme.
 pub fn signer(credential: &[u8]) -> Option<Signer> {
-    let (scheme, rest) = credential.split_at(credential.iter().position(u8::is_ascii_whitespace)?);
-    if eq_ignore_case(scheme, "bearer") || eq_ignore_case(scheme, "basic") {
+    let scheme_length = credential.iter().position(u8::is_ascii_whitespace)?;
+    let (scheme, rest) = credential.split_at(scheme_length);
+    if is_one_of(scheme, &["bearer", "basic"]) {
         return None;
     }
+
     let parameters = Parameters::parse(rest);
     let known_scheme = PARAMETER_SCHEMES
         .iter()
         .find(|(name, _)| eq_ignore_case(scheme, name));
-    let signer: Signer = if let Some((_, names)) = known_scheme {
-        names
+    let has_signature = || {
+        SIGNATURE_PARAMETERS
+            .iter()
+            .any(|name| parameters.get(name).is_some())
+    };
+
+    let signer: Signer = if let Some((_, signer_parameters)) = known_scheme {
+        signer_parameters
             .iter()
             .map(|name| parameters.get(name).unwrap_or_default())
             .collect()
-    } else if SIGNATURE_PARAMETERS
-        .iter()
-        .any(|name| parameters.get(name).is_some())
-    {
-        let (name, mut value) = SIGNER_PARAMETERS
-            .iter()
-            .find_map(|name| Some((*name, parameters.get(name)?)))?;
-        if name == "credential" {
-            // The access key is followed by the date, which changes at midnight.
-            value.truncate(memchr::memchr(b'/', &value).unwrap_or(value.len()));
-        }
-        vec![value]
-    } else if COLON_SCHEMES
-        .iter()
-        .any(|name| eq_ignore_case(scheme, name))
-        || scheme.windows(4).any(|part| eq_ignore_case(part, "hmac"))
-    {
+    } else if has_signature() {
+        vec![preferred_signer_parameter(&parameters)?]
+    } else if is_colon_scheme(scheme) {
         let colon = memchr::memchr(b':', rest)?;
-        vec![trim_ows(rest.get(..colon)?).to_vec()]
+        let before_colon = rest.get(..colon)?;
+        vec![trim_ows(before_colon).to_vec()]
     } else {
         return None;
     };
+
     if signer.iter().all(Vec::is_empty) {
-        None
-    } else {
-        Some(signer)
+        return None;
     }
+    Some(signer)
+}
+
+/// Returns the value of the first of the [`SIGNER_PARAMETERS`] that is present.
+fn preferred_signer_parameter(parameters: &Parameters<'_>) -> Option<Vec<u8>> {
+    for &name in SIGNER_PARAMETERS {
+        let Some(mut value) = parameters.get(name) else {
+            continue;
+        };
+
+        // In AWS's `Credential`, the access key is followed by the date, which changes at midnight.
+        if name == "credential"
+            && let Some(slash) = memchr::memchr(b'/', &value)
+        {
+            value.truncate(slash);
+        }
+        return Some(value);
+    }
+    None
+}
+
+/// Returns whether credentials of `scheme` have the form `signer:signature`.
+fn is_colon_scheme(scheme: &[u8]) -> bool {
+    const HMAC: &str = "hmac";
+    let mentions_hmac = scheme
+        .windows(HMAC.len())
+        .any(|part| eq_ignore_case(part, HMAC));
+
+    mentions_hmac || is_one_of(scheme, COLON_SCHEMES)
 }
 
 /// Like [`signer`], but also accepts a Kerberos token (RFC 4559), which changes with each request
 /// without signing it. The name in it is encrypted, so all such tokens have the same signer.
 pub(super) fn signer_or_kerberos(credential: &[u8]) -> Option<Signer> {
     let scheme = credential.split(u8::is_ascii_whitespace).next()?;
-    let is_kerberos = eq_ignore_case(scheme, "negotiate") || eq_ignore_case(scheme, "kerberos");
-    if is_kerberos {
-        Some(Signer::new())
-    } else {
-        signer(credential)
+
+    if is_one_of(scheme, &["negotiate", "kerberos"]) {
+        return Some(Signer::new());
     }
+    signer(credential)
 }
 
 /// Returns whether a credential is an NTLM message, which `Negotiate` can carry too.
 pub fn is_ntlm(credential: &[u8]) -> bool {
-    let starts_with = |text: &str| {
-        credential
-            .get(..text.len())
-            .is_some_and(|start| eq_ignore_case(start, text))
+    let starts_with = |prefix: &str| {
+        let start = credential.get(..prefix.len());
+        start.is_some_and(|start| eq_ignore_case(start, prefix))
     };
-    // Each message starts with `NTLMSSP`, in Base64.
+
+    // Each message starts with `NTLMSSP`, which is `TlRMTVNT…` in Base64.
     starts_with("NTLM ") || starts_with("Negotiate TlRMTVNT")
 }
 
@@ -122,50 +148,77 @@ pub(super) fn is_message_signature_header(name: &HeaderName) -> bool {
     matches!(name.as_str(), "signature" | "signature-input")
 }
 
-/// Returns the key ID and the full text of an HTTP message signature (RFC 9421, or its draft
-/// without `Signature-Input`). If there are several, the first is the client's, because
-/// intermediaries append theirs.
-pub(super) fn message_signature(headers: &HeaderMap) -> Option<(Signer, Vec<u8>)> {
-    headers.get(SIGNATURE)?;
-    let lines = headers
-        .get_all(SIGNATURE_INPUT)
-        .into_iter()
-        .chain(headers.get_all(SIGNATURE));
-    let text = lines
-        .map(|line| trim_ows(line.as_bytes()))
-        .collect::<Vec<_>>()
-        .join(&b',');
+/// An HTTP message signature.
+pub(super) struct MessageSignature {
+    /// The signature's key ID.
+    pub(super) signer: Signer,
+    /// All values of `Signature-Input` and `Signature`, joined with commas.
+    pub(super) text: Vec<u8>,
+}
+
+/// Returns the request's HTTP message signature (RFC 9421, or its draft without `Signature-Input`).
+///
+/// If there are several key IDs, the first is the client's, because intermediaries append theirs.
+pub(super) fn message_signature(headers: &HeaderMap) -> Option<MessageSignature> {
+    if !headers.contains_key(SIGNATURE) {
+        return None;
+    }
+
+    let mut lines = Vec::new();
+    for name in [SIGNATURE_INPUT, SIGNATURE] {
+        for line in headers.get_all(name) {
+            lines.push(trim_ows(line.as_bytes()));
+        }
+    }
+    let text = lines.join(&b',');
+
     let key_id = Parameters::parse(&text).get("keyid")?;
-    Some((vec![key_id], text))
+    Some(MessageSignature {
+        signer: vec![key_id],
+        text,
+    })
 }
 
 /// `name=value` pairs, separated by `,`, `;` or `&`.
 struct Parameters<'a>(Vec<&'a [u8]>);
 
 impl<'a> Parameters<'a> {
+    /// Splits `text` at each separator in turn. Text with an unterminated quoted string has no
+    /// parameters.
     fn parse(text: &'a [u8]) -> Self {
-        let mut pairs = vec![text];
+        let mut pieces = vec![text];
         for separator in *b",;&" {
-            pairs = pairs
+            pieces = pieces
                 .into_iter()
-                .filter_map(|pair| split_unquoted(pair, separator))
+                .filter_map(|piece| split_unquoted(piece, separator))
                 .flatten()
                 .collect();
         }
-        Self(pairs)
+        Self(pieces)
     }
 
-    /// Returns the first value of the parameter `name`, without quotes.
+    /// Returns the first well-formed value of the parameter `name`, without quotes.
     fn get(&self, name: &str) -> Option<Vec<u8>> {
-        self.0.iter().find_map(|pair| {
-            let (left, right) = pair.split_at(memchr::memchr(b'=', pair)?);
-            if eq_ignore_case(trim_ows(left), name) {
-                unquote(trim_ows(right.get(1..)?))
-            } else {
-                None
+        for pair in &self.0 {
+            let Some(equals) = memchr::memchr(b'=', pair) else {
+                continue;
+            };
+            let (pair_name, rest) = pair.split_at(equals);
+            if !eq_ignore_case(trim_ows(pair_name), name) {
+                continue;
             }
-        })
+
+            let written = rest.strip_prefix(b"=")?;
+            if let Some(value) = unquote(trim_ows(written)) {
+                return Some(value);
+            }
+        }
+        None
     }
+}
+
+fn is_one_of(scheme: &[u8], names: &[&str]) -> bool {
+    names.iter().any(|name| eq_ignore_case(scheme, name))
 }
 
 fn eq_ignore_case(text: &[u8], name: &str) -> bool {
@@ -174,7 +227,7 @@ fn eq_ignore_case(text: &[u8], name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for finding signers. `tests/tiers/it/identity/changing_credentials.rs` covers each scheme.
+    //! `tests/tiers/it/identity/changing_credentials.rs` covers each scheme.
 
     use proptest::prelude::*;
 
@@ -184,6 +237,7 @@ mod tests {
     fn spelling_does_not_change_signer() {
         let plain = signer(br#"Hawk id="a", mac="1""#);
         assert_eq!(plain, Some(vec![b"a".to_vec()]));
+
         for other in [
             r#"hawk  mac="2",ID = a"#,
             r#"Hawk ext="x, id=\"b\"", id="\a""#,
@@ -211,24 +265,20 @@ mod tests {
     #[test]
     fn kerberos_and_ntlm_are_recognized() {
         for text in ["Negotiate YIIa", "kerberos YIIb"] {
-            assert_eq!(
-                signer_or_kerberos(text.as_bytes()),
-                Some(Vec::new()),
-                "{text}"
-            );
+            let signer = signer_or_kerberos(text.as_bytes());
+            assert_eq!(signer, Some(Vec::new()), "{text}");
         }
-        for (text, expected) in [
-            ("ntlm TlRMTVNT", true),
-            ("Negotiate TlRMTVNTUA", true),
-            ("Negotiate YIIa", false),
-        ] {
-            assert_eq!(is_ntlm(text.as_bytes()), expected, "{text}");
-        }
+
+        assert!(is_ntlm(b"ntlm TlRMTVNT"));
+        assert!(is_ntlm(b"Negotiate TlRMTVNTUA"));
+        assert!(!is_ntlm(b"Negotiate YIIa"));
     }
 
     proptest! {
         #[test]
-        fn arbitrary_parameters_do_not_panic(text in r#"(AWS|Digest|X) (credential|sig|realm|[=,;&:/" \\é]){0,12}"#) {
+        fn arbitrary_parameters_do_not_panic(
+            text in r#"(AWS|Digest|X) (credential|sig|realm|[=,;&:/" \\é]){0,12}"#,
+        ) {
             let _ = signer(text.as_bytes());
         }
     }

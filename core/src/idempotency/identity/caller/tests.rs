@@ -7,7 +7,9 @@ use proptest::prelude::*;
 use super::{
     Caller, CallerError, CertificateName, ClaimValue, Issuer, RecordId, UpstreamIdentity,
     VerifiedIdentity, VerifiedToken, bearer_token, compared_headers, credential_headers,
-    is_caller_header, jwt, with_query_credentials,
+    is_caller_header,
+    jwt::{self, UnverifiedJwt},
+    with_query_credentials,
 };
 use crate::idempotency::{
     IdempotencyKey, Policy,
@@ -74,24 +76,30 @@ fn headers<V: AsRef<[u8]>>(lines: impl IntoIterator<Item = (&'static str, V)>) -
     headers
 }
 
+/// Identifies the caller of a request that has the header `lines`, and nothing verified.
+fn identify(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Result<Caller, CallerError> {
+    identify_verified(rules, lines, &VerifiedIdentity::default())
+}
+
+fn identify_verified(
+    rules: &ScopeRules,
+    lines: &[(&'static str, &str)],
+    verified: &VerifiedIdentity,
+) -> Result<Caller, CallerError> {
+    Caller::identify(rules, &headers(lines.iter().copied()), "", verified)
+}
+
 fn caller(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> Caller {
-    Caller::identify(
-        rules,
-        &headers(lines.iter().copied()),
-        "",
-        &VerifiedIdentity::default(),
-    )
-    .unwrap()
+    identify(rules, lines).unwrap()
+}
+
+/// Returns the caller of a request with this `Authorization` header, under the default rules.
+fn authorized(credential: &str) -> Caller {
+    caller(&default_rules(), &[("authorization", credential)])
 }
 
 fn caller_error(rules: &ScopeRules, lines: &[(&'static str, &str)]) -> CallerError {
-    Caller::identify(
-        rules,
-        &headers(lines.iter().copied()),
-        "",
-        &VerifiedIdentity::default(),
-    )
-    .unwrap_err()
+    identify(rules, lines).unwrap_err()
 }
 
 /// Returns the record ID for the key `k`.
@@ -99,85 +107,118 @@ fn record_id(caller: &Caller) -> RecordId {
     RecordId::derive("oncegate", caller, &key("k"))
 }
 
+/// Returns the idempotency key with this text, which may be any printable ASCII.
 fn key(text: &str) -> IdempotencyKey {
     let rules = KeyRules {
         max_length: usize::MAX,
         ..KeyRules::default()
     };
-    let quoted = format!("\"{}\"", text.replace('\\', r"\\").replace('"', "\\\""));
+    let escaped = text.replace('\\', r"\\").replace('"', "\\\"");
+    let quoted = format!("\"{escaped}\"");
+
     IdempotencyKey::parse(quoted.as_bytes(), &rules).unwrap()
 }
 
+/// Encodes the three parts of a JWT.
 fn token(header: &str, payload: &str, signature: &str) -> String {
-    let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
-    format!(
-        "{}.{}.{}",
-        encode(header),
-        encode(payload),
-        encode(signature)
-    )
+    let parts = [header, payload, signature].map(|part| URL_SAFE_NO_PAD.encode(part));
+    parts.join(".")
 }
 
+/// Returns an `Authorization` value with a JWT that has this payload.
 fn bearer(payload: &str) -> String {
-    format!(
-        "Bearer {}",
-        token(r#"{"alg":"ES256"}"#, payload, "signature")
-    )
-}
-
-fn issuer_and_subject(authorization: &[u8]) -> Option<(Issuer, String)> {
-    jwt::parse_unverified(authorization).map(|jwt| (jwt.issuer, jwt.subject))
+    let token = token(r#"{"alg":"ES256"}"#, payload, "signature");
+    format!("Bearer {token}")
 }
 
 fn bearer_caller(payload: &str) -> Caller {
-    caller(&default_rules(), &[("authorization", &bearer(payload))])
+    authorized(&bearer(payload))
+}
+
+fn claim(name: &str) -> ScopeSource {
+    ScopeSource::Jwt(name.to_owned())
+}
+
+/// Returns the identity of a request with a verified JWT.
+fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
+    let claims = claims
+        .iter()
+        .map(|(name, value)| ((*name).to_owned(), value.clone()))
+        .collect();
+    VerifiedIdentity {
+        token: Some(VerifiedToken {
+            issuer: issuer.to_owned(),
+            claims,
+        }),
+        ..VerifiedIdentity::default()
+    }
+}
+
+fn text_claim(text: &str) -> ClaimValue {
+    ClaimValue::Text(text.to_owned())
+}
+
+fn integer_claim(digits: &str) -> ClaimValue {
+    ClaimValue::Integer(digits.to_owned())
+}
+
+/// Returns the identity of a request with a verified client certificate.
+fn certified(name: &str) -> VerifiedIdentity {
+    VerifiedIdentity {
+        certificate: Some(CertificateName(name.as_bytes().into())),
+        ..VerifiedIdentity::default()
+    }
+}
+
+#[track_caller]
+fn assert_all_different(ids: &[RecordId]) {
+    for (index, id) in ids.iter().enumerate() {
+        assert!(!ids[..index].contains(id), "{index}");
+    }
 }
 
 // Header credentials
 
 #[test]
 fn same_credential_is_same_caller() {
-    let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
+    let with_other_header = [("authorization", "Basic abc"), ("accept", "x")];
+
     assert_eq!(
-        one,
-        caller(
-            &default_rules(),
-            &[("authorization", "Basic abc"), ("accept", "x")]
-        )
+        authorized("Basic abc"),
+        caller(&default_rules(), &with_other_header)
     );
 }
 
 #[test]
 fn different_credential_is_different_caller() {
-    let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
-    let two = caller(&default_rules(), &[("authorization", "Basic abd")]);
-    assert_ne!(record_id(&one), record_id(&two));
-    assert_ne!(one.tag(), two.tag());
+    let one = authorized("Basic abc");
+    let other = authorized("Basic abd");
+
+    assert_ne!(record_id(&one), record_id(&other));
+    assert_ne!(one.tag(), other.tag());
 }
 
 #[test]
 fn source_name_is_part_of_identity() {
-    let one = caller(&default_rules(), &[("authorization", "abc")]);
-    let two = caller(&default_rules(), &[("x-api-key", "abc")]);
-    assert_ne!(record_id(&one), record_id(&two));
-    let sources = rules([header("session"), cookie("session")]);
-    let one = caller(&sources, &[("session", "abc")]);
-    let two = caller(&sources, &[("cookie", "session=abc")]);
-    assert_ne!(record_id(&one), record_id(&two));
+    let by_authorization = authorized("abc");
+    let by_api_key = caller(&default_rules(), &[("x-api-key", "abc")]);
+    assert_ne!(record_id(&by_authorization), record_id(&by_api_key));
+
+    let rules = rules([header("session"), cookie("session")]);
+    let by_header = caller(&rules, &[("session", "abc")]);
+    let by_cookie = caller(&rules, &[("cookie", "session=abc")]);
+    assert_ne!(record_id(&by_header), record_id(&by_cookie));
 }
 
 #[test]
 fn present_sources_are_combined() {
-    let both = caller(
-        &default_rules(),
-        &[("authorization", "a"), ("x-api-key", "b")],
-    );
-    let one = caller(&default_rules(), &[("authorization", "a")]);
-    let exchanged = caller(
-        &default_rules(),
-        &[("authorization", "b"), ("x-api-key", "a")],
-    );
-    assert_ne!(record_id(&both), record_id(&one));
+    let rules = default_rules();
+
+    let both = caller(&rules, &[("authorization", "a"), ("x-api-key", "b")]);
+    let only_one = caller(&rules, &[("authorization", "a")]);
+    let exchanged = caller(&rules, &[("authorization", "b"), ("x-api-key", "a")]);
+
+    assert_ne!(record_id(&both), record_id(&only_one));
     assert_ne!(record_id(&both), record_id(&exchanged));
 }
 
@@ -188,20 +229,15 @@ fn source_order_and_repeats_are_ignored() {
         ("x-api-key", "b"),
         ("cookie", "s=c"),
     ];
-    let one = caller(
-        &rules([header("authorization"), header("x-api-key"), cookie("s")]),
-        &lines,
-    );
-    let two = caller(
-        &rules([
-            cookie("s"),
-            header("x-api-key"),
-            header("authorization"),
-            cookie("s"),
-        ]),
-        &lines,
-    );
-    assert_eq!(one, two);
+    let original = rules([header("authorization"), header("x-api-key"), cookie("s")]);
+    let reordered = rules([
+        cookie("s"),
+        header("x-api-key"),
+        header("authorization"),
+        cookie("s"),
+    ]);
+
+    assert_eq!(caller(&original, &lines), caller(&reordered, &lines));
 }
 
 #[test]
@@ -215,97 +251,68 @@ fn absent_source_is_ignored() {
 
 #[test]
 fn credentials_are_compared_as_bytes() {
-    let identify = |value: &[u8]| {
-        Caller::identify(
-            &default_rules(),
-            &headers([("x-api-key", value)]),
-            "",
-            &VerifiedIdentity::default(),
-        )
-        .unwrap()
+    let id = |api_key: &[u8]| {
+        let headers = headers([("x-api-key", api_key)]);
+        let caller = Caller::identify(&default_rules(), &headers, "", &VerifiedIdentity::default());
+        record_id(&caller.unwrap())
     };
-    assert_ne!(
-        record_id(&identify(b"a\xFF")),
-        record_id(&identify(b"a\xFE"))
-    );
-    assert_ne!(
-        record_id(&identify(b"a\xFF")),
-        record_id(&identify("a\u{FFFD}".as_bytes()))
-    );
+
+    assert_ne!(id(b"a\xFF"), id(b"a\xFE"));
+    assert_ne!(id(b"a\xFF"), id("a\u{FFFD}".as_bytes()));
 }
 
 #[test]
 fn whitespace_around_credential_is_ignored() {
-    let one = caller(&default_rules(), &[("authorization", "Basic abc")]);
-    assert_eq!(
-        one,
-        caller(&default_rules(), &[("authorization", " \tBasic abc ")])
-    );
+    assert_eq!(authorized("Basic abc"), authorized(" \tBasic abc "));
 }
 
 #[test]
 fn duplicate_source_header_is_rejected() {
-    assert_eq!(
-        caller_error(
-            &default_rules(),
-            &[("authorization", "a"), ("authorization", "a")]
-        ),
-        CallerError::DuplicateCredential
-    );
-    assert_eq!(
-        caller_error(
-            &default_rules(),
-            &[("authorization", ""), ("authorization", "a")]
-        ),
-        CallerError::DuplicateCredential
-    );
+    let identical = [("authorization", "a"), ("authorization", "a")];
+    let one_blank = [("authorization", ""), ("authorization", "a")];
     let with_other_source = [
         ("authorization", "a"),
         ("x-api-key", "b"),
         ("x-api-key", "c"),
     ];
-    assert_eq!(
-        caller_error(&default_rules(), &with_other_source),
-        CallerError::DuplicateCredential
-    );
-    assert_eq!(
-        caller_error(&share_anonymous(default_rules()), &with_other_source),
-        CallerError::DuplicateCredential
-    );
+
+    for lines in [&identical[..], &one_blank, &with_other_source] {
+        let error = caller_error(&default_rules(), lines);
+        assert_eq!(error, CallerError::DuplicateCredential, "{lines:?}");
+    }
+
+    let error = caller_error(&share_anonymous(default_rules()), &with_other_source);
+    assert_eq!(error, CallerError::DuplicateCredential);
 }
 
 #[test]
 fn unrelated_header_may_repeat() {
-    caller(
-        &default_rules(),
-        &[("authorization", "a"), ("x-tenant", "b"), ("x-tenant", "c")],
-    );
+    let lines = [("authorization", "a"), ("x-tenant", "b"), ("x-tenant", "c")];
+
+    assert!(identify(&default_rules(), &lines).is_ok());
 }
 
 #[test]
 fn blank_credential_is_treated_as_absent() {
-    for empty in ["", " ", "Bearer", "bearer ", "Basic"] {
-        assert_eq!(
-            caller_error(&default_rules(), &[("authorization", empty)]),
-            CallerError::Unknown,
-            "{empty:?}"
-        );
+    let rules = default_rules();
+
+    for blank in ["", " ", "Bearer", "bearer ", "Basic"] {
+        let error = caller_error(&rules, &[("authorization", blank)]);
+        assert_eq!(error, CallerError::Unknown, "{blank:?}");
     }
-    let one = caller(&default_rules(), &[("x-api-key", "b")]);
-    assert_eq!(
-        one,
-        caller(
-            &default_rules(),
-            &[("authorization", ""), ("x-api-key", "b")]
-        )
-    );
+
+    let without_header = caller(&rules, &[("x-api-key", "b")]);
+    let with_blank_header = caller(&rules, &[("authorization", ""), ("x-api-key", "b")]);
+    assert_eq!(without_header, with_blank_header);
+
     // Scheme names are special only in `Authorization`.
-    caller(&default_rules(), &[("x-api-key", "bearer")]);
+    assert!(identify(&rules, &[("x-api-key", "bearer")]).is_ok());
 }
 
 #[test]
 fn debug_output_shows_no_digest() {
-    let shown = format!("{:?}", caller(&default_rules(), &[("authorization", "a")]));
+    let shown = format!("{:?}", authorized("a"));
+
     assert_eq!(
         shown,
         "Caller { identity: CallerId(…), tag: CallerTag(…), by_unverified_jwt: false, is_verified: \
@@ -320,6 +327,7 @@ fn debug_output_shows_no_verified_identity() {
         upstream: Some(UpstreamIdentity::new("7")),
         ..verified("idp", &[("sub", text_claim("7"))])
     };
+
     assert_eq!(
         format!("{identity:?} {:?}", text_claim("7")),
         "VerifiedIdentity { token: Some(VerifiedToken(…)), certificate: Some(CertificateName(…)), \
@@ -331,50 +339,41 @@ fn debug_output_shows_no_verified_identity() {
 
 #[test]
 fn new_signature_has_same_id_and_different_tag() {
-    for (source, name, template) in [
-        (
-            "authorization",
-            "authorization",
-            "AWS4-HMAC-SHA256 Credential=USER/NONCE/s3, Signature=NONCE",
-        ),
-        (
-            "authorization",
-            "authorization",
-            "Signature keyId=a/USER, signature=NONCE",
-        ),
+    let aws_version_4 = "AWS4-HMAC-SHA256 Credential=USER/NONCE/s3, Signature=NONCE";
+    let http_signature = "Signature keyId=a/USER, signature=NONCE";
+
+    for (header_in_scope, sent_header, template) in [
+        ("authorization", "authorization", aws_version_4),
+        ("authorization", "authorization", http_signature),
         ("authorization", "authorization", "AWS USER:NONCE"),
         ("authorization", "authorization", "X-HMAC USER:NONCE"),
         ("authorization", "signature", "keyId=USER, signature=NONCE"),
         ("signature", "signature", "keyId=USER, signature=NONCE"),
     ] {
-        let [first, retry, other] = [("a", "1"), ("a", "2"), ("b", "1")].map(|(user, nonce)| {
+        let signed_by = |user: &str, nonce: &str| {
+            let signature = template.replace("USER", user).replace("NONCE", nonce);
             caller(
-                &rules([header(source)]),
-                &[(
-                    name,
-                    &template.replace("USER", user).replace("NONCE", nonce),
-                )],
+                &rules([header(header_in_scope)]),
+                &[(sent_header, &signature)],
             )
-        });
+        };
+
+        let first = signed_by("a", "1");
+        let retry = signed_by("a", "2");
+        let other_user = signed_by("b", "1");
+
         assert_eq!(first.id(), retry.id(), "{template}");
         assert_ne!(first.tag(), retry.tag(), "{template}");
-        assert_ne!(first.id(), other.id(), "{template}");
+        assert_ne!(first.id(), other_user.id(), "{template}");
         assert!(!first.is_verified(), "{template}");
     }
 }
 
 #[test]
 fn message_signature_does_not_replace_another_credential() {
-    let id = |token| {
-        caller(
-            &default_rules(),
-            &[
-                ("authorization", token),
-                ("signature", "keyId=a, signature=1"),
-            ],
-        )
-        .id()
-    };
+    let signature = ("signature", "keyId=a, signature=1");
+    let id = |token| caller(&default_rules(), &[("authorization", token), signature]).id();
+
     assert_ne!(id("Bearer a"), id("Bearer b"));
 }
 
@@ -383,6 +382,8 @@ fn message_signature_does_not_replace_another_credential() {
 #[test]
 fn tenant_headers_and_unverified_credentials_are_compared() {
     let trusted = rules([ScopeSource::TrustedHeader("x-user".parse().unwrap())]);
+
+    // Each row has the rules, the headers of a request, and those of them that are compared.
     for (rules, sent, compared) in [
         (
             &default_rules(),
@@ -423,6 +424,8 @@ fn caller_headers_are_recognized_or_configured() {
         .caller_headers
         .include
         .push(HeaderName::from_static("x-region"));
+
+    // Each row has the rules, and which of the four headers below may determine the caller.
     for (rules, expected) in [
         (default_rules(), &["x-tenant"][..]),
         (included, &["x-region", "x-tenant"]),
@@ -439,20 +442,26 @@ fn caller_headers_are_recognized_or_configured() {
 
 #[test]
 fn only_caller_headers_and_listed_cookies_are_passed_on() {
-    let (token, cookies) = (("x-token", "t"), ("cookie", "a=1; b=2; c=3"));
+    let token = ("x-token", "t");
+    let all_cookies = ("cookie", "a=1; b=2; c=3");
+    let sent = headers([token, all_cookies, ("accept", "x"), ("x-key", "k")]);
+
     // The name of the key's header looks like that of a credential.
     let key = KeyRules {
         sources: vec![KeySource::header(HeaderName::from_static("x-key"))],
         ..KeyRules::default()
     };
-    let sent = headers([token, cookies, ("accept", "x"), ("x-key", "k")]);
+
     for (scope, expected) in [
         (default_rules(), vec![token]),
         (
             rules([cookie("a"), cookie("c")]),
             vec![token, ("cookie", "a=1; c=3")],
         ),
-        (rules([cookie("a"), header("cookie")]), vec![token, cookies]),
+        (
+            rules([cookie("a"), header("cookie")]),
+            vec![token, all_cookies],
+        ),
     ] {
         let policy = Policy {
             scope,
@@ -466,15 +475,14 @@ fn only_caller_headers_and_listed_cookies_are_passed_on() {
 #[test]
 fn only_listed_query_parameters_are_passed_on() {
     let rules = rules([ScopeSource::Query("token".to_owned())]);
-    assert_eq!(
-        with_query_credentials(&rules, "/me", "a=1&t%6Fken=x+y"),
-        "/me?t%6Fken=x+y"
-    );
-    assert_eq!(
-        with_query_credentials(&rules, "/me?b", "token=x"),
-        "/me?b&token=x"
-    );
-    assert_eq!(with_query_credentials(&rules, "/me", "a=1"), "/me");
+
+    for (target, query, expected) in [
+        ("/me", "a=1&t%6Fken=x+y", "/me?t%6Fken=x+y"),
+        ("/me?b", "token=x", "/me?b&token=x"),
+        ("/me", "a=1", "/me"),
+    ] {
+        assert_eq!(with_query_credentials(&rules, target, query), expected);
+    }
 }
 
 // Cookies
@@ -483,6 +491,7 @@ fn only_listed_query_parameters_are_passed_on() {
 fn cookie_is_found_in_any_cookie_header() {
     let sources = rules([cookie("session")]);
     let one = caller(&sources, &[("cookie", "session=abc")]);
+
     for lines in [
         &[("cookie", "a=1; session=abc; b=2")][..],
         &[("cookie", "a=1;session=abc;")],
@@ -503,18 +512,17 @@ fn cookie_is_found_in_any_cookie_header() {
 
 #[test]
 fn cookie_value_is_not_normalized() {
-    let sources = rules([cookie("s")]);
-    let ids: Vec<_> = ["s=a", "s=A", "s=\"a\"", "s=%61", "s==a", "s=a=", "s= a"]
-        .map(|line| record_id(&caller(&sources, &[("cookie", line)])))
-        .into();
-    for (index, one) in ids.iter().enumerate() {
-        assert!(!ids[..index].contains(one), "{index}");
-    }
+    let rules = rules([cookie("s")]);
+    let lines = ["s=a", "s=A", "s=\"a\"", "s=%61", "s==a", "s=a=", "s= a"];
+
+    let ids = lines.map(|line| record_id(&caller(&rules, &[("cookie", line)])));
+    assert_all_different(&ids);
 }
 
 #[test]
 fn duplicate_source_cookie_is_rejected() {
     let sources = rules([cookie("s"), header("authorization")]);
+
     for lines in [
         &[("cookie", "s=a; s=b")][..],
         &[("cookie", "s=a; s=a")],
@@ -533,7 +541,9 @@ fn duplicate_source_cookie_is_rejected() {
 
 #[test]
 fn unrelated_cookie_may_repeat() {
-    caller(&rules([cookie("s")]), &[("cookie", "a=1; s=a; a=2")]);
+    let lines = [("cookie", "a=1; s=a; a=2")];
+
+    assert!(identify(&rules([cookie("s")]), &lines).is_ok());
 }
 
 #[test]
@@ -549,38 +559,36 @@ fn empty_cookie_is_treated_as_absent() {
 
 #[test]
 fn split_cookie_headers_are_joined() {
-    let sources = rules([header("cookie")]);
-    let whole = caller(&sources, &[("cookie", "a=1; b=2; c=3")]);
-    assert_eq!(
-        whole,
-        caller(
-            &sources,
-            &[("cookie", "a=1"), ("cookie", "b=2"), ("cookie", "c=3")]
-        )
+    let rules = rules([header("cookie")]);
+
+    let whole = caller(&rules, &[("cookie", "a=1; b=2; c=3")]);
+    let split = caller(
+        &rules,
+        &[("cookie", "a=1"), ("cookie", "b=2"), ("cookie", "c=3")],
     );
-    assert_ne!(
-        record_id(&whole),
-        record_id(&caller(&sources, &[("cookie", "a=1; b=2")]))
-    );
+    let fewer = caller(&rules, &[("cookie", "a=1; b=2")]);
+
+    assert_eq!(whole, split);
+    assert_ne!(record_id(&whole), record_id(&fewer));
 }
 
 #[test]
 fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
-    let (request_hash, sent_key) = (IdempotencyKey::request_hash(&[0; 32]), key("k"));
-    for (compares_cookies, key, differs) in [
+    let request_hash = IdempotencyKey::request_hash(&[0; 32]);
+    let sent_key = key("k");
+
+    for (compares_cookies, key, must_differ) in [
         (true, &request_hash, true),
         (true, &sent_key, false),
         (false, &request_hash, false),
     ] {
         let mut rules = rules([]);
         rules.caller_headers.compares_cookies = compares_cookies;
-        let tag =
-            |cookies| caller(&rules, &[]).tag_for(key, &rules, &headers([("cookie", cookies)]));
-        assert_eq!(
-            tag("a=1") != tag("a=2"),
-            differs,
-            "{compares_cookies} {key:?}"
-        );
+        let everyone = caller(&rules, &[]);
+        let tag = |cookies| everyone.tag_for(key, &rules, &headers([("cookie", cookies)]));
+
+        let differs = tag("a=1") != tag("a=2");
+        assert_eq!(differs, must_differ, "{compares_cookies} {key:?}");
     }
 }
 
@@ -588,72 +596,62 @@ fn cookies_are_compared_only_for_a_request_hash_and_if_configured() {
 
 #[test]
 fn anonymous_request_follows_route_policy() {
-    assert_eq!(
-        caller_error(&default_rules(), &[("accept", "x")]),
-        CallerError::Unknown
-    );
-    let shared = caller(&share_anonymous(default_rules()), &[("accept", "x")]);
-    assert_eq!(shared, caller(&share_anonymous(default_rules()), &[]));
-    assert_ne!(
-        record_id(&shared),
-        record_id(&caller(
-            &share_anonymous(default_rules()),
-            &[("authorization", "anonymous")]
-        ))
-    );
+    let error = caller_error(&default_rules(), &[("accept", "x")]);
+    assert_eq!(error, CallerError::Unknown);
+
+    let sharing = share_anonymous(default_rules());
+    let anonymous = caller(&sharing, &[("accept", "x")]);
+    assert_eq!(anonymous, caller(&sharing, &[]));
+
+    let named_anonymous = caller(&sharing, &[("authorization", "anonymous")]);
+    assert_ne!(record_id(&anonymous), record_id(&named_anonymous));
 }
 
 #[test]
 fn request_with_unrecognized_cookie_is_never_shared() {
+    let by_header = share_anonymous(default_rules());
     for line in ["session=abc", "", "x"] {
-        assert_eq!(
-            caller_error(&share_anonymous(default_rules()), &[("cookie", line)]),
-            CallerError::Unknown,
-            "{line:?}"
-        );
+        let error = caller_error(&by_header, &[("cookie", line)]);
+        assert_eq!(error, CallerError::Unknown, "{line:?}");
     }
-    assert_eq!(
-        caller_error(&share_anonymous(rules([cookie("s")])), &[("cookie", "t=1")]),
-        CallerError::Unknown
-    );
-    caller(
-        &share_anonymous(default_rules()),
-        &[("cookie", "session=abc"), ("authorization", "a")],
-    );
+
+    let by_cookie = share_anonymous(rules([cookie("s")]));
+    let error = caller_error(&by_cookie, &[("cookie", "t=1")]);
+    assert_eq!(error, CallerError::Unknown);
+
+    let with_credential = [("cookie", "session=abc"), ("authorization", "a")];
+    assert!(identify(&by_header, &with_credential).is_ok());
 }
 
 #[test]
 fn empty_scope_is_shared_by_all() {
+    let ambiguous = [
+        ("authorization", "a"),
+        ("authorization", "b"),
+        ("cookie", "s=1; s=2"),
+    ];
     for rules in [rules([]), share_anonymous(rules([]))] {
-        let one = caller(&rules, &[]);
-        assert_eq!(
-            one,
-            caller(
-                &rules,
-                &[
-                    ("authorization", "a"),
-                    ("authorization", "b"),
-                    ("cookie", "s=1; s=2")
-                ]
-            )
-        );
+        assert_eq!(caller(&rules, &[]), caller(&rules, &ambiguous));
     }
-    assert_ne!(
-        record_id(&caller(&rules([]), &[])),
-        record_id(&caller(&share_anonymous(default_rules()), &[]))
-    );
+
+    let everyone = caller(&rules([]), &[]);
+    let anonymous = caller(&share_anonymous(default_rules()), &[]);
+    assert_ne!(record_id(&everyone), record_id(&anonymous));
 }
 
 // Unverified JWTs
 
 #[test]
 fn refreshed_jwt_has_same_id_and_different_tag() {
-    let one = bearer_caller(r#"{"iss":"idp","sub":"7","exp":1}"#);
-    let two = bearer_caller(r#"{"exp":2,"sub":"7","iss":"idp"}"#);
-    assert!(one.uses_unverified_jwt() && two.uses_unverified_jwt());
-    assert_eq!(record_id(&one), record_id(&two));
-    assert_ne!(one.tag(), two.tag());
-    assert_eq!(one, bearer_caller(r#"{"iss":"idp","sub":"7","exp":1}"#));
+    let payload = r#"{"iss":"idp","sub":"7","exp":1}"#;
+    let first = bearer_caller(payload);
+    let refreshed = bearer_caller(r#"{"exp":2,"sub":"7","iss":"idp"}"#);
+
+    assert!(first.uses_unverified_jwt());
+    assert!(refreshed.uses_unverified_jwt());
+    assert_eq!(record_id(&first), record_id(&refreshed));
+    assert_ne!(first.tag(), refreshed.tag());
+    assert_eq!(first, bearer_caller(payload));
 }
 
 #[test]
@@ -667,9 +665,8 @@ fn issuer_and_subject_distinguish_callers() {
         r#"{"sub":"7"}"#,
     ]
     .map(|payload| record_id(&bearer_caller(payload)));
-    for (index, one) in ids.iter().enumerate() {
-        assert!(!ids[..index].contains(one), "{index}");
-    }
+
+    assert_all_different(&ids);
 }
 
 #[test]
@@ -682,43 +679,30 @@ fn missing_issuer_equals_empty_issuer() {
 
 #[test]
 fn jwt_is_combined_with_other_sources() {
-    let authorization = bearer(r#"{"sub":"7"}"#);
-    let with = |api_key| {
-        caller(
-            &default_rules(),
-            &[
-                ("authorization", authorization.as_str()),
-                ("x-api-key", api_key),
-            ],
-        )
-    };
-    assert_ne!(record_id(&with("a")), record_id(&with("b")));
-    assert_ne!(with("a").tag(), with("b").tag());
-    assert!(with("a").uses_unverified_jwt());
+    let jwt = bearer(r#"{"sub":"7"}"#);
+    let rules = default_rules();
+
+    let one = caller(&rules, &[("authorization", &jwt), ("x-api-key", "a")]);
+    let other = caller(&rules, &[("authorization", &jwt), ("x-api-key", "b")]);
+
+    assert_ne!(record_id(&one), record_id(&other));
+    assert_ne!(one.tag(), other.tag());
+    assert!(one.uses_unverified_jwt());
 }
 
 #[test]
 fn jwt_scheme_case_and_spacing_are_ignored() {
     let token = token("{}", r#"{"sub":"7"}"#, "s");
-    let one = caller(
-        &default_rules(),
-        &[("authorization", &format!("Bearer {token}"))],
-    );
+    let usual = authorized(&format!("Bearer {token}"));
+
+    // The spelling of the scheme must not cause a 409 `caller-changed`.
     for scheme in ["bearer ", "BEARER ", "bEaReR   "] {
-        // The spelling of the scheme must not cause a 409 `caller-changed`.
-        assert_eq!(
-            one,
-            caller(
-                &default_rules(),
-                &[("authorization", &format!("{scheme}{token}"))]
-            ),
-            "{scheme}"
-        );
+        assert_eq!(usual, authorized(&format!("{scheme}{token}")), "{scheme}");
     }
-    let opaque = |value: &str| caller(&default_rules(), &[("authorization", value)]);
+
     assert_ne!(
-        opaque("Bearer abc").tag(),
-        opaque("bearer abc").tag(),
+        authorized("Bearer abc").tag(),
+        authorized("bearer abc").tag(),
         "opaque credentials are compared as sent"
     );
 }
@@ -736,14 +720,10 @@ fn issuer_may_have_any_json_type() {
         r#""idp""#,
         "null",
     ] {
-        let identify = |signature: &str| {
-            let value = format!(
-                "Bearer {}",
-                token("{}", &format!(r#"{{"iss":{iss},"sub":"u"}}"#), signature)
-            );
-            caller(&default_rules(), &[("authorization", &value)])
-        };
-        let (one, refreshed) = (identify("s1"), identify("s2"));
+        let payload = format!(r#"{{"iss":{iss},"sub":"u"}}"#);
+        let one = authorized(&format!("Bearer {}", token("{}", &payload, "s1")));
+        let refreshed = authorized(&format!("Bearer {}", token("{}", &payload, "s2")));
+
         assert!(one.uses_unverified_jwt(), "{iss}");
         assert_eq!(
             record_id(&one),
@@ -770,13 +750,14 @@ fn issuers_are_compared_by_type_and_value() {
         "[2,1]",
     ]
     .map(identify);
-    for (index, one) in ids.iter().enumerate() {
-        assert!(!ids[..index].contains(one), "{index}");
-    }
+
+    assert_all_different(&ids);
+
     assert_eq!(
         identify(r#"{"a":1,"b":{"c":2,"d":3}}"#),
         identify(r#"{ "b": {"d":3, "c":2}, "\u0061":1 }"#)
     );
+
     // `null` is the same as no issuer.
     assert_eq!(identify("null"), identify(r#""""#));
 }
@@ -784,6 +765,7 @@ fn issuers_are_compared_by_type_and_value() {
 #[test]
 fn last_repeated_claim_wins() {
     let plain = record_id(&bearer_caller(r#"{"iss":"i","sub":"7"}"#));
+
     for payload in [
         r#"{"iss":"i","sub":"7","sub":"7"}"#,
         r#"{"iss":"i","sub":"8","\u0073ub":"7"}"#,
@@ -792,6 +774,7 @@ fn last_repeated_claim_wins() {
     ] {
         assert_eq!(record_id(&bearer_caller(payload)), plain, "{payload}");
     }
+
     assert_ne!(
         record_id(&bearer_caller(r#"{"iss":"i","sub":"7","sub":"8"}"#)),
         plain
@@ -801,12 +784,14 @@ fn last_repeated_claim_wins() {
 #[test]
 fn jwt_is_parsed_in_any_scheme_and_source() {
     let token = token("{}", r#"{"sub":"7"}"#, "s");
-    let sources = rules([
+    let padded_token = format!("{}==", token.replace('.', "=."));
+    let rules = rules([
         header("authorization"),
         header("proxy-authorization"),
         header("x-token"),
         cookie("t"),
     ]);
+
     for (name, value) in [
         ("authorization", token.clone()),
         ("authorization", format!("Bearer\t{token}")),
@@ -814,14 +799,12 @@ fn jwt_is_parsed_in_any_scheme_and_source() {
         ("authorization", format!("DPoP {token}")),
         ("proxy-authorization", format!("Bearer {token}")),
         ("x-token", format!("Bearer {token}")),
-        ("x-token", format!("{}==", token.replace('.', "=."))),
+        ("x-token", padded_token),
         ("cookie", format!("t=Bearer%20{token}")),
         ("cookie", format!("t=Bearer {token}")),
     ] {
-        assert!(
-            caller(&sources, &[(name, &value)]).uses_unverified_jwt(),
-            "{name}: {value}"
-        );
+        let caller = caller(&rules, &[(name, &value)]);
+        assert!(caller.uses_unverified_jwt(), "{name}: {value}");
     }
 }
 
@@ -840,14 +823,14 @@ fn jwt_without_a_string_subject_is_recognized() {
 
 #[test]
 fn subject_is_taken_from_known_claims_if_sub_is_missing() {
-    let after = |count| {
-        format!(
-            r#"{{{}"uid":7}}"#,
-            (0..count)
-                .map(|n| format!(r#""c{n}":1,"#))
-                .collect::<String>()
-        )
+    // Only the first 128 claims are examined.
+    let user_after = |count: usize| {
+        let other_claims: String = (0..count)
+            .map(|index| format!(r#""c{index}":1,"#))
+            .collect();
+        format!(r#"{{{other_claims}"uid":7}}"#)
     };
+
     for (payload, subject) in [
         (r#"{"sub":"7","org":"a"}"#, "7"),
         (r#"{"sub":"","uid":"7"}"#, "7"),
@@ -859,34 +842,41 @@ fn subject_is_taken_from_known_claims_if_sub_is_missing() {
         (r#"{"data":{"https://example.com/user_id":7}}"#, "7"),
         (r#"{"uid":7,"org_id":"a"}"#, "7\0a"),
         (r#"{"jti":"x"}"#, ""),
-        (&after(127), "7"),
-        (&after(128), ""),
+        (&user_after(127), "7"),
+        (&user_after(128), ""),
     ] {
-        assert_eq!(
-            issuer_and_subject(bearer(payload).as_bytes()).unwrap().1,
-            subject,
-            "{payload}"
-        );
+        let parsed = jwt::parse_unverified(bearer(payload).as_bytes()).unwrap();
+        assert_eq!(parsed.subject, subject, "{payload}");
     }
 }
 
 #[test]
 fn malformed_jwt_is_treated_as_opaque() {
     let good = r#"{"sub":"7"}"#;
-    let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
-    let (h, p) = (encode("{}"), encode(good));
+    let header = URL_SAFE_NO_PAD.encode("{}");
+    let payload = URL_SAFE_NO_PAD.encode(good);
+
     for (case, value) in [
         ("an opaque token", "abc".to_owned()),
-        ("two parts", format!("{h}.{p}")),
-        ("four parts", format!("{h}.{p}.c2ln.c2ln")),
-        ("five parts, encrypted", format!("{h}.{p}.c2ln.c2ln.c2ln")),
-        ("standard base64 alphabet", format!("{h}.{p}.+/+/")),
-        ("an impossible length", format!("{h}.{p}.abcde")),
-        ("an impossible length of one", format!("{h}.{p}.a")),
-        ("trailing text", format!("{h}.{p}.c2ln x")),
+        ("two parts", format!("{header}.{payload}")),
+        ("four parts", format!("{header}.{payload}.c2ln.c2ln")),
+        (
+            "five parts, encrypted",
+            format!("{header}.{payload}.c2ln.c2ln.c2ln"),
+        ),
+        (
+            "standard base64 alphabet",
+            format!("{header}.{payload}.+/+/"),
+        ),
+        ("an impossible length", format!("{header}.{payload}.abcde")),
+        (
+            "an impossible length of one",
+            format!("{header}.{payload}.a"),
+        ),
+        ("trailing text", format!("{header}.{payload}.c2ln x")),
         ("a header that is not an object", token("[]", good, "s")),
         ("a header that is not JSON", token("{", good, "s")),
-        ("an empty header", format!(".{p}.c2ln")),
+        ("an empty header", format!(".{payload}.c2ln")),
         ("a payload that is a string", token("{}", r#""sub""#, "s")),
         (
             "a payload that is an array",
@@ -903,16 +893,12 @@ fn malformed_jwt_is_treated_as_opaque() {
     ] {
         let value = format!("Bearer {value}");
         assert_eq!(jwt::parse_unverified(value.as_bytes()), None, "{case}");
-        assert!(
-            !caller(&default_rules(), &[("authorization", &value)]).uses_unverified_jwt(),
-            "{case}"
-        );
+        assert!(!authorized(&value).uses_unverified_jwt(), "{case}");
     }
-    let invalid = format!(
-        "Bearer {h}.{}.c2ln",
-        URL_SAFE_NO_PAD.encode(b"{\"sub\":\"7\",\"x\":\"\xFF\"}")
-    );
-    assert_eq!(jwt::parse_unverified(invalid.as_bytes()), None);
+
+    let not_utf8 = URL_SAFE_NO_PAD.encode(b"{\"sub\":\"7\",\"x\":\"\xFF\"}");
+    let value = format!("Bearer {header}.{not_utf8}.c2ln");
+    assert_eq!(jwt::parse_unverified(value.as_bytes()), None);
 }
 
 #[test]
@@ -956,9 +942,13 @@ fn unusual_but_well_formed_jwt_is_parsed() {
         ),
     ] {
         let value = format!("Bearer {}", token(header, payload, signature));
+        let expected = UnverifiedJwt {
+            issuer: Issuer::Text("i".to_owned()),
+            subject: "7".to_owned(),
+        };
         assert_eq!(
-            issuer_and_subject(value.as_bytes()),
-            Some((Issuer::Text("i".to_owned()), "7".to_owned())),
+            jwt::parse_unverified(value.as_bytes()),
+            Some(expected),
             "{case}"
         );
     }
@@ -966,39 +956,34 @@ fn unusual_but_well_formed_jwt_is_parsed() {
 
 #[test]
 fn base64_trailing_bits_do_not_change_caller() {
+    // A last group of three characters has two unused bits, in which `0` and `1` differ.
     let payload = URL_SAFE_NO_PAD.encode(r#"{"sub":"7"}"#);
-    let (rest, last) = payload.split_at(payload.len() - 1);
-    assert_eq!(
-        (payload.len() % 4, last),
-        (3, "0"),
-        "the last character has two bits to spare"
-    );
-    let read = |payload: &str| issuer_and_subject(format!("Bearer e30.{payload}.s1").as_bytes());
-    assert!(read(&payload).is_some());
-    assert_eq!(read(&payload), read(&format!("{rest}1")));
+    assert_eq!(payload.len() % 4, 3);
+    let with_other_bits = format!("{}1", payload.strip_suffix('0').unwrap());
+
+    // `e30` is the header `{}`.
+    let parse =
+        |payload: &str| jwt::parse_unverified(format!("Bearer e30.{payload}.s1").as_bytes());
+    assert!(parse(&payload).is_some());
+    assert_eq!(parse(&payload), parse(&with_other_bits));
 }
 
 #[test]
 fn deep_payload_does_not_overflow_stack() {
-    let payload = format!(
-        r#"{{"sub":"7","x":{}{}}}"#,
-        "[".repeat(100_000),
-        "]".repeat(100_000)
-    );
-    let _ = issuer_and_subject(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
-    let payload = payload.replace("\"x\"", "\"iss\"");
-    let _ = issuer_and_subject(format!("Bearer {}", token("{}", &payload, "s")).as_bytes());
+    let deep_array = "[".repeat(100_000) + &"]".repeat(100_000);
+
+    for claim in ["x", "iss"] {
+        let payload = format!(r#"{{"sub":"7","{claim}":{deep_array}}}"#);
+        let _ = jwt::parse_unverified(bearer(&payload).as_bytes());
+    }
 }
 
 #[test]
 fn opaque_credential_cannot_collide_with_jwt() {
-    let by_jwt = bearer_caller(r#"{"iss":"i","sub":"s"}"#);
+    let by_jwt = record_id(&bearer_caller(r#"{"iss":"i","sub":"s"}"#));
+
     for opaque in ["is", "i s", "jwtis", "\"i\"\"s\"", "Bearer i.s.x"] {
-        assert_ne!(
-            record_id(&by_jwt),
-            record_id(&caller(&default_rules(), &[("authorization", opaque)])),
-            "{opaque}"
-        );
+        assert_ne!(by_jwt, record_id(&authorized(opaque)), "{opaque}");
     }
 }
 
@@ -1008,23 +993,21 @@ fn opaque_credential_cannot_collide_with_jwt() {
 fn record_id_is_stable_across_versions() {
     // If these change, existing records are not found after an upgrade and their retries execute
     // again.
-    let caller = caller(
+    const OPAQUE_ID: &str = "9b25804641903bab30bcb5aa15cf962ac87eab98fee573617a5661a38f119a4a";
+    const JWT_ID: &str = "f70c58e35ee8b5ea9f78d4d18e6e13795fc2ac6c616ef3f3251f230d4ba9625b";
+
+    let opaque = caller(
         &default_rules(),
         &[("authorization", "Bearer abc"), ("x-api-key", "k")],
     );
-    let id = RecordId::derive(
-        "oncegate",
-        &caller,
-        &key("8e03978e-40d5-43dd-bc93-6894a57f9324"),
-    );
-    assert_eq!(id.to_string(), GOLDEN_OPAQUE);
-    let caller = bearer_caller(r#"{"iss":"https://idp.example","sub":"7"}"#);
-    let id = RecordId::derive("oncegate", &caller, &key("k"));
-    assert_eq!(id.to_string(), GOLDEN_JWT);
-}
+    let uuid_key = key("8e03978e-40d5-43dd-bc93-6894a57f9324");
+    let id = RecordId::derive("oncegate", &opaque, &uuid_key);
+    assert_eq!(id.to_string(), OPAQUE_ID);
 
-const GOLDEN_OPAQUE: &str = "9b25804641903bab30bcb5aa15cf962ac87eab98fee573617a5661a38f119a4a";
-const GOLDEN_JWT: &str = "f70c58e35ee8b5ea9f78d4d18e6e13795fc2ac6c616ef3f3251f230d4ba9625b";
+    let by_jwt = bearer_caller(r#"{"iss":"https://idp.example","sub":"7"}"#);
+    let id = RecordId::derive("oncegate", &by_jwt, &key("k"));
+    assert_eq!(id.to_string(), JWT_ID);
+}
 
 #[test]
 fn globally_unique_key_has_one_record_for_all_callers() {
@@ -1032,12 +1015,13 @@ fn globally_unique_key_has_one_record_for_all_callers() {
         uniqueness: Uniqueness::Global,
         ..default_rules()
     };
-    let [one, two] = ["a", "b"].map(|token| caller(&rules, &[("authorization", token)]));
-    assert_eq!(
-        [record_id(&one), record_id(&two)],
-        [RecordId::global("oncegate", &key("k")); 2]
-    );
-    assert_ne!(one.tag(), two.tag());
+    let one = caller(&rules, &[("authorization", "a")]);
+    let other = caller(&rules, &[("authorization", "b")]);
+
+    let global_id = RecordId::global("oncegate", &key("k"));
+    assert_eq!(record_id(&one), global_id);
+    assert_eq!(record_id(&other), global_id);
+    assert_ne!(one.tag(), other.tag());
 }
 
 #[test]
@@ -1050,113 +1034,79 @@ fn record_id_is_displayed_in_hex() {
     assert_eq!(format!("{id:?}"), "record:00010203");
 }
 
-fn claim(name: &str) -> ScopeSource {
-    ScopeSource::Jwt(name.to_owned())
-}
-
-fn verified(issuer: &str, claims: &[(&str, ClaimValue)]) -> VerifiedIdentity {
-    let claims = claims
-        .iter()
-        .map(|(name, value)| ((*name).to_owned(), value.clone()))
-        .collect();
-    VerifiedIdentity {
-        token: Some(VerifiedToken {
-            issuer: issuer.to_owned(),
-            claims,
-        }),
-        ..VerifiedIdentity::default()
-    }
-}
-
-fn text_claim(text: &str) -> ClaimValue {
-    ClaimValue::Text(text.to_owned())
-}
+// Verified identities
 
 /// The sample stores in `tests/fixtures/formats` cover the credentials that need no verification.
 #[test]
 fn verified_callers_are_stable_across_versions() {
-    let certificate = Some(CertificateName(b"name"[..].into()));
     let trusted = ScopeSource::TrustedHeader("x-user".parse().unwrap());
-    let hashes = [
+
+    let mut hashes = String::new();
+    for (source, identity) in [
         (claim("sub"), verified("idp", &[("sub", text_claim("7"))])),
         (
             claim("sub"),
-            verified("idp", &[("sub", ClaimValue::Integer("7".to_owned()))]),
+            verified("idp", &[("sub", integer_claim("7"))]),
         ),
-        (
-            ScopeSource::ClientCert,
-            VerifiedIdentity {
-                certificate,
-                ..VerifiedIdentity::default()
-            },
-        ),
+        (ScopeSource::ClientCert, certified("name")),
         (trusted, VerifiedIdentity::default()),
-    ]
-    .map(|(source, verified)| {
-        let caller =
-            Caller::identify(&rules([source]), &headers([("x-user", "7")]), "", &verified).unwrap();
-        format!("{} {}\n", record_id(&caller), hex::encode(caller.tag().0))
-    });
-    assert_eq!(
-        hashes.concat(),
-        include_str!("../../../../../tests/fixtures/formats/v1/verified-callers.txt")
-    );
+    ] {
+        let caller = identify_verified(&rules([source]), &[("x-user", "7")], &identity).unwrap();
+        hashes += &format!("{} {}\n", record_id(&caller), hex::encode(caller.tag().0));
+    }
+
+    let expected = include_str!("../../../../../tests/fixtures/formats/v1/verified-callers.txt");
+    assert_eq!(hashes, expected);
 }
 
 #[test]
 fn verified_claim_identifies_caller_across_tokens() {
     let rules = rules([claim("sub")]);
-    let identify = |token: &str, verified: &VerifiedIdentity| {
-        Caller::identify(
-            &rules,
-            &headers([("authorization", format!("Bearer {token}"))]),
-            "",
-            verified,
-        )
+    let identify = |authorization: &str, identity: &VerifiedIdentity| {
+        identify_verified(&rules, &[("authorization", authorization)], identity).unwrap()
     };
-    let alice = identify("a.b.c", &verified("x", &[("sub", text_claim("alice"))])).unwrap();
-    assert_eq!(
-        alice,
-        identify(
-            "d.e.f",
-            &verified(
-                "x",
-                &[("iat", text_claim("9")), ("sub", text_claim("alice"))]
-            )
-        )
-        .unwrap()
+    let first_claims = verified("x", &[("sub", text_claim("alice"))]);
+    let later_claims = verified(
+        "x",
+        &[("iat", text_claim("9")), ("sub", text_claim("alice"))],
     );
-    assert!(!alice.uses_unverified_jwt());
-    for other in [
-        verified("y", &[("sub", text_claim("alice"))]),
-        verified("", &[("sub", text_claim("alice"))]),
-        verified("x", &[("sub", text_claim("bob"))]),
-        verified("xa", &[("sub", text_claim("lice"))]),
-    ] {
-        assert_ne!(
-            record_id(&alice),
-            record_id(&identify("a.b.c", &other).unwrap())
-        );
+
+    let first = identify("Bearer a.b.c", &first_claims);
+    let refreshed = identify("Bearer d.e.f", &later_claims);
+
+    assert_eq!(first, refreshed);
+    assert!(!first.uses_unverified_jwt());
+}
+
+#[test]
+fn verified_issuer_and_claim_distinguish_callers() {
+    let id = |issuer: &str, subject: ClaimValue| {
+        let identity = verified(issuer, &[("sub", subject)]);
+        let lines = [("authorization", "Bearer a.b.c")];
+        record_id(&identify_verified(&rules([claim("sub")]), &lines, &identity).unwrap())
+    };
+
+    assert_all_different(&[
+        id("x", text_claim("alice")),
+        id("y", text_claim("alice")),
+        id("", text_claim("alice")),
+        id("x", text_claim("bob")),
+        id("xa", text_claim("lice")),
+        id("x", text_claim("7")),
+        id("x", integer_claim("7")),
+    ]);
+}
+
+#[test]
+fn request_without_the_verified_claim_is_rejected() {
+    let rules = rules([claim("sub")]);
+    let other_claim = verified("x", &[("name", text_claim("alice"))]);
+    let no_token = VerifiedIdentity::default();
+
+    for identity in [other_claim, no_token] {
+        let result = identify_verified(&rules, &[("authorization", "Bearer a")], &identity);
+        assert_eq!(result, Err(CallerError::Unverified));
     }
-    let seven = identify("a", &verified("x", &[("sub", text_claim("7"))])).unwrap();
-    assert_ne!(
-        record_id(&seven),
-        record_id(
-            &identify(
-                "a",
-                &verified("x", &[("sub", ClaimValue::Integer("7".to_owned()))])
-            )
-            .unwrap()
-        )
-    );
-    assert_eq!(
-        identify("a", &verified("x", &[("name", text_claim("alice"))])),
-        Err(CallerError::Unverified)
-    );
-    assert_eq!(
-        identify("a", &VerifiedIdentity::default()),
-        Err(CallerError::Unverified)
-    );
 }
 
 #[test]
@@ -1170,7 +1120,10 @@ fn forward_auth_verifies_the_caller_and_its_tag_covers_the_endpoint() {
         };
         Caller::identify(&rules, &HeaderMap::new(), "", &verified).unwrap()
     };
-    let (one, moved) = (identify("/me", "7"), identify("/whoami", "7"));
+
+    let one = identify("/me", "7");
+    let moved = identify("/whoami", "7");
+
     assert!(one.is_verified());
     assert_ne!(one.id(), identify("/me", "8").id());
     assert_eq!(one.id(), moved.id());
@@ -1190,57 +1143,76 @@ fn jwt_source_is_required_even_with_other_sources() {
 #[test]
 fn claims_and_credentials_are_combined() {
     let rules = rules([claim("sub"), claim("tenant"), header("x-api-key")]);
-    let identify = |sub: &str, tenant: &str, key: Option<&'static str>| {
-        let lines: Vec<_> = key.into_iter().map(|key| ("x-api-key", key)).collect();
-        record_id(
-            &Caller::identify(
-                &rules,
-                &headers(lines),
-                "",
-                &verified(
-                    "x",
-                    &[("sub", text_claim(sub)), ("tenant", text_claim(tenant))],
-                ),
-            )
-            .unwrap(),
-        )
+    let id = |subject: &str, tenant: &str, lines: &[(&'static str, &str)]| {
+        let claims = [("sub", text_claim(subject)), ("tenant", text_claim(tenant))];
+        let caller = identify_verified(&rules, lines, &verified("x", &claims));
+        record_id(&caller.unwrap())
     };
-    let one = identify("a", "b", Some("k"));
-    assert_eq!(one, identify("a", "b", Some("k")));
+    let api_key = [("x-api-key", "k")];
+
+    let original = id("a", "b", &api_key);
+    assert_eq!(original, id("a", "b", &api_key));
+
     for other in [
-        identify("b", "a", Some("k")),
-        identify("a", "c", Some("k")),
-        identify("a", "b", Some("l")),
-        identify("a", "b", None),
-        identify("ab", "", None),
+        id("b", "a", &api_key),
+        id("a", "c", &api_key),
+        id("a", "b", &[("x-api-key", "l")]),
+        id("a", "b", &[]),
+        id("ab", "", &[]),
     ] {
-        assert_ne!(one, other);
+        assert_ne!(original, other);
     }
 }
 
 #[test]
+fn certificate_is_combined_with_other_sources() {
+    let no_certificate = VerifiedIdentity::default();
+    let api_key = [("x-api-key", "a")];
+
+    let by_certificate = rules([ScopeSource::ClientCert]);
+    let with_name = |name| identify_verified(&by_certificate, &[], &certified(name)).unwrap();
+    let holder = with_name("a");
+    assert_eq!(with_name("a"), holder);
+    assert_ne!(with_name("b").id(), holder.id());
+    assert_eq!(caller_error(&by_certificate, &[]), CallerError::Unknown);
+
+    // A header with the same value cannot impersonate the certificate.
+    let impostor = caller(&rules([header("x-api-key")]), &api_key);
+    assert_ne!(impostor.id(), holder.id());
+
+    let by_both = rules([ScopeSource::ClientCert, header("x-api-key")]);
+    let with_both = identify_verified(&by_both, &api_key, &certified("a")).unwrap();
+    let with_key_only = identify_verified(&by_both, &api_key, &no_certificate).unwrap();
+    assert_ne!(with_both.id(), holder.id());
+    assert_ne!(with_key_only.id(), holder.id());
+    assert_ne!(with_both.id(), with_key_only.id());
+}
+
+#[test]
 fn bearer_token_is_extracted() {
-    let token = |value: &'static str| {
-        bearer_token(&headers([("authorization", value)]))
-            .unwrap()
-            .map(<[u8]>::to_vec)
+    let token_in = |authorization: &str| {
+        let headers = headers([("authorization", authorization)]);
+        bearer_token(&headers).unwrap().map(<[u8]>::to_vec)
     };
-    assert_eq!(token("Bearer a.b.c"), Some(b"a.b.c".to_vec()));
-    assert_eq!(token("bEARER   a "), Some(b"a".to_vec()));
-    for none in ["", "Bearer", "Bearer ", "Basic a", "a.b.c", "BearerX a"] {
-        assert_eq!(token(none), None, "{none:?}");
+
+    assert_eq!(token_in("Bearer a.b.c"), Some(b"a.b.c".to_vec()));
+    assert_eq!(token_in("bEARER   a "), Some(b"a".to_vec()));
+
+    for other in ["", "Bearer", "Bearer ", "Basic a", "a.b.c", "BearerX a"] {
+        assert_eq!(token_in(other), None, "{other:?}");
     }
-    assert_eq!(bearer_token(&headers::<&str>([])), Ok(None));
+    assert_eq!(bearer_token(&HeaderMap::new()), Ok(None));
+
+    let repeated = headers([("authorization", "Bearer a"), ("authorization", "Bearer a")]);
     assert_eq!(
-        bearer_token(&headers([
-            ("authorization", "Bearer a"),
-            ("authorization", "Bearer a")
-        ])),
+        bearer_token(&repeated),
         Err(CallerError::DuplicateCredential)
     );
 }
 
-/// The inputs of a record ID, for property tests.
+// Properties
+
+/// The inputs of a record ID.
 #[derive(Clone, Debug, PartialEq)]
 struct IdInputs {
     namespace: String,
@@ -1251,26 +1223,22 @@ struct IdInputs {
 }
 
 impl IdInputs {
+    const FIELD_COUNT: usize = 5;
+
     fn record_id(&self) -> RecordId {
+        let sources = [header("authorization"), header("x-api-key"), cookie("s")];
+        let cookie_line = format!("s={}", self.cookie);
         let lines = [
-            ("authorization", self.authorization.clone()),
-            ("x-api-key", self.api_key.clone()),
+            ("authorization", self.authorization.as_str()),
+            ("x-api-key", self.api_key.as_str()),
+            ("cookie", cookie_line.as_str()),
         ];
-        let mut headers = headers(lines);
-        headers.append("cookie", format!("s={}", self.cookie).parse().unwrap());
-        let rules = share_anonymous(rules([
-            header("authorization"),
-            header("x-api-key"),
-            cookie("s"),
-        ]));
-        RecordId::derive(
-            &self.namespace,
-            &Caller::identify(&rules, &headers, "", &VerifiedIdentity::default()).unwrap(),
-            &key(&self.key),
-        )
+
+        let caller = caller(&share_anonymous(rules(sources)), &lines);
+        RecordId::derive(&self.namespace, &caller, &key(&self.key))
     }
 
-    fn fields(&mut self) -> [&mut String; 5] {
+    fn fields(&mut self) -> [&mut String; Self::FIELD_COUNT] {
         [
             &mut self.namespace,
             &mut self.authorization,
@@ -1294,109 +1262,93 @@ fn any_inputs() -> impl Strategy<Value = IdInputs> {
     })
 }
 
+fn any_header_byte() -> impl Strategy<Value = u8> {
+    prop_oneof![Just(b'\t'), b' '..=b'~', 0x80u8..=0xFF]
+}
+
 proptest! {
     #[test]
-    fn moving_byte_between_inputs_changes_id(inputs in any_inputs(), from in 0..5usize, to in 0..5usize, front: bool) {
+    fn moving_byte_between_inputs_changes_id(
+        inputs in any_inputs(),
+        from in 0..IdInputs::FIELD_COUNT,
+        to in 0..IdInputs::FIELD_COUNT,
+        moves_first_byte: bool,
+    ) {
         let mut moved = inputs.clone();
-        let byte = if front { Some(moved.fields()[from].remove(0)) } else { moved.fields()[from].pop() }.unwrap();
-        if front { moved.fields()[to].push(byte) } else { moved.fields()[to].insert(0, byte) }
+        if moves_first_byte {
+            let byte = moved.fields()[from].remove(0);
+            moved.fields()[to].push(byte);
+        } else {
+            let byte = moved.fields()[from].pop().unwrap();
+            moved.fields()[to].insert(0, byte);
+        }
+
         prop_assert_eq!(inputs == moved, inputs.record_id() == moved.record_id());
     }
 
     #[test]
-    fn swapping_inputs_changes_id(inputs in any_inputs(), one in 0..5usize, two in 0..5usize) {
+    fn swapping_inputs_changes_id(
+        inputs in any_inputs(),
+        one in 0..IdInputs::FIELD_COUNT,
+        other in 0..IdInputs::FIELD_COUNT,
+    ) {
         let mut exchanged = inputs.clone();
-        let (left, right) = (exchanged.fields()[one].clone(), exchanged.fields()[two].clone());
-        *exchanged.fields()[one] = right;
-        *exchanged.fields()[two] = left;
+        let text_of_one = exchanged.fields()[one].clone();
+        let text_of_other = exchanged.fields()[other].clone();
+        *exchanged.fields()[one] = text_of_other;
+        *exchanged.fields()[other] = text_of_one;
+
         prop_assert_eq!(inputs == exchanged, inputs.record_id() == exchanged.record_id());
     }
 
     #[test]
     fn moving_byte_from_issuer_to_subject_changes_id(iss in "[a-z]{1,6}", sub in "[a-z]{1,6}") {
-        let (rest, last) = iss.split_at(iss.len() - 1);
-        let identify = |iss: &str, sub: &str| record_id(&bearer_caller(&format!(r#"{{"iss":"{iss}","sub":"{sub}"}}"#)));
-        prop_assert_ne!(identify(&iss, &sub), identify(rest, &format!("{last}{sub}")));
+        let id = |iss: &str, sub: &str| {
+            let payload = format!(r#"{{"iss":"{iss}","sub":"{sub}"}}"#);
+            record_id(&bearer_caller(&payload))
+        };
+        let (shorter_iss, last_byte) = iss.split_at(iss.len() - 1);
+        let longer_sub = format!("{last_byte}{sub}");
+
+        prop_assert_ne!(id(&iss, &sub), id(shorter_iss, &longer_sub));
     }
 
     #[test]
     fn arbitrary_headers_do_not_panic(
-        authorization in prop::collection::vec(prop_oneof![b'\t'..=b'\t', b' '..=b'~', 0x80u8..=0xFF], 0..40),
+        authorization in prop::collection::vec(any_header_byte(), 0..40),
         cookies in prop::collection::vec("[s=; \t\"a]{0,12}", 0..4),
     ) {
+        let sources = [header("authorization"), header("cookie"), cookie("s")];
+        let rules = share_anonymous(rules(sources));
         let mut headers = headers([("authorization", authorization)]);
         for line in cookies {
             headers.append("cookie", line.parse().unwrap());
         }
-        let _ = Caller::identify(&share_anonymous(rules([header("authorization"), header("cookie"), cookie("s")])), &headers, "", &VerifiedIdentity::default());
+
+        let _ = Caller::identify(&rules, &headers, "", &VerifiedIdentity::default());
     }
 
     #[test]
-    fn arbitrary_tokens_do_not_panic(header: Vec<u8>, payload in r#"\{?("(iss|sub)"|[:,{}"\[\]0-9a-z\\]){0,12}\}?"#, signature: Vec<u8>, dots in "[.]{0,2}") {
-        let encode = |bytes: &[u8]| URL_SAFE_NO_PAD.encode(bytes);
-        let token = format!("Bearer {}{dots}{}.{}", encode(&header), encode(payload.as_bytes()), encode(&signature));
-        let _ = issuer_and_subject(token.as_bytes());
-        let token = format!("Bearer e30.{}.{}", encode(payload.as_bytes()), encode(&signature));
-        let _ = issuer_and_subject(token.as_bytes());
+    fn arbitrary_tokens_do_not_panic(
+        header: Vec<u8>,
+        payload in r#"\{?("(iss|sub)"|[:,{}"\[\]0-9a-z\\]){0,12}\}?"#,
+        signature: Vec<u8>,
+        dots in "[.]{0,2}",
+    ) {
+        let header = URL_SAFE_NO_PAD.encode(header);
+        let payload = URL_SAFE_NO_PAD.encode(payload);
+        let signature = URL_SAFE_NO_PAD.encode(signature);
+
+        let with_any_header = format!("Bearer {header}{dots}{payload}.{signature}");
+        let _ = jwt::parse_unverified(with_any_header.as_bytes());
+
+        let with_valid_header = format!("Bearer e30.{payload}.{signature}");
+        let _ = jwt::parse_unverified(with_valid_header.as_bytes());
     }
 
     #[test]
     fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
-        let _ = issuer_and_subject(&bytes);
-        let _ = issuer_and_subject(&[b"Bearer ", &bytes[..]].concat());
+        let _ = jwt::parse_unverified(&bytes);
+        let _ = jwt::parse_unverified(&[b"Bearer ", &bytes[..]].concat());
     }
-}
-
-#[test]
-fn certificate_is_combined_with_other_sources() {
-    let with_certificate = |name: Option<&str>| VerifiedIdentity {
-        certificate: name.map(|name| CertificateName(name.as_bytes().into())),
-        ..VerifiedIdentity::default()
-    };
-    let identify = |sources: &[ScopeSource], headers: &HeaderMap, verified: &VerifiedIdentity| {
-        let rules = ScopeRules {
-            sources: sources.to_vec(),
-            ..ScopeRules::default()
-        };
-        Caller::identify(&rules, headers, "", verified)
-    };
-    let none = HeaderMap::new();
-    let alone = [ScopeSource::ClientCert];
-    let a = identify(&alone, &none, &with_certificate(Some("a"))).unwrap();
-    assert_eq!(
-        identify(&alone, &none, &with_certificate(Some("a"))).unwrap(),
-        a
-    );
-    assert_ne!(
-        identify(&alone, &none, &with_certificate(Some("b")))
-            .unwrap()
-            .id(),
-        a.id()
-    );
-    assert_eq!(
-        identify(&alone, &none, &with_certificate(None)),
-        Err(CallerError::Unknown)
-    );
-    // A header with the same value cannot impersonate the certificate.
-    let key = ScopeSource::Header(HeaderName::from_static("x-api-key"));
-    let with_key = HeaderMap::from_iter([(
-        HeaderName::from_static("x-api-key"),
-        HeaderValue::from_static("a"),
-    )]);
-    assert_ne!(
-        identify(
-            std::slice::from_ref(&key),
-            &with_key,
-            &with_certificate(None)
-        )
-        .unwrap()
-        .id(),
-        a.id()
-    );
-    let both = [ScopeSource::ClientCert, key];
-    let (one, two) = (
-        identify(&both, &with_key, &with_certificate(Some("a"))).unwrap(),
-        identify(&both, &with_key, &with_certificate(None)).unwrap(),
-    );
-    assert!(one.id() != a.id() && two.id() != a.id() && one.id() != two.id());
 }

@@ -59,10 +59,8 @@ pub enum ClaimValue {
 impl VerifiedToken {
     /// Returns the JWT claim `name`, if it is present and can identify a caller.
     pub fn claim(&self, name: &str) -> Option<&ClaimValue> {
-        self.claims
-            .iter()
-            .find(|(claim, _)| claim == name)
-            .map(|(_, value)| value)
+        let (_, value) = self.claims.iter().find(|(claim, _)| claim == name)?;
+        Some(value)
     }
 }
 
@@ -75,6 +73,7 @@ impl ClaimValue {
         }
     }
 
+    /// Returns the string, or the digits of the integer.
     pub(super) fn text(&self) -> &str {
         match self {
             Self::Text(text) | Self::Integer(text) => text,
