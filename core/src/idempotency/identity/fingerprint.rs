@@ -45,12 +45,14 @@ impl Fingerprint {
     /// All values of a header are included, with surrounding whitespace trimmed. An absent header
     /// differs from an empty one.
     ///
-    /// The body is normalized according to `rules.body`. It is hashed raw instead if it has a
-    /// content encoding other than `identity`, a syntax error, a duplicate JSON member, a repeated
-    /// ignored XML element or, for `form`, a different content type, and if it is JSON, XML or a
-    /// form of over 1 MiB, or has over 10,000 form fields. `auto` normalizes JSON up to 64 KiB.
+    /// The body is normalized according to `rules.body`. Its raw bytes are hashed instead if it:
+    ///
+    /// - has a content encoding other than `identity`;
+    /// - has a syntax error, a duplicate JSON member or a repeated ignored XML element;
+    /// - is expected to be a form, but has another content type or over 10,000 fields;
+    /// - is JSON, XML or a form of over 1 MiB, or JSON of over 64 KiB with `auto`.
     pub fn compute(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> Self {
-        Self::hash(rules, head, body).0
+        hash_request(rules, head, body).fingerprint
     }
 
     /// Like [`compute`](Self::compute), but returns `None` if a non-empty body is not in the format
@@ -61,37 +63,13 @@ impl Fingerprint {
         head: &RequestHead<'_>,
         body: &[u8],
     ) -> Option<Self> {
-        let (fingerprint, is_normalized) = Self::hash(rules, head, body);
-        (is_normalized || body.is_empty() || !rules.body.names_a_format()).then_some(fingerprint)
-    }
+        let hashed = hash_request(rules, head, body);
 
-    /// Returns the fingerprint, and whether the body was normalized.
-    fn hash(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> (Self, bool) {
-        let headers = head.headers;
-        let mut digest = Digest::new(DOMAIN);
-
-        let selectors = headers
-            .keys()
-            .filter(|name| selects_operation(name.as_str()));
-        digest.part(head.method.as_str().as_bytes());
-        hash_headers(&mut digest, headers, selectors);
-
-        digest.part(normalize_authority(head.authority).as_bytes());
-        hash_target(&mut digest, head.target);
-
-        let content_type = ContentType::from_headers(headers);
-        content_type.hash_into(&mut digest);
-        hash_values(&mut digest, headers, &header::CONTENT_ENCODING);
-        hash_headers(&mut digest, headers, rules.headers.iter());
-
-        let request = Message::request(head, body);
-        let echo = rules.echo.as_ref();
-        let is_normalized = match echo.and_then(|pointer| Echo::find(pointer, &request)) {
-            Some(echo) => hash_body_without(&echo, &mut digest, rules, headers, body),
-            None => hash_body(&mut digest, rules, headers, &content_type, body),
-        };
-
-        (Self(digest.finish()), is_normalized)
+        let must_be_normalized = rules.body.names_a_format() && !body.is_empty();
+        if must_be_normalized && !hashed.is_normalized {
+            return None;
+        }
+        Some(hashed.fingerprint)
     }
 
     /// Returns the HMAC of this fingerprint, or the fingerprint unchanged if there is no key.
@@ -101,10 +79,14 @@ impl Fingerprint {
     }
 }
 
+/// This and all other literals that are hashed in this module are frozen, because records store
+/// fingerprints.
 const DOMAIN: &str = "oncegate/fingerprint/v1";
 
 /// The largest JSON, XML or form body that is normalized, in bytes.
 const MAX_NORMALIZED_BYTES: usize = 1 << 20;
+/// The most fields in a form that is normalized.
+const MAX_FORM_FIELDS: usize = 10_000;
 /// The largest JSON body that `fingerprint.body = "auto"` normalizes, in bytes.
 pub const MAX_DETECTED_JSON_BYTES: usize = 64 << 10;
 
@@ -145,7 +127,50 @@ pub fn overriding_methods(headers: &HeaderMap) -> impl Iterator<Item = Method> +
         .iter()
         .filter(|(name, _)| is_method_override(name.as_str()))
         .flat_map(|(_, value)| value.as_bytes().split(|&byte| byte == b','))
-        .filter_map(|member| Method::from_bytes(&member.trim_ascii().to_ascii_uppercase()).ok())
+        .map(|element| element.trim_ascii().to_ascii_uppercase())
+        .filter_map(|name| Method::from_bytes(&name).ok())
+}
+
+/// The result of [`hash_request`].
+struct HashedRequest {
+    fingerprint: Fingerprint,
+    /// Whether the body was normalized or ignored, as opposed to hashed byte for byte.
+    is_normalized: bool,
+}
+
+/// Hashes the parts of a request that [`Fingerprint::compute`] lists.
+fn hash_request(rules: &FingerprintRules, head: &RequestHead<'_>, body: &[u8]) -> HashedRequest {
+    let headers = head.headers;
+    let mut digest = Digest::new(DOMAIN);
+
+    let selectors = headers
+        .keys()
+        .filter(|name| selects_operation(name.as_str()));
+    digest.part(head.method.as_str().as_bytes());
+    hash_headers(&mut digest, headers, selectors);
+
+    digest.part(normalize_authority(head.authority).as_bytes());
+    hash_target(&mut digest, head.target);
+
+    let content_type = ContentType::from_headers(headers);
+    content_type.hash_into(&mut digest);
+    hash_values(&mut digest, headers, &header::CONTENT_ENCODING);
+    hash_headers(&mut digest, headers, rules.headers.iter());
+
+    let request = Message::request(head, body);
+    let echo = rules
+        .echo
+        .as_ref()
+        .and_then(|pointer| Echo::find(pointer, &request));
+    let is_normalized = match echo {
+        Some(echo) => hash_body_without(&echo, &mut digest, rules, headers, body),
+        None => hash_body(&mut digest, rules, headers, &content_type, body),
+    };
+
+    HashedRequest {
+        fingerprint: Fingerprint(digest.finish()),
+        is_normalized,
+    }
 }
 
 /// Hashes the path without a trailing slash, and the query.
@@ -154,19 +179,23 @@ fn hash_target(digest: &mut Digest, target: &str) {
         Some((path, query)) => (path, Some(query.as_bytes())),
         None => (target, None),
     };
-    let path = path
-        .strip_suffix('/')
-        .filter(|path| !path.is_empty())
-        .unwrap_or(path);
 
-    digest.part(path.as_bytes()).optional(query);
+    // The root path keeps its only slash.
+    let trimmed_path = match path.strip_suffix('/') {
+        Some("") | None => path,
+        Some(without_slash) => without_slash,
+    };
+
+    digest.part(trimmed_path.as_bytes()).optional(query);
 }
 
+/// Hashes every value of the header `name`, in order.
 fn hash_values(digest: &mut Digest, headers: &HeaderMap, name: &HeaderName) {
     let values = headers.get_all(name);
+
     digest.number(values.iter().count());
-    for line in values {
-        digest.part(trim_ows(line.as_bytes()));
+    for value in values {
+        digest.part(trim_ows(value.as_bytes()));
     }
 }
 
@@ -179,9 +208,11 @@ fn hash_headers<'a>(
     let mut names: Vec<&HeaderName> = names.collect();
     names.sort_unstable_by_key(|name| name.as_str());
     names.dedup();
+
     digest.number(names.len());
     for name in names {
-        hash_values(digest.part(name.as_str().as_bytes()), headers, name);
+        digest.part(name.as_str().as_bytes());
+        hash_values(digest, headers, name);
     }
 }
 
@@ -194,69 +225,110 @@ fn hash_body(
     content_type: &ContentType<'_>,
     body: &[u8],
 ) -> bool {
-    // An arm that does not return falls back to the raw bytes.
-    match format_of(rules, headers, body) {
+    // Compressed bodies are not decoded, so they cannot be parsed.
+    let can_parse = || !has_content_encoding(headers) && !is_too_large_to_normalize(rules, body);
+
+    // Each `try_hash_` function returns `false`, and adds nothing, if the body is malformed.
+    let is_normalized = match format_of(rules, headers, body) {
         BodyFormat::None => {
             digest.part(b"none");
-            return true;
+            true
         }
-        BodyFormat::Raw => {}
-        // Compressed bodies are not decoded, so they cannot be parsed.
-        BodyFormat::Auto
+        BodyFormat::Json if can_parse() => try_hash_json(digest, body, &rules.ignore),
+        BodyFormat::Xml if can_parse() => try_hash_xml(digest, headers, body, &rules.ignore),
+        BodyFormat::Form if can_parse() && content_type.may_be_form() => {
+            try_hash_form(digest, body, &rules.ignore)
+        }
+        BodyFormat::Auto | BodyFormat::Multipart if can_parse() => {
+            try_hash_multipart(digest, content_type, body)
+        }
+        BodyFormat::Raw
         | BodyFormat::Json
         | BodyFormat::Xml
         | BodyFormat::Form
-        | BodyFormat::Multipart
-            if has_content_encoding(headers) => {}
-        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form
-            if is_too_large_to_normalize(rules, body) => {}
-        BodyFormat::Json => {
-            if let Some(canonical) = json::canonical(body, &rules.ignore) {
-                digest.part(b"json").part(&canonical);
-                return true;
-            }
-        }
-        BodyFormat::Xml => {
-            let message = Message {
-                headers,
-                query: "",
-                body,
-            };
-            if let Ok(Some(kept)) =
-                message.read_body(|body| xml::without(body, &rules.ignore).map(Some))
-            {
-                digest.part(b"xml").part(kept.as_bytes());
-                return true;
-            }
-        }
-        BodyFormat::Form if !content_type.may_be_form() => {}
-        BodyFormat::Form => {
-            if let Some(pairs) = form::pairs(body, &rules.ignore) {
-                digest.part(b"form").number(pairs.len());
-                for pair in &pairs {
-                    digest.part(&pair.name).optional(pair.value.as_deref());
-                }
-                return true;
-            }
-        }
-        BodyFormat::Auto | BodyFormat::Multipart => {
-            if let Some(with_parts) = content_type
-                .boundary()
-                .and_then(|boundary| hash_parts(digest, body, boundary))
-            {
-                *digest = with_parts;
-                return true;
-            }
-        }
-    }
+        | BodyFormat::Auto
+        | BodyFormat::Multipart => false,
+    };
 
-    // Hash the multipart boundary too if it occurs in the body, because it determines how the body
-    // is split.
-    let boundary = content_type
-        .boundary()
-        .filter(|boundary| multipart::contains_delimiter(body, boundary));
-    digest.part(b"raw").optional(boundary).part(body);
-    false
+    if !is_normalized {
+        hash_raw(digest, content_type, body);
+    }
+    is_normalized
+}
+
+/// Hashes the canonical form of a JSON body.
+fn try_hash_json(digest: &mut Digest, body: &[u8], ignore: &[String]) -> bool {
+    let Some(canonical) = json::canonical(body, ignore) else {
+        return false;
+    };
+
+    digest.part(b"json").part(&canonical);
+    true
+}
+
+/// Hashes the text of an XML body outside the ignored elements and attributes.
+fn try_hash_xml(digest: &mut Digest, headers: &HeaderMap, body: &[u8], ignore: &[String]) -> bool {
+    let message = Message {
+        headers,
+        query: "",
+        body,
+    };
+    let Ok(Some(kept)) = message.read_body(|body| xml::without(body, ignore).map(Some)) else {
+        return false;
+    };
+
+    digest.part(b"xml").part(kept.as_bytes());
+    true
+}
+
+/// Hashes the decoded and sorted fields of a URL-encoded form.
+fn try_hash_form(digest: &mut Digest, body: &[u8], ignore: &[String]) -> bool {
+    let Some(pairs) = form::pairs(body, ignore) else {
+        return false;
+    };
+
+    digest.part(b"form").number(pairs.len());
+    for pair in &pairs {
+        digest.part(&pair.name).optional(pair.value.as_deref());
+    }
+    true
+}
+
+/// Hashes the parts of a multipart body without its boundary.
+fn try_hash_multipart(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) -> bool {
+    let Some(boundary) = content_type.boundary() else {
+        return false;
+    };
+
+    // The parts go into a copy, because a later one may turn out to be malformed.
+    let mut with_parts = digest.clone();
+    with_parts.part(b"multipart");
+    let add_part = |part: &[u8]| {
+        with_parts.optional(Some(part));
+    };
+    let Some(envelope) = multipart::split(body, boundary, add_part) else {
+        return false;
+    };
+
+    // The number of parts is not known in advance, so an absent one ends the list.
+    with_parts.optional(None);
+    with_parts.optional(envelope.preamble);
+    with_parts.part(envelope.epilogue);
+
+    *digest = with_parts;
+    true
+}
+
+/// Hashes the body byte for byte.
+fn hash_raw(digest: &mut Digest, content_type: &ContentType<'_>, body: &[u8]) {
+    // A multipart boundary that occurs in the body is hashed too, because it determines how the
+    // body is split.
+    let used_boundary = match content_type.boundary() {
+        Some(boundary) if multipart::contains_delimiter(body, boundary) => Some(boundary),
+        Some(_) | None => None,
+    };
+
+    digest.part(b"raw").optional(used_boundary).part(body);
 }
 
 /// Like [`hash_body`], for a JSON body in which `echo` was found. The hash covers the presence of
@@ -277,8 +349,12 @@ fn hash_body_without(
             return true;
         }
         BodyFormat::Json => Some(MAX_NORMALIZED_BYTES),
-        BodyFormat::Auto => may_detect_json(rules, headers).then_some(MAX_DETECTED_JSON_BYTES),
-        BodyFormat::Raw | BodyFormat::Xml | BodyFormat::Form | BodyFormat::Multipart => None,
+        BodyFormat::Auto if may_detect_json(rules, headers) => Some(MAX_DETECTED_JSON_BYTES),
+        BodyFormat::Auto
+        | BodyFormat::Raw
+        | BodyFormat::Xml
+        | BodyFormat::Form
+        | BodyFormat::Multipart => None,
     };
 
     // The value does not count towards the limit, so a longer one cannot move a retry beyond it.
@@ -286,8 +362,8 @@ fn hash_body_without(
     let length = before.len() + after.len();
     if max_normalized_bytes.is_some_and(|limit| length < limit) {
         let with_fixed_value = [before, b"0", after].concat();
-        if let Some(canonical) = json::canonical(&with_fixed_value, &rules.ignore) {
-            digest.part(b"json").part(&canonical);
+        let is_normalized = try_hash_json(digest, &with_fixed_value, &rules.ignore);
+        if is_normalized {
             return true;
         }
     }
@@ -319,33 +395,15 @@ pub fn may_detect_json(rules: &FingerprintRules, headers: &HeaderMap) -> bool {
     rules.body == BodyFormat::Auto && rules.detects_json && has_json_type(headers)
 }
 
-/// Returns a copy of `digest` that also covers the multipart `body` without its boundary, or `None`
-/// if it is malformed.
-fn hash_parts(digest: &Digest, body: &[u8], boundary: &[u8]) -> Option<Digest> {
-    let mut digest = digest.clone();
-    digest.part(b"multipart");
-    let envelope = multipart::split(body, boundary, |part| {
-        digest.optional(Some(part));
-    })?;
-    // The number of parts is not known in advance, so an absent one ends the list.
-    digest
-        .optional(None)
-        .optional(envelope.preamble)
-        .part(envelope.epilogue);
-    Some(digest)
-}
-
 /// Returns whether `rules` select `json`, `xml` or `form`, but `body` is compared raw because of
 /// its size. Sorting members or fields takes many times the memory of the body, outside
 /// `limits.body_memory`.
 fn is_too_large_to_normalize(rules: &FingerprintRules, body: &[u8]) -> bool {
-    const MAX_FORM_FIELDS: usize = 10_000;
-
     match rules.body {
         BodyFormat::Json | BodyFormat::Xml => body.len() > MAX_NORMALIZED_BYTES,
         BodyFormat::Form => {
-            body.len() > MAX_NORMALIZED_BYTES
-                || memchr::memchr_iter(b'&', body).count() >= MAX_FORM_FIELDS
+            let count_fields = || memchr::memchr_iter(b'&', body).count() + 1;
+            body.len() > MAX_NORMALIZED_BYTES || count_fields() > MAX_FORM_FIELDS
         }
         BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => false,
     }

@@ -8,29 +8,36 @@ use crate::idempotency::{
     message::request::{split_unquoted, trim_ows, unquote},
 };
 
+/// The name of the parameter that holds a multipart boundary.
+const BOUNDARY: &[u8] = b"boundary";
+/// The longest boundary, in bytes (RFC 2046 §5.1.1).
+const MAX_BOUNDARY_BYTES: usize = 70;
+
 /// The content type of a request.
 pub(super) struct ContentType<'a> {
     /// All header values, with surrounding whitespace trimmed.
     values: Vec<&'a [u8]>,
-    /// Set if there is exactly one value and it is a valid multipart type.
+    /// The parsed value, if there is exactly one and it is a valid multipart type.
     multipart: Option<Multipart<'a>>,
 }
 
 /// A multipart type with exactly one valid boundary (RFC 2046 §5.1.1).
 struct Multipart<'a> {
-    /// Type and parameters, without the boundary.
-    rest: Vec<&'a [u8]>,
+    /// The media type, followed by each parameter except the boundary.
+    other_pieces: Vec<&'a [u8]>,
     /// The boundary, unquoted.
     boundary: Vec<u8>,
 }
 
 impl<'a> ContentType<'a> {
+    /// Reads every `Content-Type` header.
     pub(super) fn from_headers(headers: &'a HeaderMap) -> Self {
         let values: Vec<&[u8]> = headers
             .get_all(header::CONTENT_TYPE)
             .iter()
             .map(|value| trim_ows(value.as_bytes()))
             .collect();
+
         let multipart = match values.as_slice() {
             [value] => Multipart::parse(value),
             [] | [_, _, ..] => None,
@@ -44,7 +51,7 @@ impl<'a> ContentType<'a> {
         match &self.multipart {
             Some(multipart) => digest
                 .part(b"multipart")
-                .list(multipart.rest.iter().copied()),
+                .list(multipart.other_pieces.iter().copied()),
             None => digest.part(b"as sent").list(self.values.iter().copied()),
         };
     }
@@ -63,7 +70,7 @@ impl<'a> ContentType<'a> {
     pub(super) fn may_be_form(&self) -> bool {
         match self.values.as_slice() {
             [] => true,
-            [value] => essence(value).eq_ignore_ascii_case(b"application/x-www-form-urlencoded"),
+            [value] => media_type(value).eq_ignore_ascii_case(b"application/x-www-form-urlencoded"),
             [_, _, ..] => false,
         }
     }
@@ -72,66 +79,74 @@ impl<'a> ContentType<'a> {
 impl<'a> Multipart<'a> {
     fn parse(value: &'a [u8]) -> Option<Self> {
         const PREFIX: &[u8] = b"multipart/";
-        if !essence(value)
-            .get(..PREFIX.len())?
-            .eq_ignore_ascii_case(PREFIX)
-        {
+        let start = media_type(value).get(..PREFIX.len())?;
+        if !start.eq_ignore_ascii_case(PREFIX) {
             return None;
         }
-        let mut rest = split_unquoted(value, b';')?;
-        let at = rest.iter().position(|piece| is_boundary(piece))?;
-        let piece = rest.remove(at);
-        if rest.iter().any(|piece| is_boundary(piece)) {
+
+        let mut pieces = split_unquoted(value, b';')?;
+        let position = pieces.iter().position(|piece| may_be_boundary(piece))?;
+        let parameter = pieces.remove(position);
+        let is_repeated = pieces.iter().any(|piece| may_be_boundary(piece));
+        if is_repeated {
             return None;
         }
-        let equals = piece.iter().position(|&byte| byte == b'=')?;
-        let (name, value) = (piece.get(..equals)?, piece.get(equals + 1..)?);
-        let boundary = unquote(value)?;
-        // `is_boundary` ignores whitespace before `=`, but that is invalid, and parsers handle it
-        // inconsistently.
-        (name.eq_ignore_ascii_case(BOUNDARY) && is_valid_boundary(&boundary))
-            .then_some(Self { rest, boundary })
+
+        // `may_be_boundary` ignores whitespace before `=`, but that is invalid, and parsers handle
+        // it inconsistently.
+        let mut halves = parameter.splitn(2, |&byte| byte == b'=');
+        let name = halves.next()?;
+        let written_boundary = halves.next()?;
+        if !name.eq_ignore_ascii_case(BOUNDARY) {
+            return None;
+        }
+
+        let boundary = unquote(written_boundary)?;
+        if !is_valid_boundary(&boundary) {
+            return None;
+        }
+        Some(Self {
+            other_pieces: pieces,
+            boundary,
+        })
     }
 }
-
-const BOUNDARY: &[u8] = b"boundary";
 
 /// Returns whether the only `Content-Type` is `application/json`, `text/json` or an `application`
 /// type with the suffix `+json` (RFC 6839 §3.1).
 pub fn has_json_type(headers: &HeaderMap) -> bool {
     let mut values = headers.get_all(header::CONTENT_TYPE).iter();
-    let (Some(value), None) = (values.next(), values.next()) else {
+    let Some(value) = values.next() else {
         return false;
     };
+    let second_value = values.next();
+    if second_value.is_some() {
+        return false;
+    }
 
-    let media_type = essence(value.as_bytes()).to_ascii_lowercase();
-    let has_suffix = media_type.starts_with(b"application/") && media_type.ends_with(b"+json");
-    has_suffix || media_type == b"application/json" || media_type == b"text/json"
+    let lowercase = media_type(value.as_bytes()).to_ascii_lowercase();
+    let has_suffix = lowercase.starts_with(b"application/") && lowercase.ends_with(b"+json");
+    has_suffix || lowercase == b"application/json" || lowercase == b"text/json"
 }
 
 /// Returns the media type without its parameters.
-fn essence(value: &[u8]) -> &[u8] {
-    trim_ows(value.split(|&byte| byte == b';').next().unwrap_or_default())
+fn media_type(value: &[u8]) -> &[u8] {
+    let first_piece = value.split(|&byte| byte == b';').next();
+    trim_ows(first_piece.unwrap_or_default())
 }
 
 /// Returns whether a lenient parser could treat `parameter` as the boundary.
-fn is_boundary(parameter: &[u8]) -> bool {
-    trim_ows(
-        parameter
-            .split(|&byte| byte == b'=')
-            .next()
-            .unwrap_or_default(),
-    )
-    .eq_ignore_ascii_case(BOUNDARY)
+fn may_be_boundary(parameter: &[u8]) -> bool {
+    let name = parameter.split(|&byte| byte == b'=').next();
+    trim_ows(name.unwrap_or_default()).eq_ignore_ascii_case(BOUNDARY)
 }
 
 /// A boundary has 1 to 70 permitted characters and does not end in a space.
 fn is_valid_boundary(boundary: &[u8]) -> bool {
-    (1..=70).contains(&boundary.len())
-        && boundary.last() != Some(&b' ')
-        && boundary
-            .iter()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte))
+    let has_valid_length = (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len());
+    let is_permitted = |byte: &u8| byte.is_ascii_alphanumeric() || b"'()+_,-./:=? ".contains(byte);
+
+    has_valid_length && !boundary.ends_with(b" ") && boundary.iter().all(is_permitted)
 }
 
 #[cfg(test)]
@@ -177,18 +192,12 @@ mod tests {
         ] {
             assert_eq!(boundary(&[line]).as_deref(), Some("abc"), "{line}");
         }
-        assert_eq!(
-            boundary(&["multipart/form-data; boundary=\"a b:c\""]).as_deref(),
-            Some("a b:c")
-        );
-        assert_eq!(
-            boundary(&["multipart/form-data; boundary=a=b"]).as_deref(),
-            Some("a=b")
-        );
-        assert_eq!(
-            boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(70))]),
-            Some("b".repeat(70))
-        );
+
+        let longest = "b".repeat(70);
+        for (written, expected) in [("\"a b:c\"", "a b:c"), ("a=b", "a=b"), (&longest, &longest)] {
+            let line = format!("multipart/form-data; boundary={written}");
+            assert_eq!(boundary(&[&line]).as_deref(), Some(expected));
+        }
     }
 
     #[test]
@@ -215,25 +224,22 @@ mod tests {
         ] {
             assert_eq!(boundary(&[line]), None, "{line}");
         }
-        assert_eq!(
-            boundary(&[&format!("multipart/form-data; boundary={}", "b".repeat(71))]),
-            None
-        );
+
+        let too_long = format!("multipart/form-data; boundary={}", "b".repeat(71));
+        assert_eq!(boundary(&[&too_long]), None);
+
+        let valid = "multipart/form-data; boundary=a";
         assert_eq!(boundary(&[]), None);
-        assert_eq!(
-            boundary(&[
-                "multipart/form-data; boundary=a",
-                "multipart/form-data; boundary=a"
-            ]),
-            None
-        );
+        assert_eq!(boundary(&[valid, valid]), None);
     }
 
     #[test]
     fn only_boundary_is_excluded_from_hash() {
         let one = hash(&["multipart/form-data; boundary=a"]);
+
         assert_eq!(one, hash(&["multipart/form-data; boundary=b"]));
         assert_eq!(one, hash(&["multipart/form-data;boundary=\"c d\""]));
+
         assert_ne!(one, hash(&["multipart/mixed; boundary=a"]));
         assert_ne!(
             one,
@@ -281,6 +287,7 @@ mod tests {
             hash(&["b", "a"]),
             hash(&["a, b"]),
         ];
+
         for (index, one) in hashes.iter().enumerate() {
             assert!(!hashes[..index].contains(one), "{index}");
         }
@@ -288,23 +295,25 @@ mod tests {
 
     #[test]
     fn form_requires_form_type_or_no_type() {
+        const FORM: &str = "application/x-www-form-urlencoded";
         let may_be_form = |lines: &[&str]| ContentType::from_headers(&headers(lines)).may_be_form();
+
         assert!(may_be_form(&[]));
-        assert!(may_be_form(&["application/x-www-form-urlencoded"]));
+        assert!(may_be_form(&[FORM]));
         assert!(may_be_form(&[
             "Application/X-WWW-Form-URLencoded ; charset=utf-8"
         ]));
+
         assert!(!may_be_form(&["application/json"]));
         assert!(!may_be_form(&[""]));
-        assert!(!may_be_form(&[
-            "application/x-www-form-urlencoded",
-            "application/x-www-form-urlencoded"
-        ]));
+        assert!(!may_be_form(&[FORM, FORM]));
     }
 
     proptest! {
         #[test]
-        fn arbitrary_values_do_not_panic(line in "(multipart/)?[ -~é]{0,10}(;[ a]?(boundary)?[=\"\\\\;a ]{0,8}){0,3}") {
+        fn arbitrary_values_do_not_panic(
+            line in "(multipart/)?[ -~é]{0,10}(;[ a]?(boundary)?[=\"\\\\;a ]{0,8}){0,3}",
+        ) {
             hash(&[&line]);
         }
     }

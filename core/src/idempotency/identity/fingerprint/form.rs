@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use hex::FromHex;
 
 /// A decoded form field.
+#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Pair<'a> {
     pub(super) name: Cow<'a, [u8]>,
     /// `None` if the field has no `=`. Some frameworks distinguish that from an empty value.
@@ -18,23 +19,34 @@ pub(super) struct Pair<'a> {
 /// Returns `None` on a malformed escape, because decoders interpret those differently.
 pub(super) fn pairs<'a>(body: &'a [u8], ignore: &[String]) -> Option<Vec<Pair<'a>>> {
     let mut pairs = Vec::new();
-    for field in body
-        .split(|&byte| byte == b'&')
-        .filter(|field| !field.is_empty())
-    {
-        let mut halves = field.splitn(2, |&byte| byte == b'=');
-        let name = decode(halves.next()?)?;
-        let value = if let Some(value) = halves.next() {
-            Some(decode(value)?)
-        } else {
-            None
-        };
-        if !ignore.iter().any(|ignored| ignored.as_bytes() == &*name) {
-            pairs.push(Pair { name, value });
+    for field in body.split(|&byte| byte == b'&') {
+        if field.is_empty() {
+            continue;
+        }
+
+        let pair = decode_field(field)?;
+        let is_ignored = ignore.iter().any(|name| name.as_bytes() == &*pair.name);
+        if !is_ignored {
+            pairs.push(pair);
         }
     }
+
     pairs.sort_by(|one, other| one.name.cmp(&other.name));
     Some(pairs)
+}
+
+/// Decodes `name=value` or `name`. Returns `None` on a malformed escape.
+fn decode_field(field: &[u8]) -> Option<Pair<'_>> {
+    let mut halves = field.splitn(2, |&byte| byte == b'=');
+    let encoded_name = halves.next()?;
+    let encoded_value = halves.next();
+
+    let name = decode(encoded_name)?;
+    let value = match encoded_value {
+        Some(encoded) => Some(decode(encoded)?),
+        None => None,
+    };
+    Some(Pair { name, value })
 }
 
 /// Decodes `+` and `%XX`. Returns `None` on a malformed escape.
@@ -42,16 +54,22 @@ fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
     let Some(first_escape) = text.iter().position(|byte| matches!(byte, b'+' | b'%')) else {
         return Some(Cow::Borrowed(text));
     };
+
     let (plain, encoded) = text.split_at(first_escape);
     let mut decoded = Vec::with_capacity(text.len());
     decoded.extend_from_slice(plain);
-    let mut bytes = encoded.iter();
-    while let Some(&byte) = bytes.next() {
-        decoded.push(match byte {
-            b'+' => b' ',
-            b'%' => <[u8; 1]>::from_hex([*bytes.next()?, *bytes.next()?]).ok()?[0],
-            byte => byte,
-        });
+
+    let mut bytes = encoded.iter().copied();
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'+' => decoded.push(b' '),
+            b'%' => {
+                let digits = [bytes.next()?, bytes.next()?];
+                let [escaped] = <[u8; 1]>::from_hex(digits).ok()?;
+                decoded.push(escaped);
+            }
+            _ => decoded.push(byte),
+        }
     }
     Some(Cow::Owned(decoded))
 }
@@ -60,32 +78,22 @@ fn decode(text: &[u8]) -> Option<Cow<'_, [u8]>> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::pairs;
+    use super::{Pair, pairs};
 
-    type Decoded = Vec<(Vec<u8>, Option<Vec<u8>>)>;
-
-    fn read(body: &[u8], ignore: &[&str]) -> Option<Decoded> {
-        let ignore: Vec<String> = ignore.iter().map(|text| (*text).to_owned()).collect();
-        let pairs = pairs(body, &ignore)?;
-        Some(
-            pairs
-                .into_iter()
-                .map(|pair| {
-                    (
-                        pair.name.into_owned(),
-                        pair.value.map(|value| value.into_owned()),
-                    )
-                })
-                .collect(),
-        )
+    fn read<'a>(body: &'a [u8], ignore: &[&str]) -> Option<Vec<Pair<'a>>> {
+        let ignore: Vec<String> = ignore.iter().map(|name| (*name).to_owned()).collect();
+        pairs(body, &ignore)
     }
 
-    fn decoded(body: &str) -> Decoded {
+    fn decoded(body: &str) -> Vec<Pair<'_>> {
         read(body.as_bytes(), &[]).unwrap()
     }
 
-    fn pair(name: &[u8], value: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
-        (name.to_vec(), Some(value.to_vec()))
+    fn pair<'a>(name: &'a [u8], value: &'a [u8]) -> Pair<'a> {
+        Pair {
+            name: name.into(),
+            value: Some(value.into()),
+        }
     }
 
     #[test]
@@ -119,6 +127,7 @@ mod tests {
         assert_eq!(decoded("a=%7e"), decoded("a=%7E"));
         assert_eq!(decoded("a=~"), decoded("%61=%7E"));
         assert_eq!(decoded("a=+"), decoded("a=%20"));
+
         assert_ne!(decoded("a=%2B"), decoded("a=+"));
         assert_ne!(decoded("a%3D1=2"), decoded("a=1=2"));
         assert_ne!(decoded("a=1%26b=2"), decoded("a=1&b=2"));
@@ -133,7 +142,12 @@ mod tests {
 
     #[test]
     fn missing_value_differs_from_empty_value() {
-        assert_eq!(decoded("a&b="), [(b"a".to_vec(), None), pair(b"b", b"")]);
+        let without_value = Pair {
+            name: b"a".into(),
+            value: None,
+        };
+
+        assert_eq!(decoded("a&b="), [without_value, pair(b"b", b"")]);
         assert_ne!(decoded("a"), decoded("a="));
     }
 
@@ -171,15 +185,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, almost in "[a&=%+0-9A-F]{0,30}") {
-            let _ = (pairs(&bytes, &[]), pairs(almost.as_bytes(), &["a".to_owned()]));
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, form_like in "[a&=%+0-9A-F]{0,30}") {
+            let _ = pairs(&bytes, &[]);
+            let _ = pairs(form_like.as_bytes(), &["a".to_owned()]);
         }
 
         #[test]
         fn encoded_fields_round_trip(fields in prop::collection::vec((".{0,6}", ".{0,6}"), 0..6)) {
-            let body: String = form_urlencoded::Serializer::new(String::new()).extend_pairs(&fields).finish();
-            let mut expected: Decoded = fields.iter().map(|(name, value)| pair(name.as_bytes(), value.as_bytes())).collect();
-            expected.sort_by(|one, other| one.0.cmp(&other.0));
+            let body = form_urlencoded::Serializer::new(String::new())
+                .extend_pairs(&fields)
+                .finish();
+
+            let mut expected: Vec<Pair<'_>> = fields
+                .iter()
+                .map(|(name, value)| pair(name.as_bytes(), value.as_bytes()))
+                .collect();
+            expected.sort_by(|one, other| one.name.cmp(&other.name));
+
             prop_assert_eq!(decoded(&body), expected);
         }
     }

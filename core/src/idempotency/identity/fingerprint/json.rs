@@ -5,37 +5,60 @@
 //! members, trailing text, a byte order mark or excessive nesting has no canonical form and is
 //! compared raw.
 
+use std::ops::RangeInclusive;
+
 use crate::idempotency::message::JsonPointer;
 
 /// Maximum nesting of arrays and objects, which bounds the recursion.
 const MAX_DEPTH: usize = 128;
+
+/// Starts a string in the canonical form.
+const STRING_TAG: u8 = b'"';
+/// Ends a string in the canonical form. It occurs neither in UTF-8 nor in an encoded surrogate.
+const STRING_END: u8 = 0xFF;
+/// Starts a number in the canonical form.
+const NUMBER_TAG: u8 = b'#';
+
+/// The UTF-16 code units that start a surrogate pair.
+const HIGH_SURROGATES: RangeInclusive<u32> = 0xD800..=0xDBFF;
+/// The UTF-16 code units that end a surrogate pair.
+const LOW_SURROGATES: RangeInclusive<u32> = 0xDC00..=0xDFFF;
+
+/// The segments of a JSON Pointer that lead from the current value to an ignored one. An empty
+/// path selects the current value itself.
+type Path<'p> = &'p [String];
 
 /// Returns the canonical form of `body`, or `None` if it has none.
 ///
 /// Members and array elements at the JSON Pointers in `ignore` are omitted, but must still be valid
 /// JSON. Invalid pointers have no effect.
 ///
-/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag, such
-/// as `#` for a number and `"` for a string. A string ends with 0xFF, which occurs neither in UTF-8
-/// nor in an encoded lone surrogate. A number ends at the next tag.
+/// The output is an unambiguous encoding for hashing, not JSON. Each value starts with a tag: a
+/// bracket, [`STRING_TAG`], [`NUMBER_TAG`] or the first letter of a literal. A number ends at the
+/// next tag, so there are no commas or colons.
 pub(super) fn canonical(body: &[u8], ignore: &[String]) -> Option<Vec<u8>> {
-    std::str::from_utf8(body).ok()?;
+    str::from_utf8(body).ok()?;
+
     let pointers: Vec<JsonPointer> = ignore
         .iter()
         .filter_map(|text| JsonPointer::parse(text).ok())
         .collect();
-    let paths: Vec<&[String]> = pointers.iter().map(JsonPointer::segments).collect();
+    let ignored: Vec<Path<'_>> = pointers.iter().map(JsonPointer::segments).collect();
+
     let mut reader = Canonicalizer {
         rest: body,
         out: Vec::with_capacity(body.len() + 1),
     };
-    reader.value(0, &paths)?;
-    // The empty pointer selects the whole document.
-    if paths.iter().any(|path| path.is_empty()) {
+    reader.read_value(0, &ignored)?;
+    reader.skip_whitespace();
+    if !reader.rest.is_empty() {
+        return None;
+    }
+
+    if selects_current_value(&ignored) {
         reader.out.clear();
     }
-    reader.skip_whitespace();
-    reader.rest.is_empty().then_some(reader.out)
+    Some(reader.out)
 }
 
 /// Reads JSON from `rest` and writes its canonical form to `out`. Methods return `None` if there is
@@ -50,83 +73,93 @@ struct Member {
     start: usize,
     value_start: usize,
     end: usize,
-    ignored: bool,
+    is_ignored: bool,
 }
 
 impl Canonicalizer<'_> {
-    /// Reads a value at nesting level `depth`. `active` holds the rest of each pointer that matches
-    /// the path so far.
-    fn value(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
+    /// Reads a value at nesting level `depth`, and omits the values inside it that `ignored` lists.
+    fn read_value(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
         self.skip_whitespace();
+
         match self.rest.first()? {
-            b'{' if depth < MAX_DEPTH => self.object(depth, active),
-            b'[' if depth < MAX_DEPTH => self.array(depth, active),
-            b'"' => self.string(),
-            b'-' | b'0'..=b'9' => self.number(),
-            b't' => self.literal(b"true"),
-            b'f' => self.literal(b"false"),
-            b'n' => self.literal(b"null"),
+            b'{' if depth < MAX_DEPTH => self.read_object(depth, ignored),
+            b'[' if depth < MAX_DEPTH => self.read_array(depth, ignored),
+            b'"' => self.read_string(),
+            b'-' | b'0'..=b'9' => self.read_number(),
+            b't' => self.read_literal(b"true"),
+            b'f' => self.read_literal(b"false"),
+            b'n' => self.read_literal(b"null"),
             _ => None,
         }
     }
 
-    fn object(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
+    fn read_object(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
         self.expect(b'{')?;
         self.out.push(b'{');
         let start = self.out.len();
+
         let mut members = Vec::new();
-        if !self.accept(b'}') {
-            loop {
-                members.push(self.member(depth, active)?);
-                if !self.accept(b',') {
-                    break;
-                }
-            }
-            self.expect(b'}')?;
+        self.skip_whitespace();
+        let mut has_more = self.rest.first() != Some(&b'}');
+        while has_more {
+            let member = self.read_member(depth, ignored)?;
+            members.push(member);
+            has_more = self.accept(b',');
         }
-        self.sort(start, members)?;
+        self.expect(b'}')?;
+
+        self.sort_members(start, members)?;
         self.out.push(b'}');
         Some(())
     }
 
-    /// Reads a member's name and value. `sort` removes ignored members afterwards.
-    fn member(&mut self, depth: usize, active: &[&[String]]) -> Option<Member> {
+    /// Reads a member's name and value. An ignored member is written too, so that `sort_members`
+    /// can detect a duplicate before it removes the member.
+    fn read_member(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<Member> {
         let start = self.out.len();
         self.skip_whitespace();
-        self.string()?;
+        self.read_string()?;
         let value_start = self.out.len();
-        // Exclude the string's tag and terminator.
+
+        // The name lies between `STRING_TAG` and `STRING_END`.
         let name = self.out.get(start + 1..value_start - 1)?;
-        let (ignored, nested) = match_pointers(active, |segment| segment.as_bytes() == name);
+        let ignored_in_member = descend(ignored, |segment| segment.as_bytes() == name);
+
         self.expect(b':')?;
-        self.value(depth + 1, &nested)?;
+        self.read_value(depth + 1, &ignored_in_member)?;
+
         Some(Member {
             start,
             value_start,
             end: self.out.len(),
-            ignored,
+            is_ignored: selects_current_value(&ignored_in_member),
         })
     }
 
     /// Sorts the members of the object at `start` by name and removes the ignored ones. Returns
     /// `None` if any name is duplicated, even an ignored one.
-    fn sort(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
+    fn sort_members(&mut self, start: usize, mut members: Vec<Member>) -> Option<()> {
         let out = &self.out;
         let name = |member: &Member| out.get(member.start..member.value_start);
-        let in_order = members.iter().all(|member| !member.ignored)
-            && members.is_sorted_by(|a, b| name(a) < name(b));
-        if in_order {
+        // The order is strict, so it excludes duplicates.
+        let is_ascending =
+            |members: &[Member]| members.is_sorted_by(|one, next| name(one) < name(next));
+
+        let has_ignored = members.iter().any(|member| member.is_ignored);
+        if !has_ignored && is_ascending(&members) {
             return Some(());
         }
-        members.sort_unstable_by(|a, b| name(a).cmp(&name(b)));
-        if members
+
+        members.sort_unstable_by(|one, other| name(one).cmp(&name(other)));
+        let has_duplicate = members
             .windows(2)
-            .any(|pair| matches!(pair, [a, b] if name(a) == name(b)))
-        {
+            .any(|neighbours| name(&neighbours[0]) == name(&neighbours[1]));
+        if has_duplicate {
             return None;
         }
+
         let mut sorted = Vec::with_capacity(out.len() - start);
-        for member in members.iter().filter(|member| !member.ignored) {
+        for member in members.iter().filter(|member| !member.is_ignored) {
             sorted.extend_from_slice(out.get(member.start..member.end)?);
         }
         self.out.truncate(start);
@@ -134,119 +167,142 @@ impl Canonicalizer<'_> {
         Some(())
     }
 
-    fn array(&mut self, depth: usize, active: &[&[String]]) -> Option<()> {
+    fn read_array(&mut self, depth: usize, ignored: &[Path<'_>]) -> Option<()> {
         self.expect(b'[')?;
         self.out.push(b'[');
-        if !self.accept(b']') {
-            let mut index = 0_usize;
-            loop {
-                let start = self.out.len();
-                // An index has no sign or leading zero (RFC 6901 §4), so `007` can only be a member
-                // name.
-                let is_index =
-                    |segment: &str| segment.parse() == Ok(index) && segment == index.to_string();
-                let (ignored, nested) = match_pointers(active, is_index);
-                self.value(depth + 1, &nested)?;
-                if ignored {
-                    self.out.truncate(start);
-                }
-                if !self.accept(b',') {
-                    break;
-                }
-                index += 1;
+
+        let mut index = 0;
+        self.skip_whitespace();
+        let mut has_more = self.rest.first() != Some(&b']');
+        while has_more {
+            let start = self.out.len();
+            let ignored_in_element = descend(ignored, |segment| is_index(segment, index));
+            self.read_value(depth + 1, &ignored_in_element)?;
+            if selects_current_value(&ignored_in_element) {
+                self.out.truncate(start);
             }
-            self.expect(b']')?;
+
+            index += 1;
+            has_more = self.accept(b',');
         }
+
+        self.expect(b']')?;
         self.out.push(b']');
         Some(())
     }
 
-    /// Reads and unescapes a string. A lone surrogate is written as three bytes (WTF-8) instead of
-    /// U+FFFD, so that different surrogates stay distinct.
-    fn string(&mut self) -> Option<()> {
+    /// Reads and unescapes a string.
+    fn read_string(&mut self) -> Option<()> {
         self.rest = self.rest.strip_prefix(b"\"")?;
-        self.out.push(b'"');
+        self.out.push(STRING_TAG);
+
+        let is_special = |&byte: &u8| byte == b'"' || byte == b'\\' || byte < b' ';
         loop {
-            let plain = self
-                .rest
-                .iter()
-                .position(|&byte| byte == b'"' || byte == b'\\' || byte < b' ')?;
-            let (text, rest) = self.rest.split_at(plain);
-            self.out.extend_from_slice(text);
-            let (&next, rest) = rest.split_first()?;
+            let plain_length = self.rest.iter().position(is_special)?;
+            let (plain, rest) = self.rest.split_at(plain_length);
+            self.out.extend_from_slice(plain);
             self.rest = rest;
-            match next {
+
+            let special = self.take_byte()?;
+            match special {
                 b'"' => break,
-                b'\\' => self.escape()?,
+                b'\\' => self.read_escape()?,
+                // A control character must be escaped.
                 _ => return None,
             }
         }
-        self.out.push(0xFF);
+
+        self.out.push(STRING_END);
         Some(())
     }
 
     /// Reads an escape sequence, after its backslash.
-    fn escape(&mut self) -> Option<()> {
-        let (&next, rest) = self.rest.split_first()?;
-        self.rest = rest;
-        let byte = match next {
-            b'"' | b'\\' | b'/' => next,
-            b'b' => 0x08,
-            b'f' => 0x0C,
+    fn read_escape(&mut self) -> Option<()> {
+        const BACKSPACE: u8 = 0x08;
+        const FORM_FEED: u8 = 0x0C;
+
+        let letter = self.take_byte()?;
+        let unescaped = match letter {
+            b'"' | b'\\' | b'/' => letter,
+            b'b' => BACKSPACE,
+            b'f' => FORM_FEED,
             b'n' => b'\n',
             b'r' => b'\r',
             b't' => b'\t',
-            b'u' => {
-                let code = self.code_unit()?;
-                let code = match code {
-                    0xD800..=0xDBFF => self
-                        .low_surrogate()
-                        .map_or(code, |low| 0x1_0000 + ((code - 0xD800) << 10) + low),
-                    _ => code,
-                };
-                write_code_point(&mut self.out, code);
-                return Some(());
-            }
+            b'u' => return self.read_unicode_escape(),
             _ => return None,
         };
-        self.out.push(byte);
+
+        self.out.push(unescaped);
         Some(())
     }
 
-    /// Consumes a low surrogate escape, if there is one, and returns its ten payload bits.
-    fn low_surrogate(&mut self) -> Option<u32> {
+    /// Reads the digits of a Unicode escape, and the next escape too if the two are a surrogate
+    /// pair (RFC 8259 §7).
+    fn read_unicode_escape(&mut self) -> Option<()> {
+        let unit = self.take_code_unit()?;
+        let low_surrogate = if HIGH_SURROGATES.contains(&unit) {
+            self.take_low_surrogate()
+        } else {
+            None
+        };
+
+        let code_point = match low_surrogate {
+            Some(low) => combine_surrogates(unit, low),
+            None => unit,
+        };
+        write_code_point(&mut self.out, code_point);
+        Some(())
+    }
+
+    /// Copies a number verbatim, so `1`, `1.0` and `1e0` all differ.
+    fn read_number(&mut self) -> Option<()> {
+        let after_number = skip_number(self.rest)?;
+        let number = self.rest.get(..self.rest.len() - after_number.len())?;
+        self.rest = after_number;
+
+        self.out.push(NUMBER_TAG);
+        self.out.extend_from_slice(number);
+        Some(())
+    }
+
+    /// Reads `true`, `false` or `null`, and writes its first letter.
+    fn read_literal(&mut self, keyword: &[u8]) -> Option<()> {
+        self.rest = self.rest.strip_prefix(keyword)?;
+        self.out.push(*keyword.first()?);
+        Some(())
+    }
+
+    /// Consumes the next escape only if it is a low surrogate, and returns that.
+    fn take_low_surrogate(&mut self) -> Option<u32> {
         let before = self.rest;
         self.rest = before.strip_prefix(b"\\u")?;
-        if let Some(code @ 0xDC00..=0xDFFF) = self.code_unit() {
-            return Some(code - 0xDC00);
+
+        let unit = self.take_code_unit();
+        if unit.is_some_and(|unit| LOW_SURROGATES.contains(&unit)) {
+            return unit;
         }
+
         self.rest = before;
         None
     }
 
-    /// Reads four hexadecimal digits.
-    fn code_unit(&mut self) -> Option<u32> {
+    /// Consumes four hexadecimal digits, and returns their value.
+    fn take_code_unit(&mut self) -> Option<u32> {
         let (digits, rest) = self.rest.split_at_checked(4)?;
         self.rest = rest;
-        digits.iter().try_fold(0, |code, &digit| {
-            Some(code << 4 | char::from(digit).to_digit(16)?)
-        })
+
+        let mut unit = 0;
+        for &digit in digits {
+            unit = unit * 16 + char::from(digit).to_digit(16)?;
+        }
+        Some(unit)
     }
 
-    /// Copies a number verbatim, so `1`, `1.0` and `1e0` all differ.
-    fn number(&mut self) -> Option<()> {
-        let length = number_length(self.rest)?;
-        let (token, rest) = self.rest.split_at_checked(length)?;
-        self.out.push(b'#');
-        self.out.extend_from_slice(token);
+    fn take_byte(&mut self) -> Option<u8> {
+        let (&byte, rest) = self.rest.split_first()?;
         self.rest = rest;
-        Some(())
-    }
-
-    fn literal(&mut self, keyword: &[u8]) -> Option<()> {
-        self.rest = self.rest.strip_prefix(keyword)?;
-        self.out.push(*keyword.first()?);
-        Some(())
+        Some(byte)
     }
 
     fn skip_whitespace(&mut self) {
@@ -255,9 +311,10 @@ impl Canonicalizer<'_> {
         }
     }
 
-    /// Consumes `byte` if it is the next byte after any whitespace.
+    /// Consumes `byte` if it is the next byte after any whitespace, and returns whether it was.
     fn accept(&mut self, byte: u8) -> bool {
         self.skip_whitespace();
+
         match self.rest.split_first() {
             Some((&next, rest)) if next == byte => {
                 self.rest = rest;
@@ -267,69 +324,92 @@ impl Canonicalizer<'_> {
         }
     }
 
+    /// Like [`accept`](Self::accept), but fails if `byte` is not next.
     fn expect(&mut self, byte: u8) -> Option<()> {
-        self.accept(byte).then_some(())
+        let is_next = self.accept(byte);
+        if is_next { Some(()) } else { None }
     }
 }
 
-/// Matches the `active` pointers against a child value. Returns whether one of them selects the
-/// child, and the pointers that continue into it.
-fn match_pointers<'p>(
-    active: &[&'p [String]],
-    matches: impl Fn(&str) -> bool,
-) -> (bool, Vec<&'p [String]>) {
-    let matching = active
-        .iter()
-        .filter_map(|path| path.split_first())
-        .filter(|(segment, _)| matches(segment));
-    let nested: Vec<_> = matching.map(|(_, rest)| rest).collect();
-    (nested.iter().any(|rest| rest.is_empty()), nested)
+/// Returns the `paths` that continue into a child value, without the segment that names the child.
+fn descend<'p>(paths: &[Path<'p>], names_child: impl Fn(&str) -> bool) -> Vec<Path<'p>> {
+    let mut in_child = Vec::new();
+    for path in paths {
+        if let [segment, rest @ ..] = path
+            && names_child(segment)
+        {
+            in_child.push(rest);
+        }
+    }
+    in_child
 }
 
-/// Returns the length of the number at the start of `text` (RFC 8259 §6).
-fn number_length(text: &[u8]) -> Option<usize> {
-    let digits = |from: usize| {
-        text.get(from..)
-            .unwrap_or_default()
-            .iter()
-            .take_while(|byte| byte.is_ascii_digit())
-            .count()
+fn selects_current_value(paths: &[Path<'_>]) -> bool {
+    paths.iter().any(|path| path.is_empty())
+}
+
+/// Returns whether a pointer's `segment` names the array element at `index`. An index has no sign
+/// or leading zero (RFC 6901 §4), so `007` can only be a member name.
+fn is_index(segment: &str, index: usize) -> bool {
+    // Parsing first avoids an allocation for every other element.
+    segment.parse() == Ok(index) && segment == index.to_string()
+}
+
+/// Returns what follows the number at the start of `text` (RFC 8259 §6).
+fn skip_number(text: &[u8]) -> Option<&[u8]> {
+    let unsigned = text.strip_prefix(b"-").unwrap_or(text);
+
+    // No other digit can follow a leading zero.
+    let mut rest = match unsigned {
+        [b'0', after_zero @ ..] => after_zero,
+        _ => skip_digits(unsigned)?,
     };
-    let mut at = usize::from(text.first() == Some(&b'-'));
-    at += match text.get(at)? {
-        b'0' => 1,
-        b'1'..=b'9' => digits(at),
-        _ => return None,
-    };
-    if text.get(at) == Some(&b'.') {
-        at += match digits(at + 1) {
-            0 => return None,
-            fraction => 1 + fraction,
+
+    if let [b'.', fraction @ ..] = rest {
+        rest = skip_digits(fraction)?;
+    }
+
+    if let [b'e' | b'E', exponent @ ..] = rest {
+        rest = match exponent {
+            [b'+' | b'-', digits @ ..] => skip_digits(digits)?,
+            _ => skip_digits(exponent)?,
         };
     }
-    if matches!(text.get(at), Some(b'e' | b'E')) {
-        let sign = usize::from(matches!(text.get(at + 1), Some(b'+' | b'-')));
-        at += match digits(at + 1 + sign) {
-            0 => return None,
-            exponent => 1 + sign + exponent,
-        };
-    }
-    Some(at)
+    Some(rest)
 }
 
-/// Writes a code point as UTF-8, encoding surrogates like any other three-byte value.
-fn write_code_point(out: &mut Vec<u8>, code: u32) {
-    match char::from_u32(code) {
-        Some(text) => out.extend_from_slice(text.encode_utf8(&mut [0; 4]).as_bytes()),
-        None => out.extend(
-            [
-                0xE0 | code >> 12,
-                0x80 | code >> 6 & 0x3F,
-                0x80 | code & 0x3F,
-            ]
-            .map(|byte| byte.to_le_bytes()[0]),
-        ),
+/// Returns what follows the digits at the start of `text`, or `None` if there are none.
+fn skip_digits(text: &[u8]) -> Option<&[u8]> {
+    let count = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    if count == 0 {
+        return None;
     }
+    text.get(count..)
+}
+
+/// Returns the code point of a surrogate pair, each half of which holds ten bits (RFC 2781 §2.2).
+fn combine_surrogates(high: u32, low: u32) -> u32 {
+    let high_bits = high - HIGH_SURROGATES.start();
+    let low_bits = low - LOW_SURROGATES.start();
+
+    0x1_0000 + (high_bits << 10) + low_bits
+}
+
+/// Writes a code point as UTF-8.
+fn write_code_point(out: &mut Vec<u8>, code_point: u32) {
+    if let Some(character) = char::from_u32(code_point) {
+        let mut buffer = [0; 4];
+        let encoded = character.encode_utf8(&mut buffer);
+        out.extend_from_slice(encoded.as_bytes());
+        return;
+    }
+
+    // A lone surrogate is not a character. It is written like any other three-byte value (WTF-8)
+    // instead of as U+FFFD, so that different surrogates stay distinct.
+    let top_bits = (code_point >> 12) as u8;
+    let middle_bits = (code_point >> 6) as u8 & 0x3F;
+    let bottom_bits = code_point as u8 & 0x3F;
+    out.extend([0xE0 | top_bits, 0x80 | middle_bits, 0x80 | bottom_bits]);
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ struct Request {
     body: Vec<u8>,
 }
 
+/// Returns the request that the tests vary.
 fn request() -> Request {
     Request {
         method: "POST".into(),
@@ -31,6 +32,21 @@ fn request() -> Request {
 }
 
 impl Request {
+    fn method(mut self, method: &str) -> Self {
+        self.method = method.into();
+        self
+    }
+
+    fn authority(mut self, authority: &str) -> Self {
+        self.authority = authority.into();
+        self
+    }
+
+    fn target(mut self, target: &str) -> Self {
+        self.target = target.into();
+        self
+    }
+
     fn header(mut self, name: &'static str, value: &str) -> Self {
         self.headers.push((name, value.into()));
         self
@@ -56,6 +72,7 @@ impl Request {
                 HeaderValue::from_bytes(value.as_bytes()).unwrap(),
             );
         }
+
         let head = RequestHead {
             method: &Method::from_bytes(self.method.as_bytes()).unwrap(),
             authority: &self.authority,
@@ -65,8 +82,14 @@ impl Request {
         Fingerprint::compute(rules, &head, &self.body)
     }
 
+    /// Returns the fingerprint on a route that sets only `fingerprint.body`.
+    fn hashed_as(&self, format: BodyFormat) -> Fingerprint {
+        self.fingerprint(&rules(format))
+    }
+
+    /// Returns the fingerprint on a route that compares bodies byte for byte.
     fn raw(&self) -> Fingerprint {
-        self.fingerprint(&rules(BodyFormat::Raw))
+        self.hashed_as(BodyFormat::Raw)
     }
 }
 
@@ -105,174 +128,12 @@ const FORMATS: [BodyFormat; 5] = [
     BodyFormat::None,
 ];
 
-// Method, target and headers
-
-#[test]
-fn fingerprint_is_deterministic() {
-    for form in FORMATS {
-        assert_eq!(
-            request().fingerprint(&rules(form)),
-            request().fingerprint(&rules(form)),
-            "{form:?}"
-        );
-    }
-}
-
-#[test]
-fn fingerprint_is_stable_across_versions() {
-    // If these change, retries that span an upgrade are rejected with 422.
-    let hex = |fingerprint: Fingerprint| {
-        fingerprint
-            .0
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
-    };
-    assert_eq!(
-        FORMATS.map(|form| hex(request().fingerprint(&rules(form)))),
-        GOLDEN
-    );
-}
-
-const GOLDEN: [&str; 5] = [
-    "061c9009dcce1821cc5fdbd6e365f15b803655c21f0d06cf2b6269a44b6ed2a7",
-    "26c092cab52143a34d2bff0d6483231ff78365e163722e9add5d123d78341498",
-    "061c9009dcce1821cc5fdbd6e365f15b803655c21f0d06cf2b6269a44b6ed2a7",
-    "061c9009dcce1821cc5fdbd6e365f15b803655c21f0d06cf2b6269a44b6ed2a7",
-    "28883399cb260a81529bb1e3de422263f374c745920f6f61805488fc29c2cb51",
+const FORMATS_THAT_READ_THE_BODY: [BodyFormat; 4] = [
+    BodyFormat::Raw,
+    BodyFormat::Json,
+    BodyFormat::Form,
+    BodyFormat::Multipart,
 ];
-
-#[test]
-fn covers_method_authority_path_query_and_body() {
-    assert_all_different([
-        request().raw(),
-        Request {
-            method: "PATCH".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            authority: "api2.example".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay2?a=1".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay?a=2".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay?a=1&b=2".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay?".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay//?a=1".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/pay?a=1/".into(),
-            ..request()
-        }
-        .raw(),
-        Request {
-            target: "/p%61y?a=1".into(),
-            ..request()
-        }
-        .raw(),
-        request().body("").raw(),
-        request().body(" ").raw(),
-    ]);
-}
-
-#[test]
-fn trailing_slash_is_ignored() {
-    assert_eq!(
-        request().raw(),
-        Request {
-            target: "/pay/?a=1".into(),
-            ..request()
-        }
-        .raw()
-    );
-}
-
-#[test]
-fn authority_case_and_default_port_are_ignored() {
-    for authority in [
-        "API.example",
-        "api.example:80",
-        "Api.Example:443",
-        "api.example:",
-    ] {
-        assert_eq!(
-            request().raw(),
-            Request {
-                authority: authority.into(),
-                ..request()
-            }
-            .raw(),
-            "{authority}"
-        );
-    }
-    let fingerprint = |authority: &str| {
-        Request {
-            authority: authority.into(),
-            ..request()
-        }
-        .raw()
-    };
-    assert_eq!(
-        fingerprint("[2001:DB8::80]:80"),
-        fingerprint("[2001:db8::80]")
-    );
-    assert_all_different([
-        fingerprint("api.example"),
-        fingerprint("api.example:8080"),
-        fingerprint("api.example:180"),
-        fingerprint("api.example:081"),
-        fingerprint(""),
-    ]);
-    assert_all_different([
-        fingerprint("[2001:db8::80]"),
-        fingerprint("[2001:db8:]"),
-        fingerprint("[2001:db8::]"),
-    ]);
-}
-
-#[test]
-fn covers_method_override_headers() {
-    let mut all = vec![request().raw()];
-    for name in METHOD_OVERRIDES {
-        all.push(request().header(name, "").raw());
-        all.push(request().header(name, "DELETE").raw());
-        all.push(request().header(name, "delete").raw());
-        all.push(
-            request()
-                .header(name, "DELETE")
-                .header(name, "DELETE")
-                .raw(),
-        );
-        all.push(request().header(name, "DELETE, DELETE").raw());
-    }
-    assert_all_different(all);
-}
 
 const METHOD_OVERRIDES: [&str; 3] = [
     "x-http-method-override",
@@ -289,46 +150,134 @@ const ALIASES: [&str; 5] = [
     "x-http_method",
 ];
 
+// Method, target and headers
+
 #[test]
-fn covers_underscore_aliases_of_method_overrides() {
-    let mut all = vec![request().raw()];
-    all.extend(METHOD_OVERRIDES.map(|name| request().header(name, "PUT").raw()));
-    for name in ALIASES {
-        all.push(request().header(name, "").raw());
-        all.push(request().header(name, "PUT").raw());
-        all.push(request().header(name, "PUT").header(name, "PUT").raw());
-        all.push(
-            request()
-                .header("x-http-method", "PUT")
-                .header(name, "PUT")
-                .raw(),
+fn fingerprint_is_deterministic() {
+    for format in FORMATS {
+        assert_eq!(
+            request().hashed_as(format),
+            request().hashed_as(format),
+            "{format:?}"
         );
     }
-    all.push(
-        request()
-            .header("x_http_method", "PUT")
-            .header("x_method_override", "PATCH")
-            .raw(),
-    );
-    assert_all_different(all);
-    // Header order and similar but unrelated names are ignored.
-    assert_eq!(
-        request()
-            .header("x_http_method", "PUT")
-            .header("x_method_override", "PATCH")
-            .raw(),
-        request()
-            .header("x_method_override", "PATCH")
-            .header("x_http_method", "PUT")
-            .raw(),
-    );
-    assert_eq!(
+}
+
+#[test]
+fn fingerprint_is_stable_across_versions() {
+    // If these change, retries that span an upgrade are rejected with 422.
+    const RAW: &str = "061c9009dcce1821cc5fdbd6e365f15b803655c21f0d06cf2b6269a44b6ed2a7";
+    const JSON: &str = "26c092cab52143a34d2bff0d6483231ff78365e163722e9add5d123d78341498";
+    const NONE: &str = "28883399cb260a81529bb1e3de422263f374c745920f6f61805488fc29c2cb51";
+
+    let hash = |format| hex::encode(request().hashed_as(format).0);
+    assert_eq!(hash(BodyFormat::Raw), RAW);
+    assert_eq!(hash(BodyFormat::Json), JSON);
+    assert_eq!(hash(BodyFormat::None), NONE);
+
+    // The body is JSON, so these formats fall back to its raw bytes.
+    assert_eq!(hash(BodyFormat::Form), RAW);
+    assert_eq!(hash(BodyFormat::Multipart), RAW);
+}
+
+#[test]
+fn covers_method_authority_path_query_and_body() {
+    assert_all_different([
         request().raw(),
-        request()
-            .header("x_http_methods", "PUT")
-            .header("x_method", "PUT")
-            .raw()
-    );
+        request().method("PATCH").raw(),
+        request().authority("api2.example").raw(),
+        request().target("/pay2?a=1").raw(),
+        request().target("/pay?a=2").raw(),
+        request().target("/pay?a=1&b=2").raw(),
+        request().target("/pay?").raw(),
+        request().target("/pay").raw(),
+        request().target("/pay//?a=1").raw(),
+        request().target("/pay?a=1/").raw(),
+        request().target("/p%61y?a=1").raw(),
+        request().body("").raw(),
+        request().body(" ").raw(),
+    ]);
+}
+
+#[test]
+fn trailing_slash_is_ignored() {
+    assert_eq!(request().raw(), request().target("/pay/?a=1").raw());
+}
+
+#[test]
+fn authority_case_and_default_port_are_ignored() {
+    let hash = |authority: &str| request().authority(authority).raw();
+
+    for spelling in [
+        "API.example",
+        "api.example:80",
+        "Api.Example:443",
+        "api.example:",
+    ] {
+        assert_eq!(hash("api.example"), hash(spelling), "{spelling}");
+    }
+    assert_eq!(hash("[2001:DB8::80]:80"), hash("[2001:db8::80]"));
+
+    let names = [
+        "api.example",
+        "api.example:8080",
+        "api.example:180",
+        "api.example:081",
+        "",
+    ];
+    assert_all_different(names.map(hash));
+
+    let addresses = ["[2001:db8::80]", "[2001:db8:]", "[2001:db8::]"];
+    assert_all_different(addresses.map(hash));
+}
+
+#[test]
+fn covers_method_override_headers() {
+    let mut requests = vec![request()];
+    for name in METHOD_OVERRIDES {
+        requests.extend([
+            request().header(name, ""),
+            request().header(name, "DELETE"),
+            request().header(name, "delete"),
+            request().header(name, "DELETE").header(name, "DELETE"),
+            request().header(name, "DELETE, DELETE"),
+        ]);
+    }
+
+    assert_all_different(requests.iter().map(Request::raw));
+}
+
+#[test]
+fn covers_underscore_aliases_of_method_overrides() {
+    let two_aliases = request()
+        .header("x_http_method", "PUT")
+        .header("x_method_override", "PATCH");
+
+    let mut requests = vec![request(), two_aliases.clone()];
+    for name in METHOD_OVERRIDES {
+        requests.push(request().header(name, "PUT"));
+    }
+    for alias in ALIASES {
+        requests.extend([
+            request().header(alias, ""),
+            request().header(alias, "PUT"),
+            request().header(alias, "PUT").header(alias, "PUT"),
+            request()
+                .header("x-http-method", "PUT")
+                .header(alias, "PUT"),
+        ]);
+    }
+    assert_all_different(requests.iter().map(Request::raw));
+
+    let reordered = request()
+        .header("x_method_override", "PATCH")
+        .header("x_http_method", "PUT");
+    assert_eq!(two_aliases.raw(), reordered.raw());
+
+    let unrelated_names = request()
+        .header("x_http_methods", "PUT")
+        .header("x_method", "PUT");
+    assert_eq!(request().raw(), unrelated_names.raw());
 }
 
 #[test]
@@ -353,20 +302,6 @@ fn operation_header_is_not_a_method_override() {
 
 #[test]
 fn overriding_methods_returns_every_list_element() {
-    let overrides = |lines: &[(&'static str, &str)]| {
-        let mut headers = HeaderMap::new();
-        for (name, value) in lines {
-            headers.append(
-                HeaderName::from_static(name),
-                HeaderValue::from_str(value).unwrap(),
-            );
-        }
-        let mut methods: Vec<String> = overriding_methods(&headers)
-            .map(|method| method.to_string())
-            .collect();
-        methods.sort_unstable();
-        methods.join(" ")
-    };
     for name in METHOD_OVERRIDES.into_iter().chain(ALIASES) {
         for (value, methods) in [
             ("POST", "POST"),
@@ -380,54 +315,62 @@ fn overriding_methods_returns_every_list_element() {
         ] {
             assert_eq!(overrides(&[(name, value)]), methods, "{name}: {value}");
         }
-        assert_eq!(
-            overrides(&[
-                (name, "PUT"),
-                (name, "POST"),
-                ("x-method-override", "PATCH")
-            ]),
-            "PATCH POST PUT",
-            "{name}"
-        );
+
+        let several = [
+            (name, "PUT"),
+            (name, "POST"),
+            ("x-method-override", "PATCH"),
+        ];
+        assert_eq!(overrides(&several), "PATCH POST PUT", "{name}");
     }
-    assert_eq!(
-        overrides(&[
-            ("x-http-methods", "POST"),
-            ("method-override", "POST"),
-            ("x.http.method", "POST")
-        ]),
-        ""
-    );
+
+    let unrelated = [
+        ("x-http-methods", "POST"),
+        ("method-override", "POST"),
+        ("x.http.method", "POST"),
+    ];
+    assert_eq!(overrides(&unrelated), "");
+}
+
+/// Returns the overriding methods in the header `lines`, sorted and separated by spaces.
+fn overrides(lines: &[(&'static str, &str)]) -> String {
+    let mut headers = HeaderMap::new();
+    for &(name, value) in lines {
+        headers.append(name, HeaderValue::from_str(value).unwrap());
+    }
+
+    let mut methods: Vec<String> = overriding_methods(&headers)
+        .map(|method| method.to_string())
+        .collect();
+    methods.sort_unstable();
+    methods.join(" ")
 }
 
 #[test]
 fn covers_content_type_except_boundary() {
-    assert_all_different(
-        [
-            "application/json",
-            "application/json; charset=utf-8",
-            "application/JSON",
-            "text/plain",
-        ]
-        .map(|it| request().content_type(it).raw()),
-    );
-    let multipart = |boundary: &str| {
-        request()
-            .content_type(&format!("multipart/form-data; boundary={boundary}"))
-            .body("x")
-    };
-    for form in FORMATS {
-        assert_eq!(
-            multipart("a").fingerprint(&rules(form)),
-            multipart("b").fingerprint(&rules(form)),
-            "{form:?}"
-        );
+    let types = [
+        "application/json",
+        "application/json; charset=utf-8",
+        "application/JSON",
+        "text/plain",
+    ];
+    assert_all_different(types.map(|value| request().content_type(value).raw()));
+
+    let one = request()
+        .content_type("multipart/form-data; boundary=a")
+        .body("x");
+    let other = request()
+        .content_type("multipart/form-data; boundary=b")
+        .body("x");
+    for format in FORMATS {
+        assert_eq!(one.hashed_as(format), other.hashed_as(format), "{format:?}");
     }
 }
 
 #[test]
 fn covers_content_encoding() {
     let encoded = |coding: &str| request().header("content-encoding", coding).raw();
+
     assert_all_different([
         request().raw(),
         encoded(""),
@@ -444,41 +387,37 @@ fn other_headers_are_ignored() {
         .header("authorization", "y")
         .header("date", "z")
         .header("cookie", "c=1");
+
     assert_eq!(request().raw(), other.header("idempotency-key", "k").raw());
 }
 
 #[test]
 fn covers_configured_headers() {
     let listed = rules_with_headers(&["if-match", "prefer"]);
-    assert_all_different([
-        request().fingerprint(&listed),
-        request().header("if-match", "").fingerprint(&listed),
-        request().header("prefer", "").fingerprint(&listed),
-        request().header("if-match", "a").fingerprint(&listed),
-        request().header("prefer", "a").fingerprint(&listed),
-        request()
-            .header("if-match", "a")
-            .header("if-match", "b")
-            .fingerprint(&listed),
-        request()
-            .header("if-match", "b")
-            .header("if-match", "a")
-            .fingerprint(&listed),
-        request().header("if-match", "a, b").fingerprint(&listed),
-        request()
-            .header("if-match", "a")
-            .header("prefer", "b")
-            .fingerprint(&listed),
-    ]);
+    let requests = [
+        request(),
+        request().header("if-match", ""),
+        request().header("prefer", ""),
+        request().header("if-match", "a"),
+        request().header("prefer", "a"),
+        request().header("if-match", "a").header("if-match", "b"),
+        request().header("if-match", "b").header("if-match", "a"),
+        request().header("if-match", "a, b"),
+        request().header("if-match", "a").header("prefer", "b"),
+    ];
+
+    assert_all_different(requests.map(|request| request.fingerprint(&listed)));
 }
 
 #[test]
 fn order_of_configured_headers_is_ignored() {
     let request = request().header("if-match", "a").header("prefer", "b");
-    let one = request.fingerprint(&rules_with_headers(&["if-match", "prefer"]));
+    let original = rules_with_headers(&["if-match", "prefer"]);
+    let reordered = rules_with_headers(&["prefer", "if-match", "prefer"]);
+
     assert_eq!(
-        one,
-        request.fingerprint(&rules_with_headers(&["prefer", "if-match", "prefer"]))
+        request.fingerprint(&original),
+        request.fingerprint(&reordered)
     );
 }
 
@@ -512,102 +451,64 @@ fn raw_bodies_are_compared_byte_for_byte() {
 
 #[test]
 fn format_none_ignores_body() {
-    let none = rules(BodyFormat::None);
-    assert_eq!(
-        request().fingerprint(&none),
-        request().body("other").fingerprint(&none)
-    );
-    assert_ne!(
-        request().fingerprint(&none),
-        Request {
-            target: "/other".into(),
-            ..request()
-        }
-        .fingerprint(&none)
-    );
+    let hash = |request: Request| request.hashed_as(BodyFormat::None);
+
+    assert_eq!(hash(request()), hash(request().body("other")));
+    assert_ne!(hash(request()), hash(request().target("/other")));
 }
 
 #[test]
 fn json_bodies_are_canonicalized() {
-    let json = rules(BodyFormat::Json);
-    let one = request()
-        .body(r#"{"amount":1.0,"to":"x"}"#)
-        .fingerprint(&json);
-    assert_eq!(
-        one,
-        request()
-            .body("{ \"to\": \"\\u0078\",\n \"amount\": 1.0 }")
-            .fingerprint(&json)
-    );
-    assert_ne!(
-        one,
-        request()
-            .body(r#"{"amount":1,"to":"x"}"#)
-            .fingerprint(&json)
-    );
+    let hash = |body: &str| request().body(body).hashed_as(BodyFormat::Json);
+
+    let original = hash(r#"{"amount":1.0,"to":"x"}"#);
+    assert_eq!(original, hash("{ \"to\": \"\\u0078\",\n \"amount\": 1.0 }"));
+    assert_ne!(original, hash(r#"{"amount":1,"to":"x"}"#));
 }
 
 #[test]
 fn invalid_json_is_compared_raw() {
-    let json = rules(BodyFormat::Json);
-    for (one, two) in [
+    let hash = |body: &str| request().body(body).hashed_as(BodyFormat::Json);
+
+    for (body, with_space) in [
         ("{\"a\":1,\"a\":2}", "{\"a\":1, \"a\":2}"),
         ("{\"a\":1} x", "{\"a\": 1} x"),
         ("\u{feff}{}", "\u{feff}{ }"),
         ("", " "),
         ("<a/>", "<a />"),
     ] {
-        assert_ne!(
-            request().body(one).fingerprint(&json),
-            request().body(two).fingerprint(&json),
-            "{one}"
-        );
-        assert_eq!(
-            request().body(one).fingerprint(&json),
-            request().body(one).fingerprint(&json),
-            "{one}"
-        );
+        assert_ne!(hash(body), hash(with_space), "{body}");
+        assert_eq!(hash(body), hash(body), "{body}");
     }
 }
 
 #[test]
 fn raw_body_cannot_collide_with_canonical_body() {
-    let json = rules(BodyFormat::Json);
     let canonical = super::json::canonical(&request().body, &[]).unwrap();
-    assert_ne!(
-        request().fingerprint(&json),
-        request().body(canonical).fingerprint(&json)
-    );
-    assert_ne!(request().fingerprint(&json), request().raw());
+    let with_canonical_bytes = request().body(canonical);
+
+    let original = request().hashed_as(BodyFormat::Json);
+    assert_ne!(original, with_canonical_bytes.hashed_as(BodyFormat::Json));
+    assert_ne!(original, request().raw());
 }
 
 #[test]
 fn ignored_json_members_are_omitted() {
-    let json = FingerprintRules {
+    let rules = FingerprintRules {
         ignore: vec!["/meta/sent_at".into()],
         ..rules(BodyFormat::Json)
     };
-    let one = request()
-        .body(r#"{"a":1,"meta":{"sent_at":1}}"#)
-        .fingerprint(&json);
-    assert_eq!(
-        one,
-        request()
-            .body(r#"{"a":1,"meta":{"sent_at":2}}"#)
-            .fingerprint(&json)
-    );
-    assert_ne!(
-        one,
-        request()
-            .body(r#"{"a":2,"meta":{"sent_at":1}}"#)
-            .fingerprint(&json)
-    );
+    let hash = |body: &str| request().body(body).fingerprint(&rules);
+
+    let original = hash(r#"{"a":1,"meta":{"sent_at":1}}"#);
+    assert_eq!(original, hash(r#"{"a":1,"meta":{"sent_at":2}}"#));
+    assert_ne!(original, hash(r#"{"a":2,"meta":{"sent_at":1}}"#));
 }
 
-/// Returns whether `rules` compare the body of `request` as JSON.
+/// Returns whether `other_rules` compare the body of `request` as JSON.
 fn is_compared_as_json(request: &Request, other_rules: &FingerprintRules) -> bool {
     let fingerprint = request.fingerprint(other_rules);
-    let is_json = fingerprint == request.fingerprint(&rules(BodyFormat::Json));
+    let is_json = fingerprint == request.hashed_as(BodyFormat::Json);
 
     assert_eq!(is_json, fingerprint != request.raw());
     is_json
@@ -722,69 +623,41 @@ const FORM: &str = "application/x-www-form-urlencoded";
 
 #[test]
 fn forms_are_compared_by_their_pairs() {
-    let form = FingerprintRules {
+    let rules = FingerprintRules {
         ignore: vec!["t".into()],
         ..rules(BodyFormat::Form)
     };
-    let one = request()
-        .content_type(FORM)
-        .body("b=x+y&a=1&t=1")
-        .fingerprint(&form);
-    assert_eq!(
-        one,
-        request()
-            .content_type(FORM)
-            .body("t=2&a=1&b=x%20y")
-            .fingerprint(&form)
-    );
-    assert_ne!(
-        one,
-        request()
-            .content_type(FORM)
-            .body("a=1&b=xy")
-            .fingerprint(&form)
-    );
-    assert_ne!(
-        one,
-        request()
-            .content_type(FORM)
-            .body("a=1&a=1&b=x+y")
-            .fingerprint(&form)
-    );
+    let hash = |body: &str| request().content_type(FORM).body(body).fingerprint(&rules);
+
+    let original = hash("b=x+y&a=1&t=1");
+    assert_eq!(original, hash("t=2&a=1&b=x%20y"));
+    assert_ne!(original, hash("a=1&b=xy"));
+    assert_ne!(original, hash("a=1&a=1&b=x+y"));
 }
 
 #[test]
 fn invalid_form_is_compared_raw() {
-    let form = rules(BodyFormat::Form);
-    let fingerprint = |content_type: &str, body: &str| {
-        request()
-            .content_type(content_type)
-            .body(body)
-            .fingerprint(&form)
-    };
-    assert_ne!(
-        fingerprint(FORM, "a=%zz&b=1"),
-        fingerprint(FORM, "b=1&a=%zz")
-    );
-    assert_ne!(
-        fingerprint("application/json", r#"{"sum":"1+1"}"#),
-        fingerprint("application/json", r#"{"sum":"1 1"}"#)
-    );
-    assert_ne!(
-        fingerprint("text/plain", "b&a"),
-        fingerprint("text/plain", "a&b")
-    );
+    for (content_type, one, other) in [
+        (FORM, "a=%zz&b=1", "b=1&a=%zz"),
+        ("application/json", r#"{"sum":"1+1"}"#, r#"{"sum":"1 1"}"#),
+        ("text/plain", "b&a", "a&b"),
+    ] {
+        let labelled = request().content_type(content_type);
+        let hash = |body: &str| labelled.clone().body(body).hashed_as(BodyFormat::Form);
+
+        assert_ne!(hash(one), hash(other), "{content_type}");
+    }
 }
 
 #[test]
 fn form_field_boundaries_are_significant() {
-    let form = rules(BodyFormat::Form);
-    let fingerprint = |body: &str| request().content_type(FORM).body(body).fingerprint(&form);
-    assert_all_different(
-        ["a=bc", "ab=c", "abc=", "abc", "a=b&c=", "a=b&c", "a=b%26c"].map(fingerprint),
-    );
+    let bodies = ["a=bc", "ab=c", "abc=", "abc", "a=b&c=", "a=b&c", "a=b%26c"];
+    let requests = bodies.map(|body| request().content_type(FORM).body(body));
+
+    assert_all_different(requests.map(|request| request.hashed_as(BodyFormat::Form)));
 }
 
+/// Returns a request with a multipart form that has these parts.
 fn multipart(boundary: &str, parts: &[&str]) -> Request {
     let mut body = String::new();
     for part in parts {
@@ -800,49 +673,51 @@ fn multipart(boundary: &str, parts: &[&str]) -> Request {
 
 #[test]
 fn multipart_bodies_are_compared_without_the_boundary() {
-    let form = rules(BodyFormat::Multipart);
-    let one = multipart("aaaa", &["1", "2"]).fingerprint(&form);
-    assert_eq!(one, multipart("bbbb", &["1", "2"]).fingerprint(&form));
-    assert_ne!(
-        multipart("aaaa", &["1", "2"]).raw(),
-        multipart("bbbb", &["1", "2"]).raw()
-    );
+    let hash = |request: &Request| request.hashed_as(BodyFormat::Multipart);
+    let original = multipart("aaaa", &["1", "2"]);
+    let other_boundary = multipart("bbbb", &["1", "2"]);
+
+    assert_eq!(hash(&original), hash(&other_boundary));
+    assert_ne!(original.raw(), other_boundary.raw());
+
     assert_all_different([
-        one,
-        multipart("aaaa", &["2", "1"]).fingerprint(&form),
-        multipart("aaaa", &["12", ""]).fingerprint(&form),
-        multipart("aaaa", &["1"]).fingerprint(&form),
-        multipart("aaaa", &["1", "2", ""]).fingerprint(&form),
-        multipart("aaaa", &[]).fingerprint(&form),
+        hash(&original),
+        hash(&multipart("aaaa", &["2", "1"])),
+        hash(&multipart("aaaa", &["12", ""])),
+        hash(&multipart("aaaa", &["1"])),
+        hash(&multipart("aaaa", &["1", "2", ""])),
+        hash(&multipart("aaaa", &[])),
     ]);
 }
 
 #[test]
 fn covers_multipart_preamble_and_epilogue() {
-    let form = rules(BodyFormat::Multipart);
     let plain = multipart("aaaa", &["1"]);
-    let body = String::from_utf8(plain.body.clone()).unwrap();
-    let with = |body: String| plain.clone().body(body).fingerprint(&form);
+    let body = str::from_utf8(&plain.body).unwrap();
+    let hash = |body: &str| plain.clone().body(body).hashed_as(BodyFormat::Multipart);
+
     assert_all_different([
-        plain.fingerprint(&form),
-        with(format!("\r\n{body}")),
-        with(format!("x\r\n{body}")),
-        with(format!("{body}x")),
-        with(body.trim_end().to_owned()),
+        hash(body),
+        hash(&format!("\r\n{body}")),
+        hash(&format!("x\r\n{body}")),
+        hash(&format!("{body}x")),
+        hash(body.trim_end()),
     ]);
 }
 
 #[test]
 fn invalid_multipart_is_compared_raw() {
-    let form = rules(BodyFormat::Multipart);
-    let (one, two) = (
-        multipart("aaaa", &["1 --aaaa"]),
-        multipart("bbbb", &["1 --bbbb"]),
-    );
-    assert_ne!(one.fingerprint(&form), two.fingerprint(&form));
-    assert_eq!(one.fingerprint(&form), one.fingerprint(&form));
-    let (one, two) = (request().body("{\"a\":1}"), request().body("{\"a\": 1}"));
-    assert_ne!(one.fingerprint(&form), two.fingerprint(&form));
+    let hash = |request: &Request| request.hashed_as(BodyFormat::Multipart);
+
+    // Each of these has its delimiter inside a part.
+    let one = multipart("aaaa", &["1 --aaaa"]);
+    let other = multipart("bbbb", &["1 --bbbb"]);
+    assert_ne!(hash(&one), hash(&other));
+    assert_eq!(hash(&one), hash(&one));
+
+    let json = request().body("{\"a\":1}");
+    let json_with_space = request().body("{\"a\": 1}");
+    assert_ne!(hash(&json), hash(&json_with_space));
 }
 
 #[test]
@@ -853,45 +728,37 @@ fn same_bytes_with_different_boundary_differ() {
             .content_type(&format!("multipart/form-data; boundary={boundary}"))
             .body(body)
     };
-    for form in [
-        BodyFormat::Raw,
-        BodyFormat::Json,
-        BodyFormat::Form,
-        BodyFormat::Multipart,
-    ] {
+
+    for format in FORMATS_THAT_READ_THE_BODY {
         assert_ne!(
-            with_boundary("a").fingerprint(&rules(form)),
-            with_boundary("b").fingerprint(&rules(form)),
-            "{form:?}"
+            with_boundary("a").hashed_as(format),
+            with_boundary("b").hashed_as(format),
+            "{format:?}"
         );
     }
 }
 
 #[test]
 fn compressed_body_is_compared_raw() {
+    let form = |body: &str| request().content_type(FORM).body(body);
+
     for coding in ["gzip", "identity, gzip", "GZIP", "br"] {
-        for (form, one, two) in [
+        // The two requests in each row would be equivalent if they were not compressed.
+        for (format, one, other) in [
             (
                 BodyFormat::Json,
                 request().body("{}"),
                 request().body("{ }"),
             ),
-            (
-                BodyFormat::Form,
-                request().content_type(FORM).body("a&b"),
-                request().content_type(FORM).body("b&a"),
-            ),
+            (BodyFormat::Form, form("a&b"), form("b&a")),
             (
                 BodyFormat::Multipart,
                 multipart("aaaa", &["1"]),
                 multipart("bbbb", &["1"]),
             ),
         ] {
-            let [one, two] = [one, two].map(|it| {
-                it.header("content-encoding", coding)
-                    .fingerprint(&rules(form))
-            });
-            assert_ne!(one, two, "{coding} {form:?}");
+            let hash = |plain: Request| plain.header("content-encoding", coding).hashed_as(format);
+            assert_ne!(hash(one), hash(other), "{coding} {format:?}");
         }
     }
 }
@@ -899,20 +766,16 @@ fn compressed_body_is_compared_raw() {
 #[test]
 fn identity_encoded_body_is_parsed() {
     for coding in ["identity", "Identity", "", "identity, identity"] {
-        let [one, two] = ["{}", "{ }"].map(|body| {
-            request()
-                .body(body)
-                .header("content-encoding", coding)
-                .fingerprint(&rules(BodyFormat::Json))
-        });
-        assert_eq!(one, two, "{coding}");
+        let encoded = request().header("content-encoding", coding);
+        let hash = |body: &str| encoded.clone().body(body).hashed_as(BodyFormat::Json);
+
+        assert_eq!(hash("{}"), hash("{ }"), "{coding}");
     }
 }
 
 // Boundaries between hashed parts
 
-/// Headers of the generated requests. `request_from_parts` takes the method, a value for each of
-/// these, then the authority, path, query and body.
+/// The headers of the generated requests.
 const HEADERS: [&str; 8] = [
     "x-http-method-override",
     "x-http-method",
@@ -924,12 +787,17 @@ const HEADERS: [&str; 8] = [
     "if-match",
 ];
 
+const PART_COUNT: usize = HEADERS.len() + 5;
+
+/// Builds a request from the method, a value for each of [`HEADERS`], the authority, the path, the
+/// query and the body.
 fn request_from_parts(parts: &[String]) -> Request {
     let (method, rest) = parts.split_first().unwrap();
     let (values, rest) = rest.split_at(HEADERS.len());
     let [authority, path, query, body] = rest else {
         unreachable!("four parts follow the header values")
     };
+
     Request {
         method: method.clone(),
         authority: authority.clone(),
@@ -942,18 +810,26 @@ fn request_from_parts(parts: &[String]) -> Request {
 proptest! {
     #[test]
     fn moving_byte_between_parts_changes_fingerprint(
-        texts in prop::collection::vec("[a-z]{2,5}", HEADERS.len() + 5),
-        from in 0..HEADERS.len() + 5,
-        to in 0..HEADERS.len() + 5,
-        front: bool,
+        parts in prop::collection::vec("[a-z]{2,5}", PART_COUNT),
+        from in 0..PART_COUNT,
+        to in 0..PART_COUNT,
+        moves_first_byte: bool,
     ) {
-        let mut moved = texts.clone();
-        let byte = if front { Some(moved[from].remove(0)) } else { moved[from].pop() }.unwrap();
-        if front { moved[to].push(byte) } else { moved[to].insert(0, byte) }
-        let request = request_from_parts(&texts);
-        for form in [BodyFormat::Raw, BodyFormat::Json, BodyFormat::Form, BodyFormat::Multipart] {
-            let rules = FingerprintRules { body: form, ..rules_with_headers(&["if-match"]) };
-            prop_assert_eq!(texts == moved, request.fingerprint(&rules) == request_from_parts(&moved).fingerprint(&rules));
+        let mut moved = parts.clone();
+        if moves_first_byte {
+            let byte = moved[from].remove(0);
+            moved[to].push(byte);
+        } else {
+            let byte = moved[from].pop().unwrap();
+            moved[to].insert(0, byte);
+        }
+
+        for format in FORMATS_THAT_READ_THE_BODY {
+            let rules = FingerprintRules { body: format, ..rules_with_headers(&["if-match"]) };
+            let before = request_from_parts(&parts).fingerprint(&rules);
+            let after = request_from_parts(&moved).fingerprint(&rules);
+
+            prop_assert_eq!(parts == moved, before == after);
         }
     }
 
@@ -966,17 +842,28 @@ proptest! {
         body: Vec<u8>,
         ignore in prop::collection::vec("(/[a-z~01]{0,2}){0,3}", 0..3),
     ) {
-        let request = Request { authority, target, ..request() }.content_type(&content_type).header("content-encoding", &coding).body(body);
-        for form in FORMATS {
-            let rules = FingerprintRules { ignore: ignore.clone(), ..rules(form) };
+        let request = request()
+            .authority(&authority)
+            .target(&target)
+            .content_type(&content_type)
+            .header("content-encoding", &coding)
+            .body(body);
+
+        for format in FORMATS {
+            let rules = FingerprintRules { ignore: ignore.clone(), ..rules(format) };
             prop_assert_eq!(request.fingerprint(&rules), request.fingerprint(&rules));
         }
     }
 
     #[test]
-    fn changed_body_byte_changes_fingerprint(body in prop::collection::vec(any::<u8>(), 1..64), at: prop::sample::Index, flip in 1u8..) {
+    fn changed_body_byte_changes_fingerprint(
+        body in prop::collection::vec(any::<u8>(), 1..64),
+        position: prop::sample::Index,
+        flipped_bits in 1u8..,
+    ) {
         let mut changed = body.clone();
-        changed[at.index(body.len())] ^= flip;
+        changed[position.index(body.len())] ^= flipped_bits;
+
         prop_assert_ne!(request().body(&body).raw(), request().body(&changed).raw());
     }
 }

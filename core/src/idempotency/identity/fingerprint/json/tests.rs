@@ -29,6 +29,14 @@ fn assert_different(one: &str, two: &str) {
     );
 }
 
+fn assert_all_different(bodies: &[&str]) {
+    for (index, one) in bodies.iter().enumerate() {
+        for earlier in &bodies[..index] {
+            assert_different(one, earlier);
+        }
+    }
+}
+
 fn assert_not_json(body: &str) {
     assert_eq!(canonicalize(body), None, "{body}");
 }
@@ -80,6 +88,7 @@ fn numbers_are_compared_verbatim() {
     ] {
         assert_different(one, two);
     }
+
     assert_different("9007199254740993", "9007199254740992");
     assert_different("[12]", "[1,2]");
     assert_same("1e400", " 1e400 ");
@@ -91,11 +100,8 @@ fn values_of_different_types_are_different() {
         "1", "\"1\"", "true", "\"true\"", "null", "\"null\"", "false", "[]", "{}", "\"\"",
         "[null]", "\"#1\"",
     ];
-    for (index, one) in values.iter().enumerate() {
-        for two in &values[..index] {
-            assert_different(one, two);
-        }
-    }
+
+    assert_all_different(&values);
 }
 
 #[test]
@@ -110,6 +116,7 @@ fn strings_are_compared_unescaped() {
     );
     assert_same("\"\u{1F600}\"", r#""\ud83d\ude00""#);
     assert_same(r#"{"a":1}"#, r#"{"\u0061":1}"#);
+
     assert_different("\"é\"", "\"e\u{301}\"");
     assert_different(r#""\u0000""#, r#""""#);
 }
@@ -117,6 +124,7 @@ fn strings_are_compared_unescaped() {
 #[test]
 fn lone_surrogates_stay_distinct() {
     assert_same(r#""\ud83d""#, r#""\uD83D""#);
+
     let strings = [
         r#""\ud83d""#,
         r#""\ude00""#,
@@ -129,11 +137,7 @@ fn lone_surrogates_stay_distinct() {
         "\"\u{FFFD}\"",
         "\"\u{FFFD}\u{FFFD}\"",
     ];
-    for (index, one) in strings.iter().enumerate() {
-        for two in &strings[..index] {
-            assert_different(one, two);
-        }
-    }
+    assert_all_different(&strings);
 }
 
 #[test]
@@ -157,6 +161,7 @@ fn duplicate_ignored_members_are_rejected() {
 #[test]
 fn invalid_json_is_rejected() {
     for body in [
+        // Blank input and unbalanced brackets.
         "",
         " ",
         "{",
@@ -166,6 +171,7 @@ fn invalid_json_is_rejected() {
         "{]",
         "[}",
         "[1",
+        // Malformed arrays and objects.
         "[1,",
         "[1,]",
         "[,1]",
@@ -178,6 +184,7 @@ fn invalid_json_is_rejected() {
         "{'a':1}",
         "{1:1}",
         "{\"a\" 1}",
+        // Malformed strings.
         "\"",
         "\"a",
         "\"\\",
@@ -192,12 +199,14 @@ fn invalid_json_is_rejected() {
         "\"a\nb\"",
         "\"\0\"",
         "'a'",
+        // Unknown literals.
         "tru",
         "True",
         "nul",
         "nan",
         "NaN",
         "Infinity",
+        // Malformed numbers.
         "-",
         "-a",
         "+1",
@@ -211,6 +220,7 @@ fn invalid_json_is_rejected() {
         "1e+",
         "0x1",
         "1_0",
+        // Trailing text, comments, and whitespace that JSON does not allow.
         "1 1",
         "1x",
         "truex",
@@ -248,10 +258,12 @@ fn nesting_is_limited_to_128() {
     let nest = |open: &str, inside: &str, close: &str, depth: usize| {
         open.repeat(depth) + inside + &close.repeat(depth)
     };
+
     assert!(canonicalize(&nest("[", "1", "]", 128)).is_some());
     assert_not_json(&nest("[", "1", "]", 129));
     assert!(canonicalize(&nest(r#"{"a":"#, "1", "}", 128)).is_some());
     assert_not_json(&nest(r#"{"a":"#, "1", "}", 129));
+
     assert_not_json(&"[".repeat(1_000_000));
     assert_not_json(&nest("[", "", "]", 1_000_000));
     assert_not_json(&r#"{"a":["#.repeat(1_000_000));
@@ -260,43 +272,33 @@ fn nesting_is_limited_to_128() {
 #[test]
 fn ignored_member_is_omitted() {
     let ignore = ["/time"];
-    assert_eq!(
-        canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
-        canonicalize_ignoring(r#"{"time":[{}],"a":1}"#, &ignore)
-    );
-    assert_eq!(
-        canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":1}"#, &ignore)
-    );
-    assert_ne!(
-        canonicalize_ignoring(r#"{"a":1,"time":2}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":2,"time":2}"#, &ignore)
-    );
-    assert_ne!(
-        canonicalize_ignoring(r#"{"a":{"time":1}}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":{"time":2}}"#, &ignore)
-    );
-    assert_eq!(
-        canonicalize_ignoring(r#"{"time":1}"#, &ignore),
-        canonicalize_ignoring("{}", &ignore)
-    );
+    let form = |body: &str| canonicalize_ignoring(body, &ignore);
+
+    assert_eq!(form(r#"{"a":1,"time":2}"#), form(r#"{"time":[{}],"a":1}"#));
+    assert_eq!(form(r#"{"a":1,"time":2}"#), form(r#"{"a":1}"#));
+    assert_ne!(form(r#"{"a":1,"time":2}"#), form(r#"{"a":2,"time":2}"#));
+    assert_ne!(form(r#"{"a":{"time":1}}"#), form(r#"{"a":{"time":2}}"#));
+    assert_eq!(form(r#"{"time":1}"#), form("{}"));
 }
 
 #[test]
 fn pointer_traverses_objects_and_arrays() {
     let ignore = ["/a/1/b", "/a/0"];
+    let form = |body: &str| canonicalize_ignoring(body, &ignore);
+
     assert_eq!(
-        canonicalize_ignoring(r#"{"a":[1,{"b":2,"c":3}]}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":[9,{"c":3,"b":8}]}"#, &ignore)
+        form(r#"{"a":[1,{"b":2,"c":3}]}"#),
+        form(r#"{"a":[9,{"c":3,"b":8}]}"#)
     );
     assert_ne!(
-        canonicalize_ignoring(r#"{"a":[1,{"b":2,"c":3}]}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":[1,{"b":2,"c":4}]}"#, &ignore)
+        form(r#"{"a":[1,{"b":2,"c":3}]}"#),
+        form(r#"{"a":[1,{"b":2,"c":4}]}"#)
     );
     assert_eq!(
-        canonicalize_ignoring(r#"{"a":{"0":1,"1":{"b":1}}}"#, &ignore),
-        canonicalize_ignoring(r#"{"a":{"1":{}}}"#, &ignore)
+        form(r#"{"a":{"0":1,"1":{"b":1}}}"#),
+        form(r#"{"a":{"1":{}}}"#)
     );
+
     assert_eq!(
         canonicalize_ignoring("[1,2,3]", &["/1"]),
         canonicalize_ignoring("[1,5,3]", &["/1"])
@@ -315,6 +317,7 @@ fn index_has_no_leading_zero_or_sign() {
             canonicalize_ignoring("[1,3]", &[pointer]),
             "{pointer}"
         );
+
         let member = pointer.trim_start_matches('/');
         let object = |value: u8| format!(r#"{{"{member}":{value}}}"#);
         assert_eq!(
@@ -327,25 +330,20 @@ fn index_has_no_leading_zero_or_sign() {
 
 #[test]
 fn pointer_escapes_slash_and_tilde() {
-    let body = |value: u8| format!(r#"{{"a/b":{value},"m~n":{value},"~1":{value},"":{value}}}"#);
+    let object = |value: u8| format!(r#"{{"a/b":{value},"m~n":{value},"~1":{value},"":{value}}}"#);
     let ignore = ["/a~1b", "/m~0n", "/~01", "/"];
-    assert_eq!(
-        canonicalize_ignoring(&body(1), &ignore),
-        canonicalize_ignoring(&body(2), &ignore)
-    );
-    assert_eq!(
-        canonicalize_ignoring(&body(1), &ignore),
-        canonicalize_ignoring("{}", &ignore)
-    );
+    let form = |body: &str| canonicalize_ignoring(body, &ignore);
+
+    assert_eq!(form(&object(1)), form(&object(2)));
+    assert_eq!(form(&object(1)), form("{}"));
 }
 
 #[test]
 fn pointer_matches_escaped_member_name() {
     let ignore = ["/é"];
-    assert_eq!(
-        canonicalize_ignoring(r#"{"\u00e9":1}"#, &ignore),
-        canonicalize_ignoring(r#"{"é":2}"#, &ignore)
-    );
+    let form = |body: &str| canonicalize_ignoring(body, &ignore);
+
+    assert_eq!(form(r#"{"\u00e9":1}"#), form(r#"{"é":2}"#));
 }
 
 #[test]
@@ -373,6 +371,7 @@ fn invalid_pointer_has_no_effect() {
     for text in ["", "/", "/a", "/a/0/b", "/a~1b~0c", "/ä"] {
         assert!(JsonPointer::parse(text).is_ok(), "{text}");
     }
+
     for text in ["a", "a/b", "#/a", "/~", "/~2", "/a~"] {
         assert!(JsonPointer::parse(text).is_err(), "{text}");
         assert_eq!(
@@ -386,10 +385,9 @@ fn invalid_pointer_has_no_effect() {
 #[test]
 fn pointers_may_overlap() {
     let ignore = ["/a", "/a/b", "/a"];
-    assert_eq!(
-        canonicalize_ignoring(r#"{"a":{"b":1,"c":2},"d":3}"#, &ignore),
-        canonicalize_ignoring(r#"{"d":3}"#, &ignore)
-    );
+    let form = |body: &str| canonicalize_ignoring(body, &ignore);
+
+    assert_eq!(form(r#"{"a":{"b":1,"c":2},"d":3}"#), form(r#"{"d":3}"#));
 }
 
 /// A generated JSON value. Object members have distinct names.
@@ -425,66 +423,75 @@ impl<'a> Choices<'a> {
         Self(bytes.iter().cycle())
     }
 
-    fn next(&mut self) -> usize {
-        usize::from(*self.0.next().unwrap())
+    /// Returns a number below `count`.
+    fn pick(&mut self, count: usize) -> usize {
+        let byte = *self.0.next().unwrap();
+        usize::from(byte) % count
     }
 }
 
+/// Appends `value` to `out` as JSON.
 fn print(value: &Value, choices: &mut Choices<'_>, out: &mut String) {
     print_space(choices, out);
     match value {
         Value::Literal(text) => out.push_str(text),
         Value::Number(text) => out.push_str(text),
         Value::Text(text) => print_string(text, choices, out),
-        Value::Array(elements) => {
-            out.push('[');
-            for (index, element) in elements.iter().enumerate() {
-                if index > 0 {
-                    out.push(',');
-                }
-                print(element, choices, out);
-            }
-            print_space(choices, out);
-            out.push(']');
-        }
-        Value::Object(members) => {
-            let mut members: Vec<_> = members.iter().collect();
-            for index in (1..members.len()).rev() {
-                members.swap(index, choices.next() % (index + 1));
-            }
-            out.push('{');
-            for (index, (name, value)) in members.into_iter().enumerate() {
-                if index > 0 {
-                    out.push(',');
-                }
-                print_space(choices, out);
-                print_string(name, choices, out);
-                print_space(choices, out);
-                out.push(':');
-                print(value, choices, out);
-            }
-            print_space(choices, out);
-            out.push('}');
-        }
+        Value::Array(elements) => print_array(elements, choices, out),
+        Value::Object(members) => print_object(members, choices, out),
     }
     print_space(choices, out);
 }
 
+fn print_array(elements: &[Value], choices: &mut Choices<'_>, out: &mut String) {
+    out.push('[');
+    for (index, element) in elements.iter().enumerate() {
+        if index > 0 {
+            out.push(',');
+        }
+        print(element, choices, out);
+    }
+    print_space(choices, out);
+    out.push(']');
+}
+
+fn print_object(members: &[(String, Value)], choices: &mut Choices<'_>, out: &mut String) {
+    let mut shuffled: Vec<_> = members.iter().collect();
+    for index in (1..shuffled.len()).rev() {
+        let other = choices.pick(index + 1);
+        shuffled.swap(index, other);
+    }
+
+    out.push('{');
+    for (index, (name, value)) in shuffled.into_iter().enumerate() {
+        if index > 0 {
+            out.push(',');
+        }
+        print_space(choices, out);
+        print_string(name, choices, out);
+        print_space(choices, out);
+        out.push(':');
+        print(value, choices, out);
+    }
+    print_space(choices, out);
+    out.push('}');
+}
+
 fn print_space(choices: &mut Choices<'_>, out: &mut String) {
-    out.push_str(["", " ", "\t", "\n", "\r\n  ", "", "", ""][choices.next() % 8]);
+    const SPACES: [&str; 8] = ["", " ", "\t", "\n", "\r\n  ", "", "", ""];
+
+    let choice = choices.pick(SPACES.len());
+    out.push_str(SPACES[choice]);
 }
 
 fn print_string(text: &str, choices: &mut Choices<'_>, out: &mut String) {
     out.push('"');
     for letter in text.chars() {
-        if choices.next().is_multiple_of(3) || letter < ' ' || matches!(letter, '"' | '\\') {
-            for unit in letter.encode_utf16(&mut [0; 2]) {
-                out.push_str(&if choices.next().is_multiple_of(2) {
-                    format!("\\u{unit:04x}")
-                } else {
-                    format!("\\u{unit:04X}")
-                });
-            }
+        let wants_escape = choices.pick(3) == 0;
+        let needs_escape = letter < ' ' || matches!(letter, '"' | '\\');
+
+        if wants_escape || needs_escape {
+            print_escape(letter, choices, out);
         } else {
             out.push(letter);
         }
@@ -492,71 +499,105 @@ fn print_string(text: &str, choices: &mut Choices<'_>, out: &mut String) {
     out.push('"');
 }
 
+fn print_escape(letter: char, choices: &mut Choices<'_>, out: &mut String) {
+    for unit in letter.encode_utf16(&mut [0; 2]) {
+        let is_lowercase = choices.pick(2) == 0;
+        let escape = if is_lowercase {
+            format!("\\u{unit:04x}")
+        } else {
+            format!("\\u{unit:04X}")
+        };
+        out.push_str(&escape);
+    }
+}
+
+/// Returns `value` as JSON. The bytes of `choices` determine the formatting.
 fn printed(value: &Value, choices: &[u8]) -> String {
     let mut out = String::new();
     print(value, &mut Choices::new(choices), &mut out);
     out
 }
 
-/// Modifies the scalar at position `at`. Returns whether there is one.
-fn change(value: &mut Value, at: &mut usize) -> bool {
+/// Returns the literals, numbers and strings in `value`, in document order.
+fn scalars(value: &mut Value) -> Vec<&mut Value> {
     match value {
-        Value::Array(elements) => elements.iter_mut().any(|element| change(element, at)),
-        Value::Object(members) => members.iter_mut().any(|(_, value)| change(value, at)),
-        Value::Literal(_) | Value::Number(_) | Value::Text(_) if *at > 0 => {
-            *at -= 1;
-            false
-        }
-        Value::Literal(text) => {
-            *text = if *text == "null" { "true" } else { "null" };
-            true
-        }
-        Value::Number(text) => {
-            text.push('7');
-            true
-        }
-        Value::Text(text) => {
-            text.push('x');
-            true
-        }
+        Value::Array(elements) => elements.iter_mut().flat_map(scalars).collect(),
+        Value::Object(members) => members
+            .iter_mut()
+            .flat_map(|(_, value)| scalars(value))
+            .collect(),
+        Value::Literal(_) | Value::Number(_) | Value::Text(_) => vec![value],
     }
 }
 
+/// Modifies the scalar at `position`. Returns whether there is one.
+fn change_scalar(value: &mut Value, position: usize) -> bool {
+    match scalars(value).into_iter().nth(position) {
+        Some(Value::Literal(text)) => *text = if *text == "null" { "true" } else { "null" },
+        Some(Value::Number(text)) => text.push('7'),
+        Some(Value::Text(text)) => text.push('x'),
+        Some(Value::Array(_) | Value::Object(_)) | None => return false,
+    }
+    true
+}
+
+/// A regular expression for sequences of JSON tokens, which are sometimes valid JSON.
+const JSON_LIKE: &str =
+    r#"([\[\]{}:, "\\]|"(a|b|\\u[0-9a-fd]{0,4}|\\.){0,3}"|-?[0-9.eE+]{1,3}|true|null){0,30}"#;
+
 proptest! {
     #[test]
-    fn formatting_does_not_change_canonical_form(value in any_value(), one in "\\PC{1,40}", two in "\\PC{1,40}") {
-        let (one, two) = (printed(&value, one.as_bytes()), printed(&value, two.as_bytes()));
+    fn formatting_does_not_change_canonical_form(
+        value in any_value(),
+        choices in "\\PC{1,40}",
+        other_choices in "\\PC{1,40}",
+    ) {
+        let one = printed(&value, choices.as_bytes());
+        let other = printed(&value, other_choices.as_bytes());
+
         let expected = canonicalize(&one);
         prop_assert!(expected.is_some(), "{}", one);
-        prop_assert_eq!(expected, canonicalize(&two), "{} and {}", one, two);
+        prop_assert_eq!(expected, canonicalize(&other), "{} and {}", one, other);
     }
 
     #[test]
-    fn different_values_have_different_forms(one in any_value(), two in any_value()) {
-        prop_assert_eq!(one == two, canonicalize(&printed(&one, b"a")) == canonicalize(&printed(&two, b"b")));
+    fn different_values_have_different_forms(one in any_value(), other in any_value()) {
+        let form = canonicalize(&printed(&one, b"a"));
+        let other_form = canonicalize(&printed(&other, b"b"));
+
+        prop_assert_eq!(one == other, form == other_form);
     }
 
     #[test]
-    fn changed_scalar_changes_canonical_form(value in any_value(), mut at in 0..8usize) {
+    fn changed_scalar_changes_canonical_form(value in any_value(), position in 0..8usize) {
         let mut changed = value.clone();
-        let has_changed = change(&mut changed, &mut at);
-        prop_assert_eq!(!has_changed, canonicalize(&printed(&value, b"a")) == canonicalize(&printed(&changed, b"b")));
+        let has_changed = change_scalar(&mut changed, position);
+
+        let before = canonicalize(&printed(&value, b"a"));
+        let after = canonicalize(&printed(&changed, b"b"));
+        prop_assert_eq!(has_changed, before != after);
     }
 
     #[test]
-    fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>, ignore in prop::collection::vec(".{0,8}", 0..3)) {
+    fn arbitrary_bytes_do_not_panic(
+        bytes: Vec<u8>,
+        ignore in prop::collection::vec(".{0,8}", 0..3),
+    ) {
         let _ = canonical(&bytes, &ignore);
     }
 
     #[test]
     fn accepted_input_is_valid_for_serde_json(
-        text in r#"([\[\]{}:, "\\]|"(a|b|\\u[0-9a-fd]{0,4}|\\.){0,3}"|-?[0-9.eE+]{1,3}|true|null){0,30}"#,
+        text in JSON_LIKE,
         ignore in prop::collection::vec("(/[ab0~1]{0,2}){0,3}", 0..3),
     ) {
-        // Skip escapes and exponents, because serde_json rejects lone surrogates and out-of-range
-        // numbers.
+        let is_accepted = canonical(text.as_bytes(), &ignore).is_some();
         let serde_accepts = serde_json::from_str::<serde_json::Value>(&text).is_ok();
-        if canonical(text.as_bytes(), &ignore).is_some() && !text.contains('\\') && !text.contains(['e', 'E']) {
+
+        // serde_json rejects lone surrogates and out-of-range numbers, so texts that may have an
+        // escape or an exponent are skipped.
+        let is_comparable = !text.contains(['\\', 'e', 'E']);
+        if is_accepted && is_comparable {
             prop_assert!(serde_accepts, "{}", text);
         }
     }
