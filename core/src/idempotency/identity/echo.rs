@@ -30,6 +30,7 @@ pub struct Echo {
 
 /// What a replay must do with a stored body.
 #[derive(Debug, PartialEq, Eq)]
+#[must_use]
 pub enum Rewrite {
     /// The body has the retry's value already, is JSON without the field, or is empty.
     Unnecessary,
@@ -43,7 +44,9 @@ impl Echo {
     /// Returns the value at `pointer`, if `request` has readable JSON with a string or number of up
     /// to 255 bytes there.
     pub fn find(pointer: &JsonPointer, request: &Message<'_>) -> Option<Self> {
-        let range = locate(pointer, request).ok()??;
+        let Ok(Some(range)) = locate(pointer, request) else {
+            return None;
+        };
         let token = request.body.get(range.clone())?;
         let value = Scalar::parse(token)?;
 
@@ -140,8 +143,10 @@ impl Scalar {
         };
 
         let (Self::String(text) | Self::Number(text)) = &scalar;
-        let is_short_enough = text.len() <= MAX_VALUE_BYTES;
-        is_short_enough.then_some(scalar)
+        if text.len() > MAX_VALUE_BYTES {
+            return None;
+        }
+        Some(scalar)
     }
 }
 

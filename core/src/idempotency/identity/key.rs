@@ -43,19 +43,19 @@ pub enum KeyError {
     /// The key is empty or only whitespace.
     #[error("it is empty")]
     Empty,
-    /// Longer than the route's `key.max_length`.
+    /// The key is longer than the route's `key.max_length`.
     #[error("it is longer than {limit} bytes")]
     TooLong {
         /// The limit, in bytes.
         limit: usize,
     },
-    /// Bytes outside 0x20–0x7E.
+    /// The header contains a byte outside 0x20–0x7E.
     #[error("it must contain only printable ASCII")]
     Charset,
-    /// A space in a key that is not quoted.
+    /// The key contains a space, but is not quoted.
     #[error("it contains a space; remove the space or put the key in double quotes")]
     UnquotedSpace,
-    /// Does not match the route's `key.pattern`.
+    /// The key does not match the route's `key.pattern`.
     #[error("it does not match the key format that this API requires")]
     Pattern,
     /// A key in the query or body contains a control character.
@@ -86,9 +86,12 @@ impl IdempotencyKey {
         let Some(value) = values.next() else {
             return Ok(None);
         };
-        if values.next().is_some() {
+
+        let second_value = values.next();
+        if second_value.is_some() {
             return Err(KeyError::DuplicateHeader);
         }
+
         Self::parse(value.as_bytes(), rules).map(Some)
     }
 
@@ -102,6 +105,7 @@ impl IdempotencyKey {
         if !value.iter().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err(KeyError::Charset);
         }
+
         let key = match value.first() {
             None => return Err(KeyError::Empty),
             Some(b'"') => parse_quoted(value)?,
@@ -136,9 +140,13 @@ impl IdempotencyKey {
         self.text.starts_with(REQUEST_HASH_PREFIX)
     }
 
-    /// Returns [`KeyRules::window`] if it applies to this key.
+    /// Returns [`KeyRules::window`], which applies only to a `request-hash` key.
     pub fn window(&self, rules: &KeyRules) -> Option<Duration> {
-        self.is_request_hash().then_some(rules.window)
+        if self.is_request_hash() {
+            Some(rules.window)
+        } else {
+            None
+        }
     }
 
     /// Appends `part` to this key, forming a combined key.
@@ -155,28 +163,26 @@ impl IdempotencyKey {
         self.text.split(PART_SEPARATOR)
     }
 
-    fn validate(key: String, rules: &KeyRules) -> Result<Self, KeyError> {
+    /// Applies the rules that hold for a key from any source.
+    fn validate(text: String, rules: &KeyRules) -> Result<Self, KeyError> {
         // A blank key usually comes from an unfilled template, and would be shared by unrelated
         // requests.
-        if key.trim_ascii().is_empty() {
+        if text.trim_ascii().is_empty() {
             return Err(KeyError::Empty);
         }
-        if key.len() > rules.max_length {
-            return Err(KeyError::TooLong {
-                limit: rules.max_length,
-            });
+
+        let limit = rules.max_length;
+        if text.len() > limit {
+            return Err(KeyError::TooLong { limit });
         }
-        if rules
-            .pattern
-            .as_ref()
-            .is_some_and(|pattern| !pattern.matches(&key))
+
+        if let Some(pattern) = &rules.pattern
+            && !pattern.matches(&text)
         {
             return Err(KeyError::Pattern);
         }
-        Ok(Self {
-            text: key,
-            path: None,
-        })
+
+        Ok(Self { text, path: None })
     }
 
     /// Returns the key, for hashing and for the probe path. Do not log it.
@@ -194,6 +200,7 @@ impl IdempotencyKey {
         }
     }
 
+    /// Returns the path that [`on_path`](Self::on_path) has set.
     pub fn path(&self) -> Option<&str> {
         self.path.as_deref()
     }
@@ -201,30 +208,29 @@ impl IdempotencyKey {
 
 /// Parses an unquoted key: visible ASCII except for the structured field delimiters.
 fn parse_bare(value: &[u8]) -> Result<String, KeyError> {
-    // Check delimiters first, so that `a, b` is reported as `Malformed` (a list) rather than
-    // `UnquotedSpace`.
-    if value
-        .iter()
-        .any(|byte| matches!(byte, b'"' | b',' | b';' | b'\\'))
-    {
+    // Delimiters are checked before spaces, so that `a, b` is reported as a list.
+    let is_delimiter = |byte: &u8| matches!(byte, b'"' | b',' | b';' | b'\\');
+    if value.iter().any(is_delimiter) {
         return Err(KeyError::Malformed);
     }
     if value.contains(&b' ') {
         return Err(KeyError::UnquotedSpace);
     }
+
     String::from_utf8(value.to_vec()).map_err(|_| KeyError::Charset)
 }
 
 /// Parses a structured field string (RFC 9651 §4.2.5). Parameters are rejected rather than ignored,
 /// because a client may intend `"a";v=1` and `"a";v=2` to be different keys.
 fn parse_quoted(value: &[u8]) -> Result<String, KeyError> {
-    let string = |item: BareItemFromInput<'_>| {
-        item.as_string()
-            .map(|text| NoParameters(text.as_str().to_owned()))
-            .ok_or(fmt::Error)
+    // The parser needs an error type for its visitors, but their errors are discarded.
+    let visit_item = |item: BareItemFromInput<'_>| match item.as_string() {
+        Some(text) => Ok(NoParameters(text.as_str().to_owned())),
+        None => Err(fmt::Error),
     };
+
     Parser::new(value)
-        .parse_item_with_visitor(string)
+        .parse_item_with_visitor(visit_item)
         .map_err(|_| KeyError::Malformed)
 }
 
@@ -259,11 +265,17 @@ mod tests {
     }
 
     fn parse(value: impl AsRef<[u8]>) -> Result<String, KeyError> {
-        IdempotencyKey::parse(value.as_ref(), &rules()).map(|key| key.as_str().to_owned())
+        parse_with(&rules(), value)
     }
 
-    fn key(value: &str) -> Result<String, KeyError> {
-        Ok(value.to_owned())
+    fn parse_with(rules: &KeyRules, value: impl AsRef<[u8]>) -> Result<String, KeyError> {
+        let key = IdempotencyKey::parse(value.as_ref(), rules)?;
+        Ok(key.as_str().to_owned())
+    }
+
+    /// Returns what [`parse`] returns for a valid key with this text.
+    fn key(text: &str) -> Result<String, KeyError> {
+        Ok(text.to_owned())
     }
 
     #[test]
@@ -293,11 +305,10 @@ mod tests {
 
     #[test]
     fn quoted_and_bare_are_the_same_key() {
-        let (quoted, bare) = (
-            IdempotencyKey::parse(b"\"k1\"", &rules()),
-            IdempotencyKey::parse(b"k1", &rules()),
-        );
-        assert_eq!(quoted.unwrap(), bare.unwrap());
+        let quoted = IdempotencyKey::parse(b"\"k1\"", &rules()).unwrap();
+        let bare = IdempotencyKey::parse(b"k1", &rules()).unwrap();
+
+        assert_eq!(quoted, bare);
     }
 
     #[test]
@@ -397,12 +408,12 @@ mod tests {
             max_length: 3,
             ..rules()
         };
-        let parse = |value: &str| {
-            IdempotencyKey::parse(value.as_bytes(), &limited).map(|key| key.as_str().to_owned())
-        };
+        let parse = |value: &str| parse_with(&limited, value);
+
         assert_eq!(parse("abc"), key("abc"));
         assert_eq!(parse("\"abc\""), key("abc"));
         assert_eq!(parse(r#""a\"b""#), key("a\"b"));
+
         assert_eq!(parse("abcd"), Err(KeyError::TooLong { limit: 3 }));
         assert_eq!(parse("\"abcd\""), Err(KeyError::TooLong { limit: 3 }));
     }
@@ -422,53 +433,44 @@ mod tests {
             pattern: Some(KeyPattern::new("[a-f0-9]{4}").unwrap()),
             ..rules()
         };
-        let parse = |value: &str| {
-            IdempotencyKey::parse(value.as_bytes(), &rules).map(|key| key.as_str().to_owned())
-        };
+        let parse = |value: &str| parse_with(&rules, value);
+
         assert_eq!(parse("00ff"), key("00ff"));
         assert_eq!(parse("\"00ff\""), key("00ff"));
+
         assert_eq!(parse("00ff0"), Err(KeyError::Pattern));
         assert_eq!(parse("x00ff"), Err(KeyError::Pattern));
     }
 
     #[test]
     fn header_may_be_absent_but_not_repeated() {
+        let read = |headers: &HeaderMap| IdempotencyKey::from_header(headers, &HEADER, &rules());
+
         let mut headers = HeaderMap::new();
-        assert_eq!(
-            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
-            Ok(None)
-        );
-        headers.append("idempotency-key", HeaderValue::from_static("k"));
-        assert_eq!(
-            IdempotencyKey::from_header(&headers, &HEADER, &rules())
-                .unwrap()
-                .unwrap()
-                .as_str(),
-            "k"
-        );
-        headers.append("idempotency-key", HeaderValue::from_static("k"));
-        assert_eq!(
-            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
-            Err(KeyError::DuplicateHeader)
-        );
+        assert_eq!(read(&headers), Ok(None));
+
+        headers.append(&HEADER, HeaderValue::from_static("k"));
+        let found = read(&headers).unwrap().unwrap();
+        assert_eq!(found.as_str(), "k");
+
+        headers.append(&HEADER, HeaderValue::from_static("k"));
+        assert_eq!(read(&headers), Err(KeyError::DuplicateHeader));
     }
 
     #[test]
     fn empty_header_is_an_error() {
         let mut headers = HeaderMap::new();
-        headers.append("idempotency-key", HeaderValue::from_static(""));
-        assert_eq!(
-            IdempotencyKey::from_header(&headers, &HEADER, &rules()),
-            Err(KeyError::Empty)
-        );
+        headers.append(&HEADER, HeaderValue::from_static(""));
+
+        let found = IdempotencyKey::from_header(&headers, &HEADER, &rules());
+        assert_eq!(found, Err(KeyError::Empty));
     }
 
     #[test]
     fn debug_output_omits_key() {
-        assert_eq!(
-            format!("{:?}", IdempotencyKey::parse(b"secret", &rules()).unwrap()),
-            "IdempotencyKey(…)"
-        );
+        let key = IdempotencyKey::parse(b"secret", &rules()).unwrap();
+
+        assert_eq!(format!("{key:?}"), "IdempotencyKey(…)");
     }
 
     proptest! {

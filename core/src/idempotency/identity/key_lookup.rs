@@ -12,6 +12,7 @@ use crate::idempotency::{
 
 /// The result of [`find_key`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
 pub enum KeyLookup<'r> {
     /// The key, and the first source that is present.
     Found(IdempotencyKey, &'r KeySource),
@@ -21,9 +22,10 @@ pub enum KeyLookup<'r> {
     NeedsBody,
 }
 
-/// Returns the key from the first source that is present. A source is one field, a combination of
-/// fields, or `request-hash`. `fingerprint` is used only for `request-hash`. `body` is `None` if it
-/// has not been read yet.
+/// Returns the key from the first source that is present.
+///
+/// A source is one field, a combination of fields, or `request-hash`, which uses the request's
+/// fingerprint as its key. `body` is `None` if it has not been read yet.
 ///
 /// # Errors
 /// Fails if that key is invalid or ambiguous, if the body may contain a key but cannot be parsed,
@@ -34,73 +36,119 @@ pub fn find_key<'r>(
     head: &RequestHead<'_>,
     body: Option<&[u8]>,
 ) -> Result<KeyLookup<'r>, KeyError> {
-    // Whether the body was parsed for some field, and whether it was skipped for one that needs
-    // another format.
-    let (mut parsed_body, mut skipped_body) = (false, false);
+    let mut reader = FieldReader {
+        rules,
+        head,
+        body,
+        has_parsed_body: false,
+        has_skipped_body: false,
+    };
+
     for source in &rules.sources {
-        if matches!(source, KeySource::RequestHash) {
-            let Some(body) = body else {
-                return Ok(KeyLookup::NeedsBody);
-            };
-            // With a hash of the raw bytes, a retry that is encoded differently would execute
-            // again.
-            let hash = Fingerprint::compute_normalized(fingerprint, head, body)
-                .ok_or(KeyError::NotNormalized)?;
-            let key = IdempotencyKey::request_hash(&hash.0);
-            return Ok(KeyLookup::Found(key, source));
-        }
-        let is_combined = source.fields().len() > 1;
-        let mut key: Option<IdempotencyKey> = None;
-        for field in source.fields() {
-            let part = match field {
-                FieldSource::Header(name) => {
-                    IdempotencyKey::from_header(head.headers, name, rules)?
-                }
-                _ if field.reads_body() && body.is_none() => return Ok(KeyLookup::NeedsBody),
-                FieldSource::Json(_)
-                | FieldSource::Xml(_)
-                | FieldSource::Form(_)
-                | FieldSource::Query(_)
-                | FieldSource::Body => {
-                    match field.extract(&Message::request(head, body.unwrap_or_default())) {
-                        Ok(value) => {
-                            parsed_body |= field.reads_body();
-                            match value {
-                                // Forms often send a field that does not apply as empty, so an
-                                // empty part of a combination counts as absent. An empty single
-                                // field is an invalid key.
-                                Some(value) if value.is_empty() && is_combined => None,
-                                Some(value) => Some(IdempotencyKey::from_field(value, rules)?),
-                                None => None,
-                            }
-                        }
-                        Err(ExtractError::OtherFormat) => {
-                            skipped_body = true;
-                            None
-                        }
-                        Err(error) => return Err(KeyError::Unreadable(error)),
-                    }
-                }
-            };
-            let Some(part) = part else {
-                // A source is present only if all of its fields are.
-                key = None;
-                break;
-            };
-            key = Some(if let Some(earlier) = key {
-                earlier.combine(part)
-            } else {
-                part
-            });
-        }
-        if let Some(key) = key {
-            return Ok(KeyLookup::Found(key, source));
+        let lookup = match source {
+            KeySource::Field(_) | KeySource::Combined(_) => reader.read_source(source)?,
+            KeySource::RequestHash => match body {
+                Some(body) => KeyLookup::Found(hash_request(fingerprint, head, body)?, source),
+                None => KeyLookup::NeedsBody,
+            },
+        };
+
+        match lookup {
+            KeyLookup::Found(..) | KeyLookup::NeedsBody => return Ok(lookup),
+            KeyLookup::Absent => {}
         }
     }
-    // No source could read this body. The upstream may still accept its format and find a key, so
-    // do not say `Absent`.
-    if skipped_body && !parsed_body {
+
+    // If no source could read the body, the upstream may still accept its format and find a key in
+    // it. The key is then not known to be absent.
+    if reader.has_skipped_body && !reader.has_parsed_body {
         return Err(KeyError::Unreadable(ExtractError::OtherFormat));
     }
     Ok(KeyLookup::Absent)
+}
+
+/// Returns the `request-hash` key of a request.
+fn hash_request(
+    rules: &FingerprintRules,
+    head: &RequestHead<'_>,
+    body: &[u8],
+) -> Result<IdempotencyKey, KeyError> {
+    // With a hash of the raw bytes, a retry that is encoded differently would execute again.
+    let fingerprint = Fingerprint::compute_normalized(rules, head, body);
+    let fingerprint = fingerprint.ok_or(KeyError::NotNormalized)?;
+
+    Ok(IdempotencyKey::request_hash(&fingerprint.0))
+}
+
+/// Reads keys from the fields of one request, and remembers whether its body was understood.
+struct FieldReader<'a> {
+    rules: &'a KeyRules,
+    head: &'a RequestHead<'a>,
+    body: Option<&'a [u8]>,
+    /// Whether the body was in the format that some field needs.
+    has_parsed_body: bool,
+    /// Whether some field was skipped because the body is in another format.
+    has_skipped_body: bool,
+}
+
+impl FieldReader<'_> {
+    /// Looks for the key in one source, which is present only if all of its fields are.
+    fn read_source<'r>(&mut self, source: &'r KeySource) -> Result<KeyLookup<'r>, KeyError> {
+        let mut key: Option<IdempotencyKey> = None;
+
+        for field in source.fields() {
+            if field.reads_body() && self.body.is_none() {
+                return Ok(KeyLookup::NeedsBody);
+            }
+            let Some(part) = self.read_field(field, source)? else {
+                return Ok(KeyLookup::Absent);
+            };
+
+            key = match key {
+                Some(earlier_parts) => Some(earlier_parts.combine(part)),
+                None => Some(part),
+            };
+        }
+
+        match key {
+            Some(key) => Ok(KeyLookup::Found(key, source)),
+            None => Ok(KeyLookup::Absent),
+        }
+    }
+
+    /// Returns the validated value of one `field` of `source`, or `None` if it is absent.
+    fn read_field(
+        &mut self,
+        field: &FieldSource,
+        source: &KeySource,
+    ) -> Result<Option<IdempotencyKey>, KeyError> {
+        // Only a header has a syntax of its own, in which the key may be quoted.
+        if let FieldSource::Header(name) = field {
+            return IdempotencyKey::from_header(self.head.headers, name, self.rules);
+        }
+
+        let request = Message::request(self.head, self.body.unwrap_or_default());
+        let found = match field.extract(&request) {
+            Ok(found) => found,
+            Err(ExtractError::OtherFormat) => {
+                self.has_skipped_body = true;
+                return Ok(None);
+            }
+            Err(error) => return Err(KeyError::Unreadable(error)),
+        };
+        if field.reads_body() {
+            self.has_parsed_body = true;
+        }
+        let Some(value) = found else {
+            return Ok(None);
+        };
+
+        // Forms often send a field that does not apply as empty, so an empty part of a combination
+        // counts as absent. An empty single field is an invalid key.
+        let is_combined = source.fields().len() > 1;
+        if is_combined && value.is_empty() {
+            return Ok(None);
+        }
+        IdempotencyKey::from_field(value, self.rules).map(Some)
+    }
 }

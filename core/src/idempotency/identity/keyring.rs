@@ -4,6 +4,8 @@
 //! client data. Applying an HMAC to them prevents an attacker who can read the store from testing
 //! guesses of that data.
 
+use std::fmt;
+
 use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::Sha256;
 
@@ -21,18 +23,29 @@ impl StoreKey {
     /// Returns the public ID that refers to this secret in records, in logs and when instances
     /// compare their settings.
     pub fn id(&self) -> KeyId {
-        let [a, b, c, d, e, f, g, h, ..] = mac(&self.0, "oncegate/key-id/v1", b"");
-        KeyId([a, b, c, d, e, f, g, h])
+        let derived = self.derive("oncegate/key-id/v1");
+
+        let mut id = [0; KeyId::LEN];
+        id.copy_from_slice(&derived[..KeyId::LEN]);
+        KeyId(id)
     }
 
     /// Derives the HMAC key for record IDs, fingerprints and caller tags.
     pub fn hash_key(&self) -> HashKey {
-        HashKey(Some((self.id(), mac(&self.0, "oncegate/hash-key/v1", b""))))
+        HashKey(Some(DerivedKey {
+            store_key_id: self.id(),
+            bytes: self.derive("oncegate/hash-key/v1"),
+        }))
     }
 
     /// Derives the key that encrypts stored responses.
     pub fn encryption_key(&self) -> [u8; 32] {
-        mac(&self.0, "oncegate/encryption-key/v1", b"")
+        self.derive("oncegate/encryption-key/v1")
+    }
+
+    /// Derives an independent value for the purpose that `domain` names.
+    fn derive(&self, domain: &str) -> [u8; 32] {
+        mac(&self.0, domain, b"")
     }
 }
 
@@ -50,25 +63,42 @@ impl KeyId {
 }
 
 /// The optional HMAC key for record IDs, fingerprints and caller tags (`store.hash_key`).
-#[derive(Clone, PartialEq, Eq, derive_more::Debug)]
-#[debug("HashKey({})", self.id().map_or("plain".to_owned(), |id| id.to_string()))]
-pub struct HashKey(Option<(KeyId, [u8; 32])>);
+#[derive(Clone, PartialEq, Eq)]
+pub struct HashKey(Option<DerivedKey>);
+
+/// An HMAC key, and the ID of the secret that it is derived from.
+#[derive(Clone, PartialEq, Eq)]
+struct DerivedKey {
+    store_key_id: KeyId,
+    bytes: [u8; 32],
+}
 
 impl HashKey {
-    /// No key. Hashes are used unchanged.
+    /// The absence of a key, which leaves hashes unchanged.
     pub const PLAIN: Self = Self(None);
 
     /// Returns the ID of the secret that this key is derived from, or `None` for
     /// [`PLAIN`](Self::PLAIN).
     pub fn id(&self) -> Option<KeyId> {
-        self.0.as_ref().map(|(id, _)| *id)
+        self.0.as_ref().map(|key| key.store_key_id)
     }
 
     /// Returns the HMAC of `hash`, or `hash` itself if there is no key.
     pub(super) fn apply(&self, domain: &str, hash: [u8; 32]) -> [u8; 32] {
-        self.0
-            .as_ref()
-            .map_or(hash, |(_, key)| mac(key, domain, &hash))
+        match &self.0 {
+            Some(key) => mac(&key.bytes, domain, &hash),
+            None => hash,
+        }
+    }
+}
+
+impl fmt::Debug for HashKey {
+    /// Shows only the ID, because the key is a secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.id() {
+            Some(id) => write!(f, "HashKey({id})"),
+            None => f.write_str("HashKey(plain)"),
+        }
     }
 }
 
@@ -90,6 +120,7 @@ impl Keyring {
                 keys.push(key);
             }
         }
+
         if keys.is_empty() {
             keys.push(None);
         }
@@ -122,6 +153,7 @@ impl Keyring {
 fn mac(key: &[u8; 32], domain: &str, message: &[u8]) -> [u8; 32] {
     let mut mac =
         Hmac::<Sha256>::new_from_slice(key).expect("invariant: HMAC takes a key of any length");
+
     for part in [domain.as_bytes(), message] {
         mac.update(&(part.len() as u64).to_be_bytes());
         mac.update(part);
@@ -144,28 +176,24 @@ mod tests {
     fn derived_keys_are_stable_across_versions() {
         let bytes: Vec<u8> = (0..32).collect();
         let key = StoreKey::new(bytes.try_into().unwrap());
-        let hex = |bytes: &[u8]| {
-            bytes
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<String>()
-        };
+
         assert_eq!(key.id().to_string(), "c5211bf8d94a91b6");
         assert_eq!(
-            hex(&key.encryption_key()),
+            hex::encode(key.encryption_key()),
             "d35526c3b5f7471a7447ba704c02f4098c63795fb7fcfb0a1afaa735772a8707"
         );
+
         let hash_key = key.hash_key();
         assert_eq!(
             RecordId([0x11; 32]).keyed(&hash_key).to_string(),
             "a5b79494edcf63267647d53feb457a4f32e581ff96a68b5c444e8cd988a5370a"
         );
         assert_eq!(
-            hex(&Fingerprint([0x11; 32]).keyed(&hash_key).0),
+            hex::encode(Fingerprint([0x11; 32]).keyed(&hash_key).0),
             "7f03478f827bde9c14254f31c645cc1a5758d98313622f55dfb98e645e29391e"
         );
         assert_eq!(
-            hex(&CallerTag([0x11; 32]).keyed(&hash_key).0),
+            hex::encode(CallerTag([0x11; 32]).keyed(&hash_key).0),
             "541fbbfed3b65212a9d7c367505bbbfb85e9b47d717078211ff1f291ab896769"
         );
     }
@@ -173,6 +201,7 @@ mod tests {
     #[test]
     fn plain_key_leaves_hashes_unchanged() {
         let request = samples::claim_request(&samples::policy());
+
         assert_eq!(request.clone().keyed(&HashKey::PLAIN), request);
         assert_eq!(HashKey::PLAIN.id(), None);
     }
@@ -180,35 +209,37 @@ mod tests {
     #[test]
     fn keying_changes_only_id_fingerprint_and_tag() {
         let request = samples::claim_request(&samples::policy());
+
         let keyed = request.clone().keyed(&key(1).hash_key());
         assert_ne!(keyed.id, request.id);
         assert_ne!(keyed.fingerprint, request.fingerprint);
         assert_ne!(keyed.caller, request.caller);
-        assert_eq!(
-            ClaimRequest {
-                id: request.id,
-                fingerprint: request.fingerprint,
-                caller: request.caller,
-                ..keyed.clone()
-            },
-            request
-        );
-        let other = request.keyed(&key(2).hash_key());
-        assert!(
-            other.id != keyed.id
-                && other.fingerprint != keyed.fingerprint
-                && other.caller != keyed.caller
-        );
+
+        let with_original_hashes = ClaimRequest {
+            id: request.id,
+            fingerprint: request.fingerprint,
+            caller: request.caller,
+            ..keyed.clone()
+        };
+        assert_eq!(with_original_hashes, request);
+
+        let with_other_key = request.keyed(&key(2).hash_key());
+        assert_ne!(with_other_key.id, keyed.id);
+        assert_ne!(with_other_key.fingerprint, keyed.fingerprint);
+        assert_ne!(with_other_key.caller, keyed.caller);
     }
 
     #[test]
     fn debug_output_shows_only_key_id() {
         let secret = StoreKey::new([0xAB; 32]);
-        let id = secret.id().to_string();
+        let id = secret.id();
+        let hash_key = secret.hash_key();
+        let ring = Keyring::new([Some(secret.clone())]);
+
         assert_eq!(format!("{secret:?}"), format!("StoreKey({id})"));
-        assert_eq!(format!("{:?}", secret.hash_key()), format!("HashKey({id})"));
+        assert_eq!(format!("{hash_key:?}"), format!("HashKey({id})"));
         assert_eq!(
-            format!("{:?}", Keyring::new([Some(secret)])),
+            format!("{ring:?}"),
             format!("Keyring([Some(StoreKey({id}))])")
         );
         assert_ne!(key(1).id(), key(2).id());
@@ -216,16 +247,19 @@ mod tests {
 
     #[test]
     fn keyring_is_ordered_deduplicated_and_non_empty() {
-        assert!(Keyring::none().allows_plaintext() && Keyring::none().primary().is_none());
-        let ring = Keyring::new([Some(key(2)), None, Some(key(1)), Some(key(2)), None]);
-        assert_eq!(ring.primary(), Some(&key(2)));
-        assert!(ring.allows_plaintext());
-        assert_eq!(ring.secrets().collect::<Vec<_>>(), [&key(2), &key(1)]);
-        assert_eq!(
-            Keyring::new([None, Some(key(1))]).primary(),
-            None,
-            "a leading plaintext entry disables encryption"
-        );
-        assert!(!Keyring::new([Some(key(1))]).allows_plaintext());
+        let empty = Keyring::none();
+        assert!(empty.allows_plaintext());
+        assert_eq!(empty.primary(), None);
+
+        let repeated = Keyring::new([Some(key(2)), None, Some(key(1)), Some(key(2)), None]);
+        assert_eq!(repeated.primary(), Some(&key(2)));
+        assert!(repeated.allows_plaintext());
+        assert_eq!(repeated.secrets().collect::<Vec<_>>(), [&key(2), &key(1)]);
+
+        let plaintext_first = Keyring::new([None, Some(key(1))]);
+        assert_eq!(plaintext_first.primary(), None);
+
+        let without_plaintext = Keyring::new([Some(key(1))]);
+        assert!(!without_plaintext.allows_plaintext());
     }
 }

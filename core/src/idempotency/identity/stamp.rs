@@ -4,7 +4,7 @@
 //! A stamp is only inserted. Every byte of the client's request is forwarded, in its original
 //! order.
 
-use http::{HeaderName, header};
+use http::header;
 use uuid::Uuid;
 
 use super::{caller::signed::signer, digest::Digest};
@@ -26,25 +26,28 @@ pub struct Stamp {
 impl Stamp {
     /// Returns a version 4 UUID (RFC 9562 §5.4) for `field`.
     pub fn new(field: &FieldSource, random: [u8; 16]) -> Self {
+        let uuid = uuid::Builder::from_random_bytes(random).into_uuid();
+
         Self {
-            uuid: uuid::Builder::from_random_bytes(random)
-                .into_uuid()
-                .into_bytes(),
-            field_hash: hash(field),
+            uuid: uuid.into_bytes(),
+            field_hash: hash_field(field),
         }
     }
 
     /// Returns whether the stamp was sent in `field`.
     pub fn is_in(&self, field: &FieldSource) -> bool {
-        self.field_hash == hash(field)
+        self.field_hash == hash_field(field)
     }
 }
 
-fn hash(field: &FieldSource) -> [u8; 4] {
+/// Returns the first four bytes of a hash of `field`, as it is written in the configuration.
+fn hash_field(field: &FieldSource) -> [u8; 4] {
     let mut digest = Digest::new("oncegate/stamp-field/v1");
     digest.part(field.to_string().as_bytes());
-    let [a, b, c, d, ..] = digest.finish();
-    [a, b, c, d]
+
+    let mut prefix = [0; 4];
+    prefix.copy_from_slice(&digest.finish()[..4]);
+    prefix
 }
 
 /// Why a request is forwarded without a stamp. The messages contain no request data.
@@ -69,7 +72,9 @@ pub enum NotStamped {
 pub struct Insertion {
     /// Where to insert the [text](Self::text): this many bytes before the end of the body.
     pub from_end: usize,
+    /// The text that precedes the stamp: a separator and the field's name.
     before: String,
+    /// The text that follows the stamp.
     after: &'static str,
 }
 
@@ -83,30 +88,34 @@ impl Insertion {
         head: &RequestHead<'_>,
         body: &[u8],
     ) -> Result<Self, NotStamped> {
-        let request = &Message::request(head, body);
-        if is_signed(request) {
+        let request = Message::request(head, body);
+        if is_signed(&request) {
             return Err(NotStamped::Signed);
         }
-        // Frameworks such as Rails and Laravel merge the query and the body, so that one value
-        // would hide the other.
-        let name = field.name().trim_start_matches('/');
-        let has = |other: FieldSource| other != *field && may_be_present(other.extract(request));
-        if has(FieldSource::Query(name.to_owned())) || has(FieldSource::Form(name.to_owned())) {
+        if has_name_elsewhere(field, &request) {
             return Err(NotStamped::Present);
         }
-        match field {
-            FieldSource::Json(pointer) => {
-                let found = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
-                found.ok_or(NotStamped::NoParent)?
-            }
-            _ if field.extract(request)?.is_some() => Err(NotStamped::Present),
-            FieldSource::Form(name) => Self::in_form(name, request)?.ok_or(NotStamped::NoParent),
-            // The configuration allows only JSON and forms.
-            FieldSource::Header(_)
-            | FieldSource::Xml(_)
-            | FieldSource::Query(_)
-            | FieldSource::Body => Err(NotStamped::NoParent),
+
+        if let FieldSource::Json(pointer) = field {
+            let attempt = request.read_body(|body| Ok(Some(Self::in_json(pointer, body))))?;
+            // An empty body is not read, and has no object.
+            return attempt.unwrap_or(Err(NotStamped::NoParent));
         }
+
+        if field.extract(&request)?.is_some() {
+            return Err(NotStamped::Present);
+        }
+
+        // Besides JSON, only a form can carry a stamp.
+        let FieldSource::Form(name) = field else {
+            return Err(NotStamped::NoParent);
+        };
+        let insertion = if body.is_empty() {
+            Self::in_empty_form(name, &request)
+        } else {
+            request.read_body(|body| Self::in_form(name, body))?
+        };
+        insertion.ok_or(NotStamped::NoParent)
     }
 
     /// Returns the text to insert: the field's name, `stamp`, and their delimiters.
@@ -120,74 +129,133 @@ impl Insertion {
         if pointer.select(document)?.is_some() {
             return Err(NotStamped::Present);
         }
-        let (parent, name) = pointer
-            .select_parent(document)?
-            .ok_or(NotStamped::NoParent)?;
-        let members = parent
-            .get()
-            .strip_prefix('{')
-            .and_then(|rest| rest.strip_suffix('}'));
-        let members = members.ok_or(NotStamped::NoParent)?.as_bytes();
-        let comma = if members.trim_ascii().is_empty() {
-            ""
-        } else {
-            ","
+
+        let Some((parent, name)) = pointer.select_parent(document)? else {
+            return Err(NotStamped::NoParent);
         };
-        // `members` is a slice of the body.
-        let from_end = body.content.as_ptr_range().end.addr() - members.as_ptr_range().end.addr();
+        let [b'{', members @ .., b'}'] = parent.get().as_bytes() else {
+            return Err(NotStamped::NoParent);
+        };
+
+        // The parser borrows its values, so `members` is a slice of the body.
+        let members_end = members.as_ptr_range().end.addr();
+        let body_end = body.content.as_ptr_range().end.addr();
+
+        let is_first_member = members.trim_ascii().is_empty();
+        let comma = if is_first_member { "" } else { "," };
+        let quoted_name = serde_json::Value::from(name);
+
         Ok(Self {
-            from_end,
-            before: format!("{comma}{}:\"", serde_json::Value::from(name)),
+            from_end: body_end - members_end,
+            before: format!("{comma}{quoted_name}:\""),
             after: "\"",
         })
     }
 
-    /// Adds a last field to a URL-encoded form, or a last part to a multipart form (RFC 7578).
-    fn in_form(name: &str, request: &Message<'_>) -> Result<Option<Self>, ExtractError> {
-        if request.body.is_empty() {
-            // The headers must allow a form to be read once the body is no longer empty.
-            let is_form = FieldSource::Form(name.to_owned())
-                .extract(&Message {
-                    body: b"&",
-                    ..*request
-                })
-                .is_ok();
-            return Ok(is_form.then(|| Self::pair("", name)));
-        }
-        request.read_body(|body| match (&body.media_type[..], parameter(body.parameters, "boundary")?) {
-            // Clients such as curl label any body as a form.
-            (b"application/x-www-form-urlencoded", _) if !body.resembles_json() => Ok(Some(Self::pair("&", name))),
-            // Parsers disagree about escapes in a name, and a part must not contain the delimiter.
-            (b"multipart/form-data", Some(boundary)) if !name.contains(['"', '\\']) && !name.contains("--") => {
-                let closing = memchr::memmem::find(body.content, format!("\r\n--{boundary}--").as_bytes());
-                let before = format!("\r\n--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n");
-                Ok(closing.map(|start| Self { from_end: body.content.len() - start, before, after: "" }))
-            }
-            _ => Ok(None),
-        })
+    /// Adds the only field to an empty body, if the headers let it be read as a URL-encoded form.
+    fn in_empty_form(name: &str, request: &Message<'_>) -> Option<Self> {
+        // The headers of an empty body are never checked, so this reads the shortest other form.
+        let with_body = Message {
+            body: b"&",
+            ..*request
+        };
+        FieldSource::Form(name.to_owned())
+            .extract(&with_body)
+            .ok()?;
+
+        Some(Self::in_url_encoded("", name))
     }
 
-    fn pair(separator: &str, name: &str) -> Self {
-        let name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+    /// Adds a last field to a URL-encoded or multipart form. Returns `None` for any other body.
+    fn in_form(name: &str, body: &Body<'_>) -> Result<Option<Self>, ExtractError> {
+        let boundary = parameter(body.parameters, "boundary")?;
+
+        // Clients such as curl label any body as a form.
+        if body.media_type == b"application/x-www-form-urlencoded" && !body.resembles_json() {
+            return Ok(Some(Self::in_url_encoded("&", name)));
+        }
+
+        if body.media_type == b"multipart/form-data"
+            && let Some(boundary) = boundary
+        {
+            return Ok(Self::in_multipart(name, &boundary, body.content));
+        }
+        Ok(None)
+    }
+
+    /// Adds `separator` and a field at the end of a URL-encoded form.
+    fn in_url_encoded(separator: &str, name: &str) -> Self {
+        let encoded_name: String = form_urlencoded::byte_serialize(name.as_bytes()).collect();
+
         Self {
             from_end: 0,
-            before: format!("{separator}{name}="),
+            before: format!("{separator}{encoded_name}="),
             after: "",
         }
     }
+
+    /// Adds a part before the closing delimiter of a multipart form (RFC 7578).
+    fn in_multipart(name: &str, boundary: &str, content: &[u8]) -> Option<Self> {
+        // Parsers disagree about escapes in a name, and a part must not contain the delimiter.
+        if name.contains(['"', '\\']) || name.contains("--") {
+            return None;
+        }
+
+        let closing_delimiter = format!("\r\n--{boundary}--");
+        let position = memchr::memmem::find(content, closing_delimiter.as_bytes())?;
+
+        Some(Self {
+            from_end: content.len() - position,
+            before: format!(
+                "\r\n--{boundary}\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n"
+            ),
+            after: "",
+        })
+    }
 }
 
-/// Returns whether a search found a value, even an unusable one, or gave up because of its size.
-fn may_be_present<T>(found: Result<Option<T>, ExtractError>) -> bool {
+/// Returns whether the query or a form may have another field with the name of `field`.
+///
+/// Frameworks such as Rails and Laravel merge the query and the body, so that one value would hide
+/// the other.
+fn has_name_elsewhere(field: &FieldSource, request: &Message<'_>) -> bool {
+    let name = field.name().trim_start_matches('/');
+    let is_in = |other: FieldSource| other != *field && may_be_present(&other, request);
+
+    is_in(FieldSource::Query(name.to_owned())) || is_in(FieldSource::Form(name.to_owned()))
+}
+
+/// Returns whether `field` has a value, even an unusable one, or the request is too large to tell.
+fn may_be_present(field: &FieldSource, request: &Message<'_>) -> bool {
     use ExtractError::{Ambiguous, NotText, TooLarge};
-    matches!(found, Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge))
+
+    matches!(
+        field.extract(request),
+        Ok(Some(_)) | Err(Ambiguous | NotText | TooLarge)
+    )
 }
 
 /// Returns whether a header or query parameter looks like a digest or signature of the request. A
 /// false match only costs the stamp, whereas the upstream would refuse a request that was edited
 /// after it was signed.
 fn is_signed(request: &Message<'_>) -> bool {
-    const PARTS: [&str; 9] = [
+    let mut header_names = request.headers.keys();
+    if header_names.any(|name| suggests_signature(name.as_str())) {
+        return true;
+    }
+
+    let mut parameters = form_urlencoded::parse(request.query.as_bytes());
+    if parameters.any(|(name, _)| suggests_signature(&name.to_lowercase())) {
+        return true;
+    }
+
+    let mut credentials = request.headers.get_all(header::AUTHORIZATION).iter();
+    credentials.any(|credential| signer(credential.as_bytes()).is_some())
+}
+
+/// Returns whether the lowercase `name` of a header or parameter suggests a digest or signature.
+fn suggests_signature(name: &str) -> bool {
+    const ANYWHERE: [&str; 9] = [
         "signature",
         "digest",
         "checksum",
@@ -198,44 +266,38 @@ fn is_signed(request: &Message<'_>) -> bool {
         "sha512",
         "crc32",
     ];
-    const WORDS: [&str; 5] = ["sig", "sign", "mac", "hash", "jws"];
-    let suggests_signature = |name: &str| {
-        PARTS.iter().any(|part| name.contains(part))
-            || name.split(['-', '_']).any(|word| WORDS.contains(&word))
-    };
-    request
-        .headers
-        .keys()
-        .map(HeaderName::as_str)
-        .any(suggests_signature)
-        || form_urlencoded::parse(request.query.as_bytes())
-            .any(|(name, _)| suggests_signature(&name.to_lowercase()))
-        || request
-            .headers
-            .get_all(header::AUTHORIZATION)
-            .iter()
-            .any(|value| signer(value.as_bytes()).is_some())
+    // These also occur inside unrelated words, such as `design` and `machine`.
+    const WHOLE_WORDS: [&str; 5] = ["sig", "sign", "mac", "hash", "jws"];
+
+    ANYWHERE.iter().any(|text| name.contains(text))
+        || name
+            .split(['-', '_'])
+            .any(|word| WHOLE_WORDS.contains(&word))
 }
 
 #[cfg(test)]
 mod tests {
-    use http::HeaderMap;
+    use http::{HeaderMap, HeaderName};
     use proptest::prelude::*;
 
     use super::{NotStamped::*, *};
 
     const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
     const MULTIPART: (&str, &str) = ("content-type", "multipart/form-data; boundary=b");
+    /// The first part of a multipart form with the boundary `b`.
     const PART: &str = "--b\r\nContent-Disposition: form-data; name=\"a\"\r\n\r\n1\r\n";
 
     /// Records contain this hash. The expected values were computed independently.
     #[test]
     fn field_hash_is_stable_across_versions() {
-        let hashes = ["json:/a/ref", "form:ref", "header:X-Ref"]
-            .map(|field| hex::encode(hash(&field.parse().unwrap())));
-        assert_eq!(hashes, ["e49129fb", "d2e92a74", "559a955a"]);
+        let hash = |field: &str| hex::encode(hash_field(&field.parse().unwrap()));
+
+        assert_eq!(hash("json:/a/ref"), "e49129fb");
+        assert_eq!(hash("form:ref"), "d2e92a74");
+        assert_eq!(hash("header:X-Ref"), "559a955a");
     }
 
+    /// Stamps a request with the header `lines`, and asserts that the stamp can be read back.
     /// Returns the edited body, with `S` in place of the UUID.
     fn stamped(
         field: &str,
@@ -254,16 +316,19 @@ mod tests {
             target,
             headers: &headers,
         };
+
         let insertion = Insertion::find(&field, &head, body.as_bytes())?;
         let stamp = Stamp::new(&field, [0; 16]);
         let (start, end) = body.split_at(body.len() - insertion.from_end);
         let edited = format!("{start}{}{end}", insertion.text(stamp));
+
         let read_back = field.extract(&Message {
             headers: &headers,
             query: "",
             body: edited.as_bytes(),
         });
         assert_eq!(read_back, Ok(Some(stamp.to_string())), "{edited}");
+
         Ok(edited.replace("00000000-0000-4000-8000-000000000000", "S"))
     }
 
@@ -294,12 +359,10 @@ mod tests {
             ),
             ("json:/r", "{} {}", Err(Unreadable(ExtractError::Malformed))),
         ] {
-            assert_eq!(
-                stamped(field, "/", &[], body),
-                expected.map(str::to_owned),
-                "{body}"
-            );
+            let edited = stamped(field, "/", &[], body);
+            assert_eq!(edited, expected.map(str::to_owned), "{body}");
         }
+
         let compressed = stamped("json:/r", "/", &[("content-encoding", "gzip")], "{}");
         assert_eq!(compressed, Err(Unreadable(ExtractError::Encoded)));
     }
@@ -307,6 +370,7 @@ mod tests {
     #[test]
     fn form_field_is_appended() {
         let added = "--b\r\nContent-Disposition: form-data; name=\"i[r]\"\r\n\r\nS\r\n";
+
         for (content_type, body, expected) in [
             (FORM, "a=%20+", Ok("a=%20+&i%5Br%5D=S".to_owned())),
             (FORM, "", Ok("i%5Br%5D=S".to_owned())),
@@ -326,57 +390,40 @@ mod tests {
                 Err(Unreadable(ExtractError::OtherFormat)),
             ),
         ] {
-            assert_eq!(
-                stamped("form:i[r]", "/", &[content_type], body),
-                expected,
-                "{body}"
-            );
+            let edited = stamped("form:i[r]", "/", &[content_type], body);
+            assert_eq!(edited, expected, "{body}");
         }
     }
 
     #[test]
     fn form_field_that_could_not_be_read_back_is_not_added() {
+        let gzip = ("content-encoding", "gzip");
         let utf_16 = (
             "content-type",
             "application/x-www-form-urlencoded; charset=utf-16",
         );
-        for lines in [
-            &[FORM, ("content-encoding", "gzip")][..],
-            &[FORM, MULTIPART],
-            &[utf_16],
-        ] {
-            assert_eq!(
-                stamped("form:r", "/", lines, ""),
-                Err(NoParent),
-                "{lines:?}"
-            );
+        for lines in [&[FORM, gzip][..], &[FORM, MULTIPART], &[utf_16]] {
+            let edited = stamped("form:r", "/", lines, "");
+            assert_eq!(edited, Err(NoParent), "{lines:?}");
         }
-        for field in ["form:r\"", "form:r\\", "form:r--b"] {
-            assert_eq!(
-                stamped(field, "/", &[MULTIPART], &format!("{PART}--b--")),
-                Err(NoParent),
-                "{field}"
-            );
+
+        let body = format!("{PART}--b--");
+        for unsafe_name in ["form:r\"", "form:r\\", "form:r--b"] {
+            let edited = stamped(unsafe_name, "/", &[MULTIPART], &body);
+            assert_eq!(edited, Err(NoParent), "{unsafe_name}");
         }
     }
 
     #[test]
     fn same_name_in_the_query_or_form_counts_as_present() {
-        for fields in [
-            "r=1",
-            "r=1&r=2",
-            "r=%FF",
-            &format!("r={}", "1".repeat(1 << 20)),
-        ] {
+        let too_large = format!("r={}", "1".repeat(1 << 20));
+
+        for fields in ["r=1", "r=1&r=2", "r=%FF", &too_large] {
             assert_eq!(stamped("json:/r", "/p", &[FORM], fields), Err(Present));
-            assert_eq!(
-                stamped("form:r", &format!("/p?{fields}"), &[FORM], "a=1"),
-                Err(Present)
-            );
-            assert_eq!(
-                stamped("json:/r", &format!("/p?{fields}"), &[], "{}"),
-                Err(Present)
-            );
+
+            let target = format!("/p?{fields}");
+            assert_eq!(stamped("form:r", &target, &[FORM], "a=1"), Err(Present));
+            assert_eq!(stamped("json:/r", &target, &[], "{}"), Err(Present));
         }
     }
 
@@ -385,34 +432,34 @@ mod tests {
         let names = "digest content-digest repr-digest content-md5 signature signature-input \
              x-amz-content-sha256 x-amz-checksum-crc32c x-hub-signature-256 x_shopify_hmac \
              api-sign x-goog-hash x-jws-signature";
-        let credential = (
+        let mut lines: Vec<_> = names.split(' ').map(|name| (name, "x")).collect();
+        lines.push((
             "authorization",
             "AWS4-HMAC-SHA256 Credential=a/b, Signature=c",
-        );
-        for line in names.split(' ').map(|name| (name, "x")).chain([credential]) {
+        ));
+
+        for line in lines {
             for field in ["json:/r", "form:r"] {
                 assert_eq!(stamped(field, "/", &[line], "{}"), Err(Signed), "{line:?}");
             }
         }
-        assert_eq!(
-            stamped("json:/r", "/?X-Amz-Signature=1", &[], "{}"),
-            Err(Signed)
-        );
-        assert!(
-            stamped(
-                "json:/r",
-                "/?design=1",
-                &[("authorization", "Bearer a"), ("x-machine", "1")],
-                "{}"
-            )
-            .is_ok()
-        );
+
+        let presigned = stamped("json:/r", "/?X-Amz-Signature=1", &[], "{}");
+        assert_eq!(presigned, Err(Signed));
+
+        // `design` contains `sign`, and `machine` contains `mac`.
+        let unsigned = [("authorization", "Bearer a"), ("x-machine", "1")];
+        assert!(stamped("json:/r", "/?design=1", &unsigned, "{}").is_ok());
     }
 
     proptest! {
         #[test]
-        fn stamp_can_be_read_back_from_any_edited_body(body in r#"(\{|\}|\[|\]|"a":|"r":|,|1| |é){0,10}"#) {
-            let _ = (stamped("json:/r", "/", &[], &body), stamped("json:/a/r", "/", &[], &body));
+        fn stamp_can_be_read_back_from_any_edited_body(
+            body in r#"(\{|\}|\[|\]|"a":|"r":|,|1| |é){0,10}"#,
+        ) {
+            // The assertion is in `stamped`.
+            let _ = stamped("json:/r", "/", &[], &body);
+            let _ = stamped("json:/a/r", "/", &[], &body);
             let _ = stamped("form:r", "/", &[FORM], &body);
         }
     }
