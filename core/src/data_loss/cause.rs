@@ -2,10 +2,7 @@
 
 /// How data loss was detected. Its name is the value of a `quarantine` key, and its message
 /// includes the remedy.
-#[derive(
-    Clone, Copy, Debug, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr, thiserror::Error,
-)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LossCause {
     /// A partition has no epoch.
     #[error(
@@ -52,7 +49,30 @@ impl LossCause {
     /// Returns the cause that a `quarantine` key names. A name that this version does not know
     /// still means that another instance has reported a loss.
     pub fn from_stored_name(name: &str) -> Self {
-        name.parse().unwrap_or(Self::EpochReplaced)
+        match name {
+            "epoch_missing" => Self::EpochMissing,
+            "rolled_back" => Self::RolledBack,
+            "evicted" => Self::Evicted,
+            "clock_jump" => Self::ClockJump,
+            "record_missing" => Self::RecordMissing,
+            // The name is `epoch_replaced`, or is unknown.
+            _ => Self::EpochReplaced,
+        }
+    }
+}
+
+impl From<LossCause> for &'static str {
+    /// Returns the name that a `quarantine` key stores. Other versions read it, so it must not
+    /// change.
+    fn from(cause: LossCause) -> Self {
+        match cause {
+            LossCause::EpochMissing => "epoch_missing",
+            LossCause::EpochReplaced => "epoch_replaced",
+            LossCause::RolledBack => "rolled_back",
+            LossCause::Evicted => "evicted",
+            LossCause::ClockJump => "clock_jump",
+            LossCause::RecordMissing => "record_missing",
+        }
     }
 }
 

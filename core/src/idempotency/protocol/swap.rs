@@ -206,8 +206,7 @@ impl SwapResult {
 }
 
 /// What a record ID holds at one time on the store's clock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RecordPhase {
     /// No record, or an expired one.
     Absent,
@@ -221,6 +220,27 @@ pub enum RecordPhase {
     Unknown,
     /// A record in the state `Completed`.
     Completed,
+}
+
+impl From<&RecordPhase> for &'static str {
+    /// Returns the name that the embedded store writes, and that the Lua scripts and the SQL
+    /// function compare. It must never change.
+    fn from(phase: &RecordPhase) -> Self {
+        match phase {
+            RecordPhase::Absent => "absent",
+            RecordPhase::Released => "released",
+            RecordPhase::Running => "running",
+            RecordPhase::LeaseExpired => "lease_expired",
+            RecordPhase::Unknown => "unknown",
+            RecordPhase::Completed => "completed",
+        }
+    }
+}
+
+impl From<RecordPhase> for &'static str {
+    fn from(phase: RecordPhase) -> Self {
+        Self::from(&phase)
+    }
 }
 
 /// The predicate under which a backend applies a write.

@@ -918,3 +918,17 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn phase_names_are_stable_across_versions() {
+    for (phase, name) in [
+        (RecordPhase::Absent, "absent"),
+        (RecordPhase::Released, "released"),
+        (RecordPhase::Running, "running"),
+        (RecordPhase::LeaseExpired, "lease_expired"),
+        (RecordPhase::Unknown, "unknown"),
+        (RecordPhase::Completed, "completed"),
+    ] {
+        assert_eq!(<&str>::from(phase), name);
+    }
+}
