@@ -8,6 +8,8 @@ mod clock;
 mod database;
 mod files;
 mod inspect;
+mod integrity;
+mod space;
 mod tables;
 mod writer;
 

@@ -14,11 +14,13 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    database::{check_header, connect_immutable},
+    database::connect_immutable,
     files::{
-        FileError, SpaceLimits, check_file_system, check_no_orphan_wal, is_missing_or_empty,
-        parent_directory, wal_path_for, with_hint,
+        FileError, check_file_system, check_no_orphan_wal, is_missing_or_empty, parent_directory,
+        wal_path_for, with_hint,
     },
+    integrity::check_header,
+    space::SpaceLimits,
     tables,
 };
 use crate::{

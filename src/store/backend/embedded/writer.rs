@@ -18,7 +18,7 @@ use tokio::sync::oneshot;
 
 use super::{
     database::Database,
-    files::SpaceLimits,
+    space::SpaceLimits,
     tables::{self, Load},
 };
 use crate::{
