@@ -33,19 +33,20 @@ use self::{
     database::Database,
     files::FileError,
     tables::Load,
-    writer::{Command, ReplySender, WriteRequest, Writer},
+    writer::{Command, ReplyReceiver, WriteRequest, Writer},
 };
 use super::{
     Backend, Change, Part, Row, RowPage, Selection, When, Written,
     listing::{Cursor, Page},
+    memory::MemoryBackend,
 };
 use crate::store::{Health, OpenError, StoreError};
 
-/// Maximum operations queued for the writer. Further ones fail with [`StoreError::Busy`].
+/// The most operations that can wait for the writer. Further ones fail with [`StoreError::Busy`].
 const QUEUE_CAPACITY: usize = 16_384;
 
-/// A page is listed in steps of this many rows. Each row can cost a disk read, which delays other
-/// operations.
+/// A page is listed in steps of this many rows, so that other operations can run in between. Each
+/// row can cost a disk read.
 const ROWS_PER_LIST_STEP: usize = 64;
 
 /// Bounds the wait on drop, so that a hung disk cannot prevent the process from exiting.
@@ -54,10 +55,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A handle to an open embedded store. Dropping it closes the files.
 #[derive(Debug)]
 pub(crate) struct EmbeddedBackend {
-    /// `None` only during drop.
+    /// The writer's queue. It is `None` only while the backend is being dropped.
     queue: Option<SyncSender<Command>>,
+    /// `store.timeout`.
     timeout: Duration,
-    /// Carries no messages. It disconnects once the writer has closed the files.
+    /// This channel carries no messages. It disconnects once the writer has closed the files.
     closed: Mutex<mpsc::Receiver<()>>,
 }
 
@@ -67,14 +69,11 @@ pub(in crate::store) fn open(
     timeout: Duration,
     max_size: u64,
 ) -> Result<EmbeddedBackend, OpenError> {
-    Database::open(path, StartupTime::current())
-        .and_then(|database| {
-            Ok(EmbeddedBackend::start(
-                Writer::new(database, max_size),
-                timeout,
-            )?)
-        })
-        .map_err(|error| open_error(path, error))
+    let database =
+        Database::open(path, StartupTime::current()).map_err(|error| open_error(path, error))?;
+
+    let writer = Writer::new(database, max_size);
+    EmbeddedBackend::start(writer, timeout).map_err(|error| open_error(path, error.into()))
 }
 
 /// Opens and locks the store at `path` for reading, or returns an empty backend if there is none.
@@ -84,22 +83,22 @@ pub(in crate::store) fn open_read_only(
 ) -> Result<Box<dyn Backend>, OpenError> {
     let found = Database::open_existing(path).map_err(|error| open_error(path, error))?;
     let Some(database) = found else {
-        return Ok(Box::new(super::memory::MemoryBackend::default()));
+        return Ok(Box::new(MemoryBackend::default()));
     };
-    let started = EmbeddedBackend::start(Writer::read_only(database), timeout);
-    Ok(Box::new(
-        started.map_err(|error| open_error(path, error.into()))?,
-    ))
+
+    let writer = Writer::read_only(database);
+    let backend =
+        EmbeddedBackend::start(writer, timeout).map_err(|error| open_error(path, error.into()))?;
+    Ok(Box::new(backend))
 }
 
 fn open_error(path: &Path, error: FileError) -> OpenError {
-    if matches!(error, FileError::InUse) {
-        OpenError::InUse(path.to_owned())
-    } else {
-        OpenError::File {
-            path: path.to_owned(),
-            source: error.into(),
-        }
+    if let FileError::InUse = error {
+        return OpenError::InUse(path.to_owned());
+    }
+    OpenError::File {
+        path: path.to_owned(),
+        source: error.into(),
     }
 }
 
@@ -108,12 +107,14 @@ impl EmbeddedBackend {
     fn start(writer: Writer, timeout: Duration) -> io::Result<Self> {
         let (queue, commands) = mpsc::sync_channel(QUEUE_CAPACITY);
         let (running, closed) = mpsc::channel();
+
         thread::Builder::new()
             .name("oncegate-store".to_owned())
             .spawn(move || {
                 writer.run(&commands);
                 drop(running);
             })?;
+
         Ok(Self {
             queue: Some(queue),
             timeout,
@@ -121,46 +122,45 @@ impl EmbeddedBackend {
         })
     }
 
-    /// Queues a command and waits up to `store.timeout` for the reply.
-    async fn submit<T>(
-        &self,
-        command: impl FnOnce(ReplySender<T>) -> Command,
-    ) -> Result<T, StoreError> {
-        let (reply_to, reply) = oneshot::channel();
-        match self
-            .queue
-            .as_ref()
-            .map(|queue| queue.try_send(command(reply_to)))
-        {
-            Some(Ok(())) => {}
-            Some(Err(TrySendError::Full(_))) => return Err(StoreError::Busy),
-            Some(Err(TrySendError::Disconnected(_))) | None => {
-                return Err(StoreError::Frozen(
-                    "the embedded store's writer thread has stopped".to_owned(),
-                ));
-            }
-        }
-        match timeout(self.timeout, reply).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(StoreError::Indeterminate(
-                "the embedded store failed during the operation".into(),
-            )),
-            Err(_) => Err(StoreError::Indeterminate(
-                "the disk operation exceeded store.timeout".into(),
-            )),
-        }
-    }
-
     /// Runs `operation` on the writer thread, outside any batch.
     async fn run<T: Send + 'static>(
         &self,
         operation: impl FnOnce(&mut Writer) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.submit(|reply_to| {
-            Command::Immediate(Box::new(|writer| drop(reply_to.send(operation(writer)))))
-        })
-        .await
+        let (reply_to, reply) = oneshot::channel();
+        let run_and_reply = move |writer: &mut Writer| {
+            let result = operation(writer);
+            let _ = reply_to.send(result);
+        };
+
+        self.enqueue(Command::Immediate(Box::new(run_and_reply)))?;
+        self.wait_for(reply).await
     }
+
+    fn enqueue(&self, command: Command) -> Result<(), StoreError> {
+        let Some(queue) = &self.queue else {
+            return Err(writer_stopped());
+        };
+        match queue.try_send(command) {
+            Ok(()) => Ok(()),
+            Err(TrySendError::Full(_)) => Err(StoreError::Busy),
+            Err(TrySendError::Disconnected(_)) => Err(writer_stopped()),
+        }
+    }
+
+    /// Waits up to `store.timeout` for the reply to a queued command.
+    async fn wait_for<T>(&self, reply: ReplyReceiver<T>) -> Result<T, StoreError> {
+        let message = match timeout(self.timeout, reply).await {
+            Ok(Ok(result)) => return result,
+            Ok(Err(_)) => "the embedded store failed during the operation",
+            Err(_) => "the disk operation exceeded store.timeout",
+        };
+        Err(StoreError::Indeterminate(message.into()))
+    }
+}
+
+fn writer_stopped() -> StoreError {
+    StoreError::Frozen("the embedded store's writer thread has stopped".to_owned())
 }
 
 #[async_trait]
@@ -171,33 +171,31 @@ impl Backend for EmbeddedBackend {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        // Earlier than the timeout, so that a delayed claim gets a definite rejection.
-        let claim_deadline = change
-            .kind
-            .starts_execution()
-            .then(|| Instant::now() + self.timeout * 3 / 4);
-        let request = move |reply_to| {
-            Box::new(WriteRequest::new(
-                id,
-                when,
-                change,
-                claim_deadline,
-                reply_to,
-            ))
+        // The deadline is earlier than the timeout, so a delayed claim gets a definite rejection.
+        let claim_deadline = if change.kind.starts_execution() {
+            Some(Instant::now() + self.timeout * 3 / 4)
+        } else {
+            None
         };
-        self.submit(move |reply_to| Command::Write(request(reply_to)))
-            .await
+
+        let (reply_to, reply) = oneshot::channel();
+        let request = Box::new(WriteRequest::new(
+            id,
+            when,
+            change,
+            claim_deadline,
+            reply_to,
+        ));
+        self.enqueue(Command::Write(request))?;
+        self.wait_for(reply).await
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        let (id, load) = (
-            *id,
-            if let Part::Head = part {
-                Load::Head
-            } else {
-                Load::Full
-            },
-        );
+        let id = *id;
+        let load = match part {
+            Part::Head => Load::Head,
+            Part::Full(_) => Load::Full,
+        };
         self.run(move |writer| writer.read(&id, load)).await
     }
 
@@ -207,24 +205,27 @@ impl Backend for EmbeddedBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        // `after` is the ID to continue after, or `None` at the start. Another backend's cursor
-        // gets no page.
         let Some(mut after) = from.in_id_order() else {
+            // The cursor is from another kind of backend.
             return Ok(None);
         };
+
         let mut records = Vec::new();
-        for listed in (0..limit).step_by(ROWS_PER_LIST_STEP) {
-            let limit = (limit - listed).min(ROWS_PER_LIST_STEP);
+        let mut remaining = limit;
+        while remaining > 0 {
+            let step_limit = remaining.min(ROWS_PER_LIST_STEP);
+            remaining -= step_limit;
+
             let step = self
-                .run(move |writer| writer.list(which, after, limit))
+                .run(move |writer| writer.list(which, after, step_limit))
                 .await?;
             records.extend(step.records);
-            after = step.next.and_then(|next| next.in_id_order().flatten());
-            let is_last_step = after.is_none();
-            if is_last_step {
+            after = step.continue_after;
+            if after.is_none() {
                 break;
             }
         }
+
         Ok(Some(Page {
             records,
             next: after.map(Cursor::After),
@@ -237,10 +238,8 @@ impl Backend for EmbeddedBackend {
         expected: Option<&[u8]>,
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
-        let (expected, new) = (
-            expected.map(Bytes::copy_from_slice),
-            new.map(Bytes::copy_from_slice),
-        );
+        let expected = expected.map(Bytes::copy_from_slice);
+        let new = new.map(Bytes::copy_from_slice);
         self.run(|writer| writer.swap_settings(expected, new)).await
     }
 
@@ -257,9 +256,11 @@ impl Drop for EmbeddedBackend {
     /// Waits for the writer to finish its queue and close the files, so that the next process can
     /// open them without recovery.
     fn drop(&mut self) {
+        // The writer stops once its queue is empty and disconnected.
         self.queue = None;
-        let closed = self.closed.get_mut();
-        if let Err(RecvTimeoutError::Timeout) = closed.recv_timeout(CLOSE_TIMEOUT) {
+
+        let waited = self.closed.get_mut().recv_timeout(CLOSE_TIMEOUT);
+        if let Err(RecvTimeoutError::Timeout) = waited {
             tracing::error!(
                 "timed out closing the embedded store; it will be recovered at the next start"
             );

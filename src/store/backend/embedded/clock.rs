@@ -13,15 +13,28 @@ use oncegate_core::idempotency::StoreTime;
 
 use crate::runtime::boot_time::since_boot;
 
+const SECONDS_PER_HOUR: u64 = 3600;
+
 /// A longer gap since the last write is logged, because it may indicate a wrong system clock.
-const DOWNTIME_WARNING: Duration = Duration::from_secs(12 * 3600);
+const DOWNTIME_WARNING: Duration = Duration::from_secs(12 * SECONDS_PER_HOUR);
 
 /// The clock readings taken when the store is opened.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StartupTime {
-    /// Wall-clock time since the Unix epoch.
+    /// The wall-clock time since the Unix epoch.
     pub(super) wall: Duration,
+    /// Identifies the current boot of the machine, if the kernel reports that.
     pub(super) boot_id: Option<u64>,
+}
+
+impl StartupTime {
+    pub(super) fn current() -> Self {
+        let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        Self {
+            wall: since_epoch.unwrap_or_default(),
+            boot_id: boot_id(),
+        }
+    }
 }
 
 /// Simultaneous readings of the store's clock and the time since boot, saved so that a restart can
@@ -36,40 +49,49 @@ pub(super) struct ClockSample {
 /// A clock that never goes backwards, even across restarts.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// Store time at startup.
-    base: Duration,
-    /// Boot clock at startup.
-    started: Duration,
+    /// The store's time at startup.
+    time_at_start: Duration,
+    /// The time since boot at startup.
+    since_boot_at_start: Duration,
 }
 
 impl Clock {
     /// Continues from `previous` if it is from the same boot, and otherwise from the wall clock.
     /// Never starts before `previous`.
-    pub(super) fn new(now: StartupTime, previous: Option<ClockSample>) -> Self {
-        let started = since_boot();
+    pub(super) fn new(startup: StartupTime, previous: Option<ClockSample>) -> Self {
+        let since_boot_at_start = since_boot();
         let Some(previous) = previous else {
             return Self {
-                base: now.wall,
-                started,
+                time_at_start: startup.wall,
+                since_boot_at_start,
             };
         };
-        let downtime = match started.checked_sub(previous.since_boot) {
-            Some(elapsed) if now.boot_id.is_some() && now.boot_id == previous.boot_id => elapsed,
-            Some(_) | None => now.wall.saturating_sub(previous.time.0),
+
+        let is_same_boot = startup.boot_id.is_some() && startup.boot_id == previous.boot_id;
+        let downtime = match since_boot_at_start.checked_sub(previous.since_boot) {
+            Some(elapsed) if is_same_boot => elapsed,
+            Some(_) | None => startup.wall.saturating_sub(previous.time.0),
         };
         if downtime > DOWNTIME_WARNING {
             tracing::warn!(
-                hours = downtime.as_secs() / 3600,
+                hours = downtime.as_secs() / SECONDS_PER_HOUR,
                 "the store has been unused for a long time according to the system clock; keys \
                  past their retention have expired and will execute again if retried"
             );
         }
+
         Self {
-            base: previous.time.0.saturating_add(downtime),
-            started,
+            time_at_start: previous.time.0.saturating_add(downtime),
+            since_boot_at_start,
         }
     }
 
+    pub(super) fn now(&self) -> StoreTime {
+        let elapsed = since_boot().saturating_sub(self.since_boot_at_start);
+        StoreTime(self.time_at_start.saturating_add(elapsed))
+    }
+
+    /// Returns the readings from which the next process can resume this clock.
     pub(super) fn sample(&self) -> ClockSample {
         ClockSample {
             boot_id: boot_id(),
@@ -77,31 +99,14 @@ impl Clock {
             since_boot: since_boot(),
         }
     }
-
-    pub(super) fn now(&self) -> StoreTime {
-        StoreTime(
-            self.base
-                .saturating_add(since_boot().saturating_sub(self.started)),
-        )
-    }
-}
-
-impl StartupTime {
-    pub(super) fn current() -> Self {
-        Self {
-            wall: SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .unwrap_or_default(),
-            boot_id: boot_id(),
-        }
-    }
 }
 
 /// Returns the first 64 bits of the kernel's random boot ID.
 fn boot_id() -> Option<u64> {
     static BOOT_ID: LazyLock<Option<u64>> = LazyLock::new(|| {
-        let id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        u64::from_str_radix(id.replace('-', "").get(..16)?, 16).ok()
+        let uuid = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        let hex_digits = uuid.replace('-', "");
+        u64::from_str_radix(hex_digits.get(..16)?, 16).ok()
     });
     *BOOT_ID
 }

@@ -1,38 +1,55 @@
 //! Opens, recovers, checkpoints and closes the SQLite database.
+//!
+//! A commit appends the changed pages to the write-ahead log (WAL), as one *frame* each. A
+//! *checkpoint* copies them into the database file, after which the WAL starts again. Each new WAL
+//! gets a [`Generation`], with which [`integrity`] checks that the two files belong together.
 
 use std::{io, path::Path};
 
 use bytes::Bytes;
-use oncegate_core::idempotency::{RecordId, record::codec};
+use oncegate_core::idempotency::{StoreTime, record::codec};
 use rusqlite::{Connection, OpenFlags, config::DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE};
 
 use super::{
     clock::{Clock, StartupTime},
     files::{FileError, Files, is_missing_or_empty},
-    integrity::{APPLICATION_ID, Generation, PAGE_SIZE, check_header, wal_frames},
-    tables,
+    integrity::{self, APPLICATION_ID, Generation, PAGE_SIZE, wal_frames},
+    tables::{self, Entry},
 };
-use crate::store::backend::Row;
 
-/// About 8 MiB. A longer WAL needs fewer page writes per record, but operations wait for each
-/// checkpoint.
+/// The length of the WAL that triggers a checkpoint, which is about 8 MiB. A longer WAL would need
+/// fewer page writes per record, but operations wait for each checkpoint.
 const CHECKPOINT_FRAMES: u32 = 2000;
 
 const CONNECTION_SETTINGS: &str = "
     PRAGMA busy_timeout = 0;
-    PRAGMA locking_mode = EXCLUSIVE;      -- no -shm file, and no lock calls per transaction
+
+    -- This avoids the -shm file, and the calls that lock the file for each transaction.
+    PRAGMA locking_mode = EXCLUSIVE;
+
+    -- Every commit is synced before it returns.
     PRAGMA synchronous = FULL;
-    PRAGMA wal_autocheckpoint = 0;        -- automatic checkpoints ignore I/O errors
-    PRAGMA journal_size_limit = 33554432; -- shrinks the WAL to 32 MiB after a very large commit
-    PRAGMA cache_size = -4096;            -- 4 MiB; more is slower, because a commit that splits a page scans the cache
-    PRAGMA secure_delete = ON;            -- overwrites deleted records, including their freed pages
-    PRAGMA temp_store = MEMORY;           -- there may be no writable temporary directory
+
+    -- Automatic checkpoints ignore I/O errors.
+    PRAGMA wal_autocheckpoint = 0;
+
+    -- This shrinks the WAL to 32 MiB after a very large commit.
+    PRAGMA journal_size_limit = 33554432;
+
+    -- More than 4 MiB is slower, because a commit that splits a page scans the cache.
+    PRAGMA cache_size = -4096;
+
+    -- This overwrites deleted records, including their freed pages.
+    PRAGMA secure_delete = ON;
+
+    -- There may be no writable temporary directory.
+    PRAGMA temp_store = MEMORY;
 ";
 
 /// An open database. Dropping it without [`Self::close`] writes nothing, like a crash.
 pub(super) struct Database {
     pub(super) connection: Connection,
-    /// Declared after the connection, so that the lock is released last.
+    /// This is declared after the connection, so that the lock is released last.
     pub(super) files: Files,
     pub(super) clock: Clock,
     /// A copy of the `settings` table.
@@ -51,53 +68,22 @@ impl Database {
             tracing::info!(file = %path.display(), "creating a new, empty store");
             create(&files)?;
         }
+
         let mut database = Self::load(files, startup)?;
-        let (connection, generation, now) = (
-            &database.connection,
-            database.generation,
-            database.clock.now(),
-        );
-        let has_tables = tables::exist(connection)?;
+        let now = database.clock.now();
+        let has_tables = tables::exist(&database.connection)?;
         let claims = if has_tables {
-            tables::open_claims(connection, now)?
+            tables::open_claims(&database.connection, now)?
         } else {
             Vec::new()
         };
 
         // All checks have passed, so writing may begin.
-        connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        connection.pragma_update(None, "journal_mode", "WAL")?;
-        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a
-        // read opens the WAL.
-        connection.pragma_query_one::<i32>(None, "user_version")?;
-        // The database file must say that it needs the WAL before any record is written there. The
-        // first call writes that flag to the WAL, and the checkpoint copies it into the file.
-        database.restart_wal(generation.with_needs_wal(true))?;
-        database.checkpoint()?;
-        database.files.track_wal()?;
-
-        // An unreadable claim stays and blocks its key until it expires. No encryption key is
-        // needed here, because neither the claim nor its replacement contains a response, and
-        // encrypted references are only copied.
-        let mark_unknown = |(id, row): (RecordId, Option<Row>)| {
-            let claim = codec::decode(&id, &row?.bytes).ok()?;
-            Some((id, codec::encode(&id, &claim.with_lease_expired())))
-        };
-        let unknown: Vec<_> = claims.into_iter().filter_map(mark_unknown).collect();
-        database.commit(|transaction| {
-            if !has_tables {
-                transaction.execute_batch(tables::SCHEMA)?;
-            }
-            unknown
-                .iter()
-                .try_for_each(|(id, row)| tables::put(transaction, id, Some(row), now))
-        })?;
-        if !unknown.is_empty() {
-            tracing::warn!(
-                claims = unknown.len(),
-                "requests were in flight when the previous process stopped; their outcome is \
-                 unknown, and they will not execute again unless their route allows it"
-            );
+        database.attach_wal()?;
+        if has_tables {
+            database.mark_unknown(claims, now)?;
+        } else {
+            database.commit(|transaction| transaction.execute_batch(tables::SCHEMA))?;
         }
         Ok(database)
     }
@@ -108,22 +94,28 @@ impl Database {
         if is_missing_or_empty(path)? {
             return Ok(None);
         }
-        let database = Self::load(Files::lock_for_reading(path)?, StartupTime::current())?;
-        Ok(tables::exist(&database.connection)?.then_some(database))
+
+        let files = Files::lock_for_reading(path)?;
+        let database = Self::load(files, StartupTime::current())?;
+        if !tables::exist(&database.connection)? {
+            return Ok(None);
+        }
+        Ok(Some(database))
     }
 
     /// Checks the files, and reads the clock and the settings.
     fn load(files: Files, startup: StartupTime) -> Result<Self, FileError> {
-        let header = check_header(&files.database, &files.wal_path)?;
+        let header = integrity::check_header(&files.database, &files.wal_path)?;
         let connection = connect(&files)?;
         let generation = header.check_contents(&connection, &files.wal_path)?;
-        let has_tables = tables::exist(&connection)?;
-        let last_commit = has_tables.then(|| tables::clock(&connection)).transpose()?;
-        let settings = if has_tables {
-            tables::settings(&connection)?
-        } else {
-            None
-        };
+
+        let mut last_commit = None;
+        let mut settings = None;
+        if tables::exist(&connection)? {
+            last_commit = Some(tables::clock(&connection)?);
+            settings = tables::settings(&connection)?;
+        }
+
         Ok(Self {
             connection,
             files,
@@ -134,6 +126,60 @@ impl Database {
         })
     }
 
+    /// Starts a WAL, and records in the database file that it is incomplete without it.
+    fn attach_wal(&mut self) -> Result<(), FileError> {
+        self.connection
+            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+        self.connection.pragma_update(None, "journal_mode", "WAL")?;
+
+        // After a change of mode, as for a copy made by `VACUUM INTO`, checkpoints fail until a
+        // read opens the WAL.
+        self.connection
+            .pragma_query_one::<i32>(None, "user_version")?;
+
+        // The database file must say that it needs the WAL before any record is written there. The
+        // first call writes that flag to the WAL, and the checkpoint copies it into the file.
+        self.restart_wal(self.generation.with_needs_wal(true))?;
+        self.checkpoint()?;
+
+        self.files.track_wal()?;
+        Ok(())
+    }
+
+    /// Replaces the previous process's `claims` with unknown outcomes.
+    ///
+    /// This needs no encryption key, because neither a claim nor its replacement contains a
+    /// response, and encrypted references are only copied.
+    fn mark_unknown(&mut self, claims: Vec<Entry>, now: StoreTime) -> rusqlite::Result<()> {
+        let mut unknown = Vec::new();
+        for Entry { id, row } in claims {
+            // An expired claim is left for the sweep. An unreadable one stays too, and blocks its
+            // key until it expires.
+            if let Some(row) = row
+                && let Ok(claim) = codec::decode(&id, &row.bytes)
+            {
+                let replacement = codec::encode(&id, &claim.with_lease_expired());
+                unknown.push((id, replacement));
+            }
+        }
+
+        self.commit(|transaction| {
+            for (id, row) in &unknown {
+                tables::put(transaction, id, row, now)?;
+            }
+            Ok(())
+        })?;
+
+        if !unknown.is_empty() {
+            tracing::warn!(
+                claims = unknown.len(),
+                "requests were in flight when the previous process stopped; their outcome is \
+                 unknown, and they will not execute again unless their route allows it"
+            );
+        }
+        Ok(())
+    }
+
     /// Runs `write` in a transaction that also saves the clock. On success the changes are durable.
     pub(super) fn commit(
         &mut self,
@@ -142,13 +188,11 @@ impl Database {
         let transaction = self.connection.transaction()?;
         write(&transaction)?;
         tables::set_clock(&transaction, self.clock.sample())?;
-        let count = |pragma| {
-            transaction
-                .prepare_cached(pragma)?
-                .query_row([], |row| row.get::<_, u32>(0))
-        };
-        let used_pages =
-            count("PRAGMA page_count")?.saturating_sub(count("PRAGMA freelist_count")?);
+
+        let all_pages = query_count(&transaction, "PRAGMA page_count")?;
+        let free_pages = query_count(&transaction, "PRAGMA freelist_count")?;
+        let used_pages = all_pages.saturating_sub(free_pages);
+
         transaction.commit()?;
         self.used_bytes = u64::from(used_pages) * PAGE_SIZE;
         Ok(())
@@ -162,22 +206,16 @@ impl Database {
         self.checkpoint()
     }
 
+    /// Makes a checkpoint if the WAL has reached [`CHECKPOINT_FRAMES`].
     pub(super) fn checkpoint_if_due(&mut self) -> rusqlite::Result<()> {
-        if wal_frames(&self.connection)? < CHECKPOINT_FRAMES {
-            Ok(())
-        } else {
-            self.checkpoint()
+        if wal_frames(&self.connection)? >= CHECKPOINT_FRAMES {
+            self.checkpoint()?;
         }
+        Ok(())
     }
 
     fn checkpoint(&mut self) -> rusqlite::Result<()> {
         self.restart_wal(self.generation.next())
-    }
-
-    /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
-    pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
-        self.restart_wal(self.generation.with_needs_wal(false))?;
-        self.connection.execute_batch("PRAGMA wal_checkpoint")
     }
 
     /// Copies the WAL into the database file, then starts a new WAL with `generation`. The
@@ -189,15 +227,62 @@ impl Database {
             .pragma_update(None, "user_version", generation.0)
     }
 
+    /// Makes the database file complete without its WAL. Nothing may be committed afterwards.
+    pub(super) fn detach_wal(&mut self) -> rusqlite::Result<()> {
+        self.restart_wal(self.generation.with_needs_wal(false))?;
+        self.connection.execute_batch("PRAGMA wal_checkpoint")
+    }
+
     /// Closes the database cleanly, which deletes the WAL.
     pub(super) fn close(mut self) -> rusqlite::Result<()> {
-        // Saves the clock, so that idle time is not counted as downtime.
+        // An empty commit saves the clock, so that idle time is not counted as downtime.
         self.commit(|_| Ok(()))?;
         self.detach_wal()?;
+
+        // SQLite deletes the WAL only if it may make a checkpoint when the connection is dropped.
         self.connection
-            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)
-            .map(drop)
+            .set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false)?;
+        Ok(())
     }
+}
+
+/// Writes the header of a new database. It is one page, so a killed process leaves either an empty
+/// or a valid file.
+fn create(files: &Files) -> Result<(), FileError> {
+    let application_id = i32::from_be_bytes(APPLICATION_ID);
+    let random = getrandom::u32().map_err(io::Error::other)?;
+    let Generation(generation) = Generation(random.cast_signed()).with_needs_wal(false);
+
+    let connection = connect(files)?;
+    connection.execute_batch(&format!(
+        "PRAGMA page_size = {PAGE_SIZE};
+         PRAGMA journal_mode = MEMORY;
+         BEGIN;
+         PRAGMA application_id = {application_id};
+         PRAGMA user_version = {generation};
+         COMMIT;
+         PRAGMA journal_mode = WAL;"
+    ))?;
+    Ok(())
+}
+
+fn connect(files: &Files) -> Result<Connection, FileError> {
+    if files.is_read_only {
+        return connect_immutable(&files.path);
+    }
+
+    // SQLite gives some relative paths a special meaning, such as `:memory:`.
+    let path = files.path.canonicalize()?;
+    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let connection = Connection::open_with_flags(path, flags)?;
+
+    // If the store is rejected, closing the connection must not apply an existing WAL. It must
+    // still delete an empty one that the connection has created.
+    let has_wal = !is_missing_or_empty(&files.wal_path)?;
+    connection.set_db_config(SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)?;
+
+    connection.execute_batch(CONNECTION_SETTINGS)?;
+    Ok(connection)
 }
 
 /// Opens the database file for reading. SQLite takes no lock and does not open the WAL.
@@ -215,37 +300,9 @@ pub(super) fn connect_immutable(path: &Path) -> Result<Connection, FileError> {
     Ok(Connection::open_with_flags(uri, flags)?)
 }
 
-fn connect(files: &Files) -> Result<Connection, FileError> {
-    if files.is_read_only {
-        return connect_immutable(&files.path);
-    }
-
-    let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    // SQLite gives some relative paths a special meaning, such as `:memory:`.
-    let connection = Connection::open_with_flags(files.path.canonicalize()?, flags)?;
-    // If the store is rejected, closing must not apply an existing WAL, but must delete an empty
-    // one that was created.
-    connection.set_db_config(
-        SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE,
-        !is_missing_or_empty(&files.wal_path)?,
-    )?;
-    connection.execute_batch(CONNECTION_SETTINGS)?;
-    Ok(connection)
-}
-
-/// Writes the header of a new database. It is one page, so a killed process leaves either an empty
-/// or a valid file.
-fn create(files: &Files) -> Result<(), FileError> {
-    let application_id = i32::from_be_bytes(APPLICATION_ID);
-    let random = getrandom::u32().map_err(io::Error::other)?;
-    let Generation(generation) = Generation(random.cast_signed()).with_needs_wal(false);
-    Ok(connect(files)?.execute_batch(&format!(
-        "PRAGMA page_size = {PAGE_SIZE};
-         PRAGMA journal_mode = MEMORY;
-         BEGIN;
-         PRAGMA application_id = {application_id};
-         PRAGMA user_version = {generation};
-         COMMIT;
-         PRAGMA journal_mode = WAL;"
-    ))?)
+/// Runs a `pragma` that returns one number.
+fn query_count(connection: &Connection, pragma: &str) -> rusqlite::Result<u32> {
+    connection
+        .prepare_cached(pragma)?
+        .query_row([], |columns| columns.get(0))
 }

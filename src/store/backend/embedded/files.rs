@@ -11,11 +11,13 @@ use std::{
 use rusqlite::ErrorCode;
 use rustix::fs::{Access, access};
 
-/// Why a store cannot be opened. Starting with an empty store instead would execute retries again.
+/// Why a store cannot be opened. Each of these stops oncegate, because starting with an empty store
+/// would execute retries again.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FileError {
     #[error("the file is locked by another process")]
     InUse,
+    /// The path or its file system is unsuitable.
     #[error("{0}")]
     Location(&'static str),
     #[error(
@@ -81,7 +83,9 @@ pub(super) struct Files {
     pub(super) database: File,
     /// Whether the database was opened without write access. It then has no WAL.
     pub(super) is_read_only: bool,
+    /// Identifies the file that was opened, so that its replacement can be detected.
     database_metadata: Metadata,
+    /// Identifies the WAL in the same way. It is `None` until [`Self::track_wal`] is called.
     wal_metadata: Option<Metadata>,
 }
 
@@ -89,7 +93,9 @@ impl Files {
     /// Opens and locks the database file, creating an empty one if there is no store at `path`.
     pub(super) fn lock(path: &Path) -> Result<Self, FileError> {
         check_no_orphan_wal(path)?;
-        // The file holds stored responses. SQLite gives the WAL the same mode.
+
+        // The file holds stored responses, so only its owner may read it. SQLite gives the WAL the
+        // same mode.
         let database = OpenOptions::new()
             .read(true)
             .write(true)
@@ -112,6 +118,7 @@ impl Files {
 
         let mut files = Self::lock_open_file(path, File::open(path)?)?;
         if !is_missing_or_empty(&wal_path)? {
+            // Applying the WAL needs write access, so `lock` reports why that is missing.
             drop(files);
             return Self::lock(path);
         }
@@ -127,10 +134,13 @@ impl Files {
         if let Some(risk) = check_file_system(&database)? {
             tracing::warn!(file = %path.display(), "{risk}");
         }
-        database.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => FileError::InUse,
-            TryLockError::Error(error) => error.into(),
-        })?;
+
+        match database.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Err(FileError::InUse),
+            Err(TryLockError::Error(error)) => return Err(error.into()),
+        }
+
         // If `path` was a dangling symlink, the location of the WAL is known only now.
         check_no_orphan_wal(path)?;
         Ok(Self {
@@ -146,15 +156,18 @@ impl Files {
     /// Records the identity of the WAL, after SQLite has created it.
     pub(super) fn track_wal(&mut self) -> io::Result<()> {
         // New files must survive a power loss. SQLite syncs the directory too, but ignores errors.
-        File::open(parent_directory(&self.wal_path)?)?.sync_all()?;
-        let wal = self.wal_metadata.insert(fs::metadata(&self.wal_path)?);
-        if wal.dev() != self.database_metadata.dev() {
+        let directory = parent_directory(&self.wal_path)?;
+        File::open(directory)?.sync_all()?;
+
+        let wal_metadata = fs::metadata(&self.wal_path)?;
+        if wal_metadata.dev() != self.database_metadata.dev() {
             tracing::warn!(
                 file = %self.wal_path.display(),
                 "the write-ahead log is on a different file system from the store and could be \
                  lost separately; mount the store's directory instead of the single file"
             );
         }
+        self.wal_metadata = Some(wal_metadata);
         Ok(())
     }
 
@@ -183,7 +196,7 @@ impl Drop for Files {
 /// counts as yes.
 fn is_at(file: &Metadata, path: &Path) -> bool {
     match fs::metadata(path) {
-        Ok(found) => (found.dev(), found.ino()) == (file.dev(), file.ino()),
+        Ok(found) => found.dev() == file.dev() && found.ino() == file.ino(),
         Err(error) => error.kind() != io::ErrorKind::NotFound,
     }
 }
@@ -199,41 +212,50 @@ pub(super) fn check_no_orphan_wal(path: &Path) -> Result<(), FileError> {
 
 pub(super) fn is_missing_or_empty(path: &Path) -> io::Result<bool> {
     match fs::metadata(path) {
+        Ok(metadata) => Ok(metadata.len() == 0),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        metadata => Ok(metadata?.len() == 0),
+        Err(error) => Err(error),
     }
 }
 
 /// Returns the database path with symlinks resolved and `-wal` appended.
 pub(super) fn wal_path_for(path: &Path) -> PathBuf {
-    let mut name = path
-        .canonicalize()
-        .unwrap_or_else(|_| path.to_owned())
-        .into_os_string();
-    name.push("-wal");
-    name.into()
+    let resolved = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let mut wal_path = resolved.into_os_string();
+    wal_path.push("-wal");
+    wal_path.into()
 }
 
 /// Rejects file systems with unreliable locks or syncs, which would silently allow duplicate
 /// executions. Returns a warning for one that is not persistent or may not enforce locks between
 /// machines.
 pub(super) fn check_file_system(file: &File) -> Result<Option<&'static str>, FileError> {
+    // These are the magic numbers of the file systems in statfs(2).
     const NFS: u64 = 0x6969;
-    const SMB: [u64; 3] = [0x517B, 0xFF53_4D42, 0xFE53_4D42];
-    // virtiofs reports itself as FUSE.
-    const FUSE_AND_9P: [u64; 2] = [0x6573_5546, 0x0102_1997];
-    const TMPFS: [u64; 2] = [0x0102_1994, 0x8584_58F6];
+    const SMB: u64 = 0x517B;
+    const SMB2: u64 = 0xFE53_4D42;
+    const CIFS: u64 = 0xFF53_4D42;
+    const FUSE: u64 = 0x6573_5546;
+    const V9FS: u64 = 0x0102_1997;
+    const TMPFS: u64 = 0x0102_1994;
+    const RAMFS: u64 = 0x8584_58F6;
     const OVERLAYFS: u64 = 0x794C_7630;
-    match rustix::fs::fstatfs(file).map_err(io::Error::from)?.f_type as u64 & 0xFFFF_FFFF {
-        kind if kind == NFS || SMB.contains(&kind) => Err(FileError::Location(
+
+    // The width and the sign of `f_type` depend on the platform, but the numbers have 32 bits.
+    let stats = rustix::fs::fstatfs(file).map_err(io::Error::from)?;
+    let magic_number = stats.f_type as u64 & 0xFFFF_FFFF;
+
+    match magic_number {
+        NFS | SMB | SMB2 | CIFS => Err(FileError::Location(
             "the store is on a network file system, where locks and syncs are unreliable; use a \
              local disk or Redis (store.url = \"redis://…\")",
         )),
-        kind if FUSE_AND_9P.contains(&kind) => Ok(Some(
+        // This includes virtiofs, which reports itself as FUSE.
+        FUSE | V9FS => Ok(Some(
             "the store is on a shared file system that may not enforce locks between machines; \
              make sure that no other instance uses this file",
         )),
-        kind if TMPFS.contains(&kind) => Ok(Some(
+        TMPFS | RAMFS => Ok(Some(
             "the store is on an in-memory file system, so a reboot loses all keys",
         )),
         OVERLAYFS => Ok(Some(
@@ -263,12 +285,14 @@ pub(super) fn with_hint(error: &io::Error) -> String {
             "the path is a directory; specify a file inside it",
         ),
     ];
+
     match HINTS.iter().find(|(kind, _)| *kind == error.kind()) {
         Some((_, hint)) => format!("{hint} ({error})"),
         None => error.to_string(),
     }
 }
 
+/// Returns the directory that contains `path`, which is `.` for a bare file name.
 pub(super) fn parent_directory(path: &Path) -> io::Result<&Path> {
     match path.parent() {
         Some(parent) if parent.as_os_str().is_empty() => Ok(Path::new(".")),

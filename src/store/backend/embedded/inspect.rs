@@ -1,9 +1,10 @@
 //! The `oncegate doctor` checks for the embedded store: format, permissions, file system, free
 //! space and sync latency.
 //!
-//! The database is read without a lock, which would lock out the proxy.
+//! The database is read without a lock, because a lock would keep the proxy from opening it.
 
 use std::{
+    fmt::Display,
     fs::{self, File},
     io::{self, Write},
     os::unix::fs::MetadataExt,
@@ -28,46 +29,42 @@ use crate::{
     store::{backend::finding::Finding, checks::usage::format_mib},
 };
 
+const MIB: u64 = 1 << 20;
+
+/// The permission bits of the group and of other users.
+const ACCESS_BY_OTHERS: u32 = 0o077;
+
+/// The number of syncs that are timed.
 const SYNC_SAMPLES: usize = 20;
-const PAGE: usize = 4096;
-/// The warning threshold. Each execution waits for two syncs: the claim and the response.
+
+/// The data that is written before each of those syncs. It has the size of a database page.
+const SYNC_DATA: [u8; 4096] = [0xA5; 4096];
+
+/// A longer median sync gets a warning, because each execution waits for two syncs: one for the
+/// claim, and one for the response.
 const SLOW_SYNC: Duration = Duration::from_millis(20);
 
 /// Checks the store at `path`. `max_size` is `store.max_size` in bytes.
 pub(in crate::store) fn inspect(path: &Path, max_size: u64) -> Vec<Finding> {
-    let unusable = |error: String| {
-        Finding::error(
-            "store file",
-            format!("{}: {error}", path.display()),
-            "check store.url",
-        )
-    };
     let directory = match parent_directory(path) {
         Ok(directory) => directory,
-        Err(error) => return vec![unusable(error.to_string())],
+        Err(error) => return vec![unusable_file(path, error)],
     };
-    let mut findings =
-        vec![check_file(path, max_size).unwrap_or_else(|error| unusable(error.to_string()))];
-    let describe = |error| format!("{}: {}", directory.display(), with_hint(&error));
-    match File::open(directory) {
-        Ok(opened) => findings.push(inspect_file_system(&opened)),
+
+    let file = check_file(path, max_size).unwrap_or_else(|error| unusable_file(path, error));
+
+    let file_system = match File::open(directory) {
+        Ok(opened) => inspect_file_system(&opened),
         Err(error) => {
+            let message = describe_directory_error(directory, &error);
             let remedy = "check store.url and the directory's permissions";
-            findings.push(Finding::error("store directory", describe(error), remedy));
-            return findings;
+            return vec![file, Finding::error("store directory", message, remedy)];
         }
-    }
-    findings.push(check_free_space(directory));
-    findings.push(match measure_syncs(directory) {
-        Ok(times) => check_sync_latency(times),
-        Err(error) => Finding::error(
-            "store sync",
-            describe(error),
-            "run this command as the user that runs oncegate, and give that user write access to \
-             the directory",
-        ),
-    });
-    findings
+    };
+
+    let free_space = check_free_space(directory);
+    let sync_latency = check_sync_latency(directory);
+    vec![file, file_system, free_space, sync_latency]
 }
 
 /// Returns the encoded ID settings saved in the store at `path`, if it has any.
@@ -75,128 +72,161 @@ pub(in crate::store) fn read_settings(path: &Path) -> Result<Option<Bytes>, BoxE
     if is_missing_or_empty(path)? {
         return Ok(None);
     }
+
     let connection = connect_immutable(path)?;
     Ok(tables::settings(&connection)?)
 }
 
+fn unusable_file(path: &Path, error: impl Display) -> Finding {
+    let message = format!("{}: {error}", path.display());
+    Finding::error("store file", message, "check store.url")
+}
+
+fn describe_directory_error(directory: &Path, error: &io::Error) -> String {
+    format!("{}: {}", directory.display(), with_hint(error))
+}
+
+/// Checks the format and the permissions of the database file.
 fn check_file(path: &Path, max_size: u64) -> Result<Finding, FileError> {
+    let check = "store file";
     let location = path.display();
+
     check_no_orphan_wal(path)?;
     if !path.try_exists()? {
-        return Ok(Finding::ok(
-            "store file",
-            format!("{location} does not exist yet; an empty store will be created"),
-        ));
+        let message = format!("{location} does not exist yet; an empty store will be created");
+        return Ok(Finding::ok(check, message));
     }
+
     let metadata = fs::metadata(path)?;
     if !metadata.is_file() {
         return Err(FileError::Location("the path is not a regular file"));
     }
-    let wal = wal_path_for(path);
+    let wal_path = wal_path_for(path);
     if metadata.len() > 0 {
-        check_header(&File::open(path)?, &wal)?;
+        let file = File::open(path)?;
+        check_header(&file, &wal_path)?;
     }
+
     let size = format_mib(metadata.len());
-    if metadata.mode() & 0o077 != 0 {
+    if metadata.mode() & ACCESS_BY_OTHERS != 0 {
         let message = format!(
             "{location}, {size}: contains stored responses and is accessible to other users"
         );
-        return Ok(Finding::warning(
-            "store file",
-            message,
-            format!("chmod 600 {location}*"),
-        ));
+        let remedy = format!("chmod 600 {location}*");
+        return Ok(Finding::warning(check, message, remedy));
     }
-    let usage = match is_locked(&metadata) {
-        Some(true) => "in use by an instance".to_owned(),
-        Some(false) if is_missing_or_empty(&wal)? => "not in use".to_owned(),
-        Some(false) => format!(
-            "not in use; not closed cleanly, so keep it together with {}",
-            wal.display()
-        ),
-        None => "cannot determine whether it is in use".to_owned(),
+
+    let usage = describe_usage(&metadata, &wal_path)?;
+    let max_mib = max_size / MIB;
+    let message = format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}");
+    Ok(Finding::ok(check, message))
+}
+
+/// Says whether an instance is using the database file that has this `metadata`.
+fn describe_usage(metadata: &fs::Metadata, wal_path: &Path) -> io::Result<String> {
+    let Some(is_in_use) = is_locked(metadata) else {
+        return Ok("cannot determine whether it is in use".to_owned());
     };
-    let max_mib = max_size / (1 << 20);
-    Ok(Finding::ok(
-        "store file",
-        format!("{location}, {size} (store.max_size is {max_mib} MiB), {usage}"),
-    ))
+
+    if is_in_use {
+        Ok("in use by an instance".to_owned())
+    } else if is_missing_or_empty(wal_path)? {
+        Ok("not in use".to_owned())
+    } else {
+        Ok(format!(
+            "not in use; not closed cleanly, so keep it together with {}",
+            wal_path.display()
+        ))
+    }
 }
 
 /// Returns whether `/proc/locks` lists a lock on the file, or `None` if that list is unavailable.
 fn is_locked(metadata: &fs::Metadata) -> Option<bool> {
-    let (major, minor) = (
-        rustix::fs::major(metadata.dev()),
-        rustix::fs::minor(metadata.dev()),
-    );
-    let name = format!("{major:02x}:{minor:02x}:{}", metadata.ino());
+    // The list identifies a file by its device and inode numbers.
+    let major = rustix::fs::major(metadata.dev());
+    let minor = rustix::fs::minor(metadata.dev());
+    let file_id = format!("{major:02x}:{minor:02x}:{}", metadata.ino());
+
     let locks = fs::read_to_string("/proc/locks").ok()?;
-    Some(
-        locks
-            .lines()
-            .any(|line| line.split_whitespace().any(|column| column == name)),
-    )
+    Some(locks.split_whitespace().any(|column| column == file_id))
 }
 
 fn inspect_file_system(directory: &File) -> Finding {
     let check = "store file system";
     match check_file_system(directory) {
         Ok(None) => Finding::ok(check, "local"),
-        Ok(Some(risk)) => Finding::warning(
-            check,
-            risk,
-            "set store.url to a path on a persistent local disk",
-        ),
+        Ok(Some(risk)) => {
+            let remedy = "set store.url to a path on a persistent local disk";
+            Finding::warning(check, risk, remedy)
+        }
         Err(FileError::Location(reason)) => Finding::error(check, reason, "change store.url"),
         Err(error) => Finding::warning(check, error.to_string(), ""),
     }
 }
 
 fn check_free_space(directory: &Path) -> Finding {
-    // Check only the disk, by treating the store as empty and unlimited in size.
+    let check = "store disk";
+
+    // Only the disk is checked here, so the store is treated as empty and unlimited in size.
     let mut space = SpaceLimits::new(u64::MAX);
     space.refresh(directory);
-    match (space.low_capacity(0), space.disk_free()) {
-        (Some(low_capacity), _) => Finding::error(
-            "store disk",
-            low_capacity.message,
-            "free disk space or change store.url",
-        ),
-        (None, Some(free)) => Finding::ok("store disk", format!("{} MiB free", free / (1 << 20))),
-        (None, None) => Finding::warning("store disk", "cannot determine the free space", ""),
+    if let Some(low_capacity) = space.low_capacity(0) {
+        let remedy = "free disk space or change store.url";
+        return Finding::error(check, low_capacity.message, remedy);
+    }
+
+    match space.disk_free() {
+        Some(free) => Finding::ok(check, format!("{} MiB free", free / MIB)),
+        None => Finding::warning(check, "cannot determine the free space", ""),
     }
 }
 
+fn check_sync_latency(directory: &Path) -> Finding {
+    let check = "store sync";
+    let times = match measure_syncs(directory) {
+        Ok(times) => times,
+        Err(error) => {
+            let message = describe_directory_error(directory, &error);
+            let remedy = "run this command as the user that runs oncegate, and give that user \
+                write access to the directory";
+            return Finding::error(check, message, remedy);
+        }
+    };
+
+    let median = times[SYNC_SAMPLES / 2];
+    let max = times[SYNC_SAMPLES - 1];
+    let message = format!(
+        "median {}, max {} over {SYNC_SAMPLES} syncs",
+        format_millis(median),
+        format_millis(max)
+    );
+
+    if median > SLOW_SYNC {
+        let remedy =
+            "each execution waits for two syncs; move the store to a faster disk (store.url)";
+        return Finding::warning(check, message, remedy);
+    }
+    Finding::ok(check, message)
+}
+
 /// Times writes and syncs of a temporary file in `directory`. Returns the sorted durations.
-fn measure_syncs(directory: &Path) -> io::Result<Vec<Duration>> {
+fn measure_syncs(directory: &Path) -> io::Result<[Duration; SYNC_SAMPLES]> {
     let mut file = tempfile::Builder::new()
         .prefix(".oncegate-doctor-")
         .tempfile_in(directory)?;
-    let mut times = Vec::with_capacity(SYNC_SAMPLES);
-    for _ in 0..SYNC_SAMPLES {
+
+    let mut times = [Duration::ZERO; SYNC_SAMPLES];
+    for time in &mut times {
         let started = Instant::now();
-        file.write_all(&[0xA5; PAGE])?;
+        file.write_all(&SYNC_DATA)?;
         file.as_file().sync_data()?;
-        times.push(started.elapsed());
+        *time = started.elapsed();
     }
+
     times.sort_unstable();
     Ok(times)
 }
 
-fn check_sync_latency(times: Vec<Duration>) -> Finding {
-    let median = times.get(times.len() / 2).copied().unwrap_or_default();
-    let max = times.last().copied().unwrap_or_default();
-    let millis = |time: Duration| format!("{:.1} ms", time.as_secs_f64() * 1000.0);
-    let message = format!(
-        "median {}, max {} over {} syncs",
-        millis(median),
-        millis(max),
-        times.len()
-    );
-    if median > SLOW_SYNC {
-        let remedy =
-            "each execution waits for two syncs; move the store to a faster disk (store.url)";
-        return Finding::warning("store sync", message, remedy);
-    }
-    Finding::ok("store sync", message)
+fn format_millis(time: Duration) -> String {
+    format!("{:.1} ms", time.as_secs_f64() * 1000.0)
 }

@@ -2,15 +2,19 @@
 //! counter that both contain, the [`Generation`], links them.
 //!
 //! SQLite treats a missing WAL as empty, applies any WAL that it finds, and stops reading one at
-//! the first damaged frame. Each of these would silently lose claims. The checks never write. For
-//! the offsets they use, see <https://www.sqlite.org/fileformat.html>.
+//! the first damaged *frame*, which is its copy of one page. Each of these would silently lose
+//! claims.
+//!
+//! [`check_header`] runs before SQLite opens the files, and [`Header::check_contents`] afterwards.
+//! Neither of them writes. <https://www.sqlite.org/fileformat.html> describes both file formats.
 
-use std::{fs::File, io, os::unix::fs::FileExt, path::Path};
+use std::{fs::File, io, ops::Range, os::unix::fs::FileExt, path::Path};
 
 use rusqlite::Connection;
 
 use super::files::{FileError, is_missing_or_empty};
 
+/// The size of a database page in bytes.
 pub(super) const PAGE_SIZE: u64 = 4096;
 
 /// SQLite's `application_id`: a fixed prefix, and the oldest format version that can use the file.
@@ -19,60 +23,94 @@ pub(super) const APPLICATION_ID: [u8; 4] = [b'o', b'c', b'g', 1];
 /// Larger databases are not scanned for damaged pages, because that would delay startup.
 const MAX_SCANNED_BYTES: u64 = 64 << 20;
 
-const WAL_MAGIC: [u8; 3] = [0x37, 0x7F, 0x06];
-const WAL_HEADER_LEN: usize = 32;
-const FRAME_HEADER_LEN: usize = 24;
+// The header of the database file.
+const DATABASE_HEADER_LEN: usize = 100;
+const DATABASE_MAGIC: &[u8] = b"SQLite format 3\0";
+const PAGE_COUNT_OFFSET: usize = 28;
+const USER_VERSION_OFFSET: usize = 60;
+const APPLICATION_ID_OFFSET: usize = 68;
 
-/// Links a database to its WAL. Stored as SQLite's `user_version`.
+// The header of the WAL. Its salt is a random value that changes whenever the WAL starts again.
+const WAL_HEADER_LEN: usize = 32;
+const WAL_MAGIC: [u8; 3] = [0x37, 0x7F, 0x06];
+const WAL_SALT: Range<usize> = 16..24;
+const WAL_CHECKSUM_OFFSET: usize = 24;
+
+// The header of a frame. Only the last frame of a commit has a database size other than zero.
+const FRAME_HEADER_LEN: usize = 24;
+const FRAME_DATABASE_SIZE: Range<usize> = 4..8;
+const FRAME_SALT: Range<usize> = 8..16;
+
+/// Links a database to its WAL. It is stored as SQLite's `user_version`.
 ///
 /// Every WAL starts with a transaction that writes only the generation. The value in the database
 /// file can therefore be compared with the value that SQLite reads through the WAL.
+///
+/// The lowest bit says whether the database needs its WAL, which it does from startup until a clean
+/// close. The other bits count checkpoints, starting from a random number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Generation(pub(super) i32);
 
 impl Generation {
-    /// The lowest bit is set from startup until a clean close.
+    const NEEDS_WAL: i32 = 0b01;
+    const ONE_CHECKPOINT: i32 = 0b10;
+
     fn needs_wal(self) -> bool {
-        self.0 & 1 == 1
+        self.0 & Self::NEEDS_WAL != 0
     }
 
+    #[must_use]
     pub(super) fn with_needs_wal(self, needs_wal: bool) -> Self {
-        Self(self.0 & !1 | i32::from(needs_wal))
+        if needs_wal {
+            Self(self.0 | Self::NEEDS_WAL)
+        } else {
+            Self(self.0 & !Self::NEEDS_WAL)
+        }
     }
 
-    /// The other bits count checkpoints, starting from a random number.
+    /// Returns the generation after one more checkpoint.
+    #[must_use]
     pub(super) fn next(self) -> Self {
-        Self(self.0.wrapping_add(2))
+        Self(self.0.wrapping_add(Self::ONE_CHECKPOINT))
     }
 }
 
 /// The state of the database file without its WAL.
 pub(super) struct Header {
     generation: Generation,
+    /// The length of the file in bytes, according to its header.
     expected_len: u64,
-    len: u64,
+    actual_len: u64,
 }
 
 /// Checks that `file` is a store in the current format, and that its WAL exists if it is needed.
 /// Does not use SQLite.
-pub(super) fn check_header(file: &File, wal: &Path) -> Result<Header, FileError> {
-    let bytes = read_at::<100>(file, 0)?.ok_or(FileError::NotAStore)?;
+pub(super) fn check_header(file: &File, wal_path: &Path) -> Result<Header, FileError> {
+    let Some(bytes) = read_at::<DATABASE_HEADER_LEN>(file, 0)? else {
+        return Err(FileError::NotAStore);
+    };
     let field = |at: usize| [bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]];
-    let (page_count, user_version, application_id) = (field(28), field(60), field(68));
-    if !bytes.starts_with(b"SQLite format 3\0") || application_id[..3] != APPLICATION_ID[..3] {
+
+    let [expected_prefix @ .., supported_version] = APPLICATION_ID;
+    let [prefix @ .., version] = field(APPLICATION_ID_OFFSET);
+    if !bytes.starts_with(DATABASE_MAGIC) || prefix != expected_prefix {
         return Err(FileError::NotAStore);
     }
-    if application_id != APPLICATION_ID {
-        return Err(FileError::UnknownFormat(application_id[3]));
+    if version != supported_version {
+        return Err(FileError::UnknownFormat(version));
     }
+
+    let user_version = i32::from_be_bytes(field(USER_VERSION_OFFSET));
+    let page_count = u32::from_be_bytes(field(PAGE_COUNT_OFFSET));
     let header = Header {
-        generation: Generation(i32::from_be_bytes(user_version)),
-        expected_len: u64::from(u32::from_be_bytes(page_count)) * PAGE_SIZE,
-        len: file.metadata()?.len(),
+        generation: Generation(user_version),
+        expected_len: u64::from(page_count) * PAGE_SIZE,
+        actual_len: file.metadata()?.len(),
     };
-    if is_missing_or_empty(wal)? {
+
+    if is_missing_or_empty(wal_path)? {
         if header.generation.needs_wal() {
-            return Err(FileError::MissingWal(wal.to_owned()));
+            return Err(FileError::MissingWal(wal_path.to_owned()));
         }
         header.check_length()?;
     }
@@ -84,97 +122,143 @@ impl Header {
     pub(super) fn check_contents(
         &self,
         connection: &Connection,
-        wal: &Path,
+        wal_path: &Path,
     ) -> Result<Generation, FileError> {
         let current = Generation(connection.pragma_query_one(None, "user_version")?);
-        let needs_wal = self.generation.needs_wal();
-        // A WAL in use is one generation ahead of the file. The two are also allowed to be equal,
-        // as they are during a checkpoint. The length is not checked then, because the checkpoint
-        // may not have extended the file yet.
-        let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
-        if is_wal_ahead {
-            self.check_length()?;
-        } else if current.with_needs_wal(needs_wal) != self.generation {
-            return Err(FileError::WrongWal(wal.to_owned()));
+        self.check_generation(current, wal_path)?;
+
+        if self.generation.needs_wal() {
+            check_wal(connection, wal_path)?;
         }
-        if needs_wal && is_wal_damaged(&File::open(wal)?, wal_frames(connection)?)? {
-            return Err(FileError::Damaged(format!(
-                "its write-ahead log {} is corrupt",
-                wal.display()
-            )));
-        }
-        if self.len <= MAX_SCANNED_BYTES {
-            let report: String =
-                connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get(0))?;
-            if report != "ok" {
-                return Err(FileError::Damaged(
-                    report.lines().last().unwrap_or_default().to_owned(),
-                ));
-            }
+        if self.actual_len <= MAX_SCANNED_BYTES {
+            check_pages(connection)?;
         }
         Ok(current)
     }
 
+    /// Compares the file's generation with the `current` one, which SQLite read through the WAL.
+    fn check_generation(&self, current: Generation, wal_path: &Path) -> Result<(), FileError> {
+        // A WAL in use is one generation ahead of the file.
+        let needs_wal = self.generation.needs_wal();
+        let is_wal_ahead = needs_wal && current.with_needs_wal(true) == self.generation.next();
+        if is_wal_ahead {
+            return self.check_length();
+        }
+
+        // The two may also be equal, as they are during a checkpoint. The length is not checked
+        // then, because the checkpoint may not have extended the file yet.
+        if current.with_needs_wal(needs_wal) != self.generation {
+            return Err(FileError::WrongWal(wal_path.to_owned()));
+        }
+        Ok(())
+    }
+
     fn check_length(&self) -> Result<(), FileError> {
-        if self.len < self.expected_len {
-            return Err(FileError::Damaged(format!(
+        if self.actual_len < self.expected_len {
+            let damage = format!(
                 "truncated to {} of {} bytes",
-                self.len, self.expected_len
-            )));
+                self.actual_len, self.expected_len
+            );
+            return Err(FileError::Damaged(damage));
         }
         Ok(())
     }
 }
 
-/// Returns the number of committed frames in the WAL. A frame holds one page.
+/// Runs SQLite's own check of every page, up to the first problem.
+fn check_pages(connection: &Connection) -> Result<(), FileError> {
+    let report: String =
+        connection.query_row("PRAGMA integrity_check(1)", [], |columns| columns.get(0))?;
+    if report != "ok" {
+        let damage = report.lines().last().unwrap_or_default();
+        return Err(FileError::Damaged(damage.to_owned()));
+    }
+    Ok(())
+}
+
+fn check_wal(connection: &Connection, wal_path: &Path) -> Result<(), FileError> {
+    let wal = File::open(wal_path)?;
+    let valid_frames = wal_frames(connection)?;
+    if is_wal_damaged(&wal, valid_frames)? {
+        let damage = format!("its write-ahead log {} is corrupt", wal_path.display());
+        return Err(FileError::Damaged(damage));
+    }
+    Ok(())
+}
+
+/// Returns the number of committed frames in the WAL.
 pub(super) fn wal_frames(connection: &Connection) -> rusqlite::Result<u32> {
+    // This mode makes no checkpoint. The second column of the result is the number of frames.
     connection
         .prepare_cached("PRAGMA wal_checkpoint(NOOP)")?
-        .query_row([], |row| row.get(1))
+        .query_row([], |columns| columns.get(1))
 }
 
 /// Returns whether SQLite discarded acknowledged commits when it accepted only `valid_frames`. One
 /// discarded commit can be the unacknowledged result of a power loss. Two cannot, because each is
 /// synced before the next begins.
 fn is_wal_damaged(wal: &File, valid_frames: u32) -> io::Result<bool> {
-    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)?.filter(is_wal_header_valid) else {
+    const FRAME_LEN: u64 = FRAME_HEADER_LEN as u64 + PAGE_SIZE;
+
+    let Some(header) = read_at::<WAL_HEADER_LEN>(wal, 0)? else {
         return Ok(true);
     };
-    let mut discarded_commits = 0;
-    for index in u64::from(valid_frames).. {
-        let offset = WAL_HEADER_LEN as u64 + index * (FRAME_HEADER_LEN as u64 + PAGE_SIZE);
-        let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? else {
-            break;
-        };
+    if !is_wal_header_valid(&header) {
+        return Ok(true);
+    }
+
+    let mut discarded_commits: usize = 0;
+    let mut offset = WAL_HEADER_LEN as u64 + u64::from(valid_frames) * FRAME_LEN;
+    while let Some(frame) = read_at::<FRAME_HEADER_LEN>(wal, offset)? {
+        let ends_commit = frame[FRAME_DATABASE_SIZE] != [0; 4];
         // Frames from before the last checkpoint have a different salt.
-        let (is_commit, has_current_salt) = (frame[4..8] != [0; 4], frame[8..16] == header[16..24]);
-        discarded_commits += usize::from(is_commit && has_current_salt);
+        let is_current = frame[FRAME_SALT] == header[WAL_SALT];
+        if ends_commit && is_current {
+            discarded_commits += 1;
+        }
+        offset += FRAME_LEN;
     }
     Ok(discarded_commits > 1)
 }
 
 /// Verifies the magic number and the checksum. SQLite ignores the whole WAL if either is wrong.
 fn is_wal_header_valid(header: &[u8; WAL_HEADER_LEN]) -> bool {
-    // The last bit of the magic number selects the byte order of the checksummed words.
-    let decode = if header[3] & 1 == 1 {
+    if !header.starts_with(&WAL_MAGIC) {
+        return false;
+    }
+
+    // The lowest bit of the next byte selects the byte order of the checksummed words.
+    let is_big_endian = header[WAL_MAGIC.len()] & 1 == 1;
+    let decode_word = if is_big_endian {
         u32::from_be_bytes
     } else {
         u32::from_le_bytes
     };
-    let (words, checksum) = header.as_chunks::<4>().0.split_at(6);
-    let (mut first, mut second) = (0_u32, 0_u32);
+
+    // Section 4.2 of the file format defines the checksum, which consists of two sums.
+    let (checksummed, stored_checksum) = header.split_at(WAL_CHECKSUM_OFFSET);
+    let (words, _) = checksummed.as_chunks::<4>();
+    let mut first: u32 = 0;
+    let mut second: u32 = 0;
     for pair in words.chunks_exact(2) {
-        first = first.wrapping_add(decode(pair[0])).wrapping_add(second);
-        second = second.wrapping_add(decode(pair[1])).wrapping_add(first);
+        first = first
+            .wrapping_add(decode_word(pair[0]))
+            .wrapping_add(second);
+        second = second
+            .wrapping_add(decode_word(pair[1]))
+            .wrapping_add(first);
     }
-    header.starts_with(&WAL_MAGIC) && checksum == [first.to_be_bytes(), second.to_be_bytes()]
+
+    let checksum = [first.to_be_bytes(), second.to_be_bytes()];
+    stored_checksum == checksum.as_flattened()
 }
 
-/// Returns `None` if the file is too short.
+/// Reads `N` bytes at `offset`. Returns `None` if the file is too short.
 fn read_at<const N: usize>(file: &File, offset: u64) -> io::Result<Option<[u8; N]>> {
     let mut bytes = [0; N];
     match file.read_exact_at(&mut bytes, offset) {
+        Ok(()) => Ok(Some(bytes)),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
-        read => read.map(|()| Some(bytes)),
+        Err(error) => Err(error),
     }
 }

@@ -10,21 +10,21 @@ use crate::store::checks::{
     usage::{Space, format_mib},
 };
 
-/// The disk's size divided by this, within the bounds below, is reserved for the responses of
-/// requests in flight.
+/// A twentieth of the disk is reserved for the responses of requests in flight, but at least
+/// [`MIN_RESERVE`] and at most [`MAX_RESERVE`] bytes.
 const RESERVE_DIVISOR: u64 = 20;
 const MIN_RESERVE: u64 = 16 << 20;
 const MAX_RESERVE: u64 = 256 << 20;
 
-/// Checks whether `store.max_size` and the free disk space allow new claims.
+/// The two limits on the store's usage: `store.max_size`, and the free disk space.
 ///
 /// Usage is the size of the pages in use, not the file length, because the file reuses freed pages
 /// without shrinking.
 #[derive(Clone, Debug)]
 pub(super) struct SpaceLimits {
-    /// `store.max_size`
+    /// `store.max_size` in bytes.
     max_size: u64,
-    /// `None` until [`Self::refresh`] succeeds.
+    /// This is `None` until [`Self::refresh`] succeeds.
     disk: Option<DiskStats>,
 }
 
@@ -36,6 +36,7 @@ struct DiskStats {
 }
 
 impl DiskStats {
+    /// Returns the free space below which new claims are rejected.
     fn reserve(self) -> u64 {
         (self.size / RESERVE_DIVISOR).clamp(MIN_RESERVE, MAX_RESERVE)
     }
@@ -59,6 +60,7 @@ impl SpaceLimits {
         }
     }
 
+    /// Returns the free disk space in bytes, if it is known.
     pub(super) fn disk_free(&self) -> Option<u64> {
         self.disk.map(|disk| disk.free)
     }
@@ -66,20 +68,26 @@ impl SpaceLimits {
     /// Returns `used` with the lower of two limits: `store.max_size`, and the size that the disk
     /// allows.
     pub(super) fn measure(&self, used: u64) -> Space {
-        let available = self
-            .disk
-            .map_or(u64::MAX, |disk| disk.free.saturating_sub(disk.reserve()));
+        let available = match self.disk {
+            Some(disk) => disk.free.saturating_sub(disk.reserve()),
+            None => u64::MAX,
+        };
+        let disk_limit = used.saturating_add(available);
+
         Space {
             used,
-            limit: self.max_size.min(used.saturating_add(available)),
+            limit: self.max_size.min(disk_limit),
         }
     }
 
     /// Returns the reason to reject new claims, if space is low. `used` is the store's usage in
     /// bytes.
     pub(super) fn low_capacity(&self, used: u64) -> Option<LowCapacity> {
-        if let Some(disk) = self.disk.filter(|disk| disk.free < disk.reserve()) {
-            let (free, reserve) = (format_mib(disk.free), format_mib(disk.reserve()));
+        if let Some(disk) = self.disk
+            && disk.free < disk.reserve()
+        {
+            let free = format_mib(disk.free);
+            let reserve = format_mib(disk.reserve());
             let message = format!(
                 "the store's disk has {free} free, less than the {reserve} reserved for requests \
                  in flight; free disk space or move the store (store.url)"
@@ -89,15 +97,20 @@ impl SpaceLimits {
                 message,
             });
         }
-        (used >= self.max_size).then(|| LowCapacity {
-            reason: SuspendReason::Full,
-            message: format!(
-                "the store uses {} and its limit is {}; raise store.max_size or shorten \
-                 `retention`",
-                format_mib(used),
-                format_mib(self.max_size)
-            ),
-        })
+
+        if used >= self.max_size {
+            let used = format_mib(used);
+            let limit = format_mib(self.max_size);
+            let message = format!(
+                "the store uses {used} and its limit is {limit}; raise store.max_size or shorten \
+                 `retention`"
+            );
+            return Some(LowCapacity {
+                reason: SuspendReason::Full,
+                message,
+            });
+        }
+        None
     }
 }
 
@@ -107,40 +120,43 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
+    fn limits(max_size: u64, disk: DiskStats) -> SpaceLimits {
+        SpaceLimits {
+            max_size,
+            disk: Some(disk),
+        }
+    }
+
     #[test]
     fn claims_stop_at_max_size_and_resume_below_it() {
         let space = SpaceLimits::new(10 * MIB);
         assert_eq!(space.low_capacity(0), None);
-        let low_capacity = space
+
+        let full = space
             .low_capacity(10 * MIB)
             .expect("the store should be full");
-        assert_eq!(low_capacity.reason, SuspendReason::Full);
-        assert!(
-            low_capacity.message.contains("store.max_size")
-                && low_capacity.message.contains("10.0 MiB"),
-            "{}",
-            low_capacity.message
-        );
+        assert_eq!(full.reason, SuspendReason::Full);
+        assert!(full.message.contains("store.max_size"), "{}", full.message);
+        assert!(full.message.contains("10.0 MiB"), "{}", full.message);
+
         assert_eq!(space.low_capacity(10 * MIB - 1), None);
     }
 
     #[test]
     fn disk_reserve_scales_with_disk_size() {
-        let low_capacity_for = |free, size| {
-            SpaceLimits {
-                disk: Some(DiskStats { free, size }),
-                ..SpaceLimits::new(MIB)
-            }
-            .low_capacity(0)
-        };
         for (size, reserve) in [
             (100 * MIB, 16 * MIB),
             (1000 * MIB, 50 * MIB),
             (1 << 40, 256 * MIB),
         ] {
-            assert_eq!(low_capacity_for(reserve, size), None, "{size}");
+            let reason_with = |free| {
+                let space = limits(MIB, DiskStats { free, size });
+                space.low_capacity(0).map(|low| low.reason)
+            };
+
+            assert_eq!(reason_with(reserve), None, "{size}");
             assert_eq!(
-                low_capacity_for(reserve - 1, size).map(|low_capacity| low_capacity.reason),
+                reason_with(reserve - 1),
                 Some(SuspendReason::LowDisk),
                 "{size}"
             );
@@ -150,20 +166,25 @@ mod tests {
     #[test]
     fn refresh_reads_disk_stats_and_ignores_errors() {
         let mut space = SpaceLimits::new(MIB);
+
         space.refresh(Path::new("/"));
         let disk = space.disk.expect("statvfs should succeed on /");
         assert!(disk.free <= disk.size && disk.size > 0, "{disk:?}");
+
         space.refresh(Path::new("/nowhere/at/all"));
         assert_eq!(space.disk, Some(disk));
     }
 
     #[test]
     fn limit_is_the_lower_of_max_size_and_the_disk() {
-        let disk = Some(DiskStats {
+        // This disk has a reserve of 16 MiB, so the store can grow by 4 MiB.
+        let disk = DiskStats {
             free: 20 * MIB,
             size: 100 * MIB,
-        });
-        let limit = |max_size| SpaceLimits { disk, max_size }.measure(MIB).limit;
-        assert_eq!((limit(2 * MIB), limit(50 * MIB)), (2 * MIB, 5 * MIB));
+        };
+        let used = MIB;
+
+        assert_eq!(limits(2 * MIB, disk).measure(used).limit, 2 * MIB);
+        assert_eq!(limits(50 * MIB, disk).measure(used).limit, 5 * MIB);
     }
 }

@@ -15,6 +15,8 @@ use crate::store::backend::{HEAD_LEN, Row, Selection};
 ///
 /// Times are on the store's clock, in nanoseconds unless noted. Queries name their columns, so that
 /// a later release can add some.
+///
+/// SQLite stores each `CREATE` statement as it is written, so its layout is part of the file.
 pub(super) const SCHEMA: &str = "
     CREATE TABLE records (
         id         BLOB NOT NULL UNIQUE,
@@ -34,8 +36,10 @@ pub(super) const SCHEMA: &str = "
 
 /// Selects the claimed rows. The first condition is redundant, but SQLite needs it to use the
 /// partial index.
-pub(super) const OPEN_CLAIMS: &str = "SELECT id, updated_at, head, length(tail), NULL FROM records \
-     WHERE state != 'completed' AND state = 'claimed'";
+pub(super) const OPEN_CLAIMS: &str = "
+    SELECT id, updated_at, head, length(tail), NULL
+    FROM records
+    WHERE state != 'completed' AND state = 'claimed'";
 
 /// Bounds the data deleted in one sweep, because SQLite reads every page of a large record to free
 /// it.
@@ -49,14 +53,17 @@ pub(super) enum Load {
     Full,
 }
 
-/// A record ID and its row, or `None` if that has expired.
-type Entry = (RecordId, Option<Row>);
+/// A row of the table `records`.
+pub(super) struct Entry {
+    pub(super) id: RecordId,
+    /// This is `None` if the record has expired, but has not been deleted yet.
+    pub(super) row: Option<Row>,
+}
 
 /// Returns whether the [`SCHEMA`] has been created.
 pub(super) fn exist(connection: &Connection) -> Result<bool> {
-    connection
-        .prepare("SELECT 1 FROM sqlite_schema")?
-        .exists([])
+    let mut statement = connection.prepare("SELECT 1 FROM sqlite_schema")?;
+    statement.exists([])
 }
 
 /// Returns the row for `id`, unless it has expired by `now`.
@@ -70,11 +77,12 @@ pub(super) fn get(
         Load::Head => "SELECT id, updated_at, head, length(tail), NULL FROM records WHERE id = ?",
         Load::Full => "SELECT id, updated_at, head, length(tail), tail FROM records WHERE id = ?",
     };
+
     let entry = connection
         .prepare_cached(sql)?
-        .query_row([id.0], |row| to_entry(row, now))
+        .query_row([id.0], |columns| to_entry(columns, now))
         .optional()?;
-    Ok(entry.and_then(|(_, row)| row))
+    Ok(entry.and_then(|entry| entry.row))
 }
 
 /// Returns the heads of up to `limit` rows in ID order, starting after `after`.
@@ -85,52 +93,115 @@ pub(super) fn list(
     limit: usize,
     now: StoreTime,
 ) -> Result<Vec<Entry>> {
+    const ALL: &str = "
+        SELECT id, updated_at, head, length(tail), NULL
+        FROM records
+        WHERE id > ?
+        ORDER BY id";
+    const UNRESOLVED: &str = "
+        SELECT id, updated_at, head, length(tail), NULL
+        FROM records INDEXED BY unresolved
+        WHERE state != 'completed' AND id > ?
+        ORDER BY id";
+
     let sql = match which {
-        Selection::All => {
-            "SELECT id, updated_at, head, length(tail), NULL FROM records WHERE id > ? ORDER BY id"
-        }
-        Selection::Unresolved => {
-            "SELECT id, updated_at, head, length(tail), NULL FROM records INDEXED BY unresolved
-             WHERE state != 'completed' AND id > ? ORDER BY id"
-        }
+        Selection::All => ALL,
+        Selection::Unresolved => UNRESOLVED,
     };
-    let after = after.as_ref().map_or(&[][..], |id| &id.0);
+    // The empty blob sorts before every ID.
+    let after_id: &[u8] = match &after {
+        Some(id) => &id.0,
+        None => &[],
+    };
+
     connection
         .prepare_cached(sql)?
-        .query_map([after], |row| to_entry(row, now))?
+        .query_map([after_id], |columns| to_entry(columns, now))?
         .take(limit)
         .collect()
 }
 
+/// Returns the heads of all claimed rows.
 pub(super) fn open_claims(connection: &Connection, now: StoreTime) -> Result<Vec<Entry>> {
     connection
         .prepare(OPEN_CLAIMS)?
-        .query_map([], |row| to_entry(row, now))?
+        .query_map([], |columns| to_entry(columns, now))?
         .collect()
 }
 
 /// Decodes the columns `id, updated_at, head, length(tail), tail`. A query that skips the tail
 /// selects `NULL` for it.
-fn to_entry(row: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
-    let (id, idle) = (
-        RecordId(row.get(0)?),
-        now.since(StoreTime(from_nanos(row.get(1)?))),
-    );
-    let (head, tail) = (
-        row.get_ref(2)?.as_blob()?,
-        row.get_ref(4)?.as_blob_or_null()?.unwrap_or_default(),
-    );
-    let length = head.len() + row.get::<_, Option<u32>>(3)?.unwrap_or_default() as usize;
-    // An unreadable row blocks its key until it is swept.
-    let is_expired = codec::decode_header(&id, head).is_ok_and(|header| idle >= header.retention);
-    Ok((
-        id,
-        (!is_expired).then(|| Row {
-            bytes: [head, tail].concat().into(),
-            length,
-            idle: Ok(idle),
-        }),
-    ))
+fn to_entry(columns: &rusqlite::Row<'_>, now: StoreTime) -> Result<Entry> {
+    let id = RecordId(columns.get(0)?);
+    let updated_at = StoreTime(from_nanos(columns.get(1)?));
+    let head = columns.get_ref(2)?.as_blob()?;
+    let tail_len: Option<u32> = columns.get(3)?;
+    let tail = columns.get_ref(4)?.as_blob_or_null()?.unwrap_or_default();
+
+    let idle = now.since(updated_at);
+    let is_expired = match codec::decode_header(&id, head) {
+        Ok(header) => idle >= header.retention,
+        // An unreadable row blocks its key until it is swept.
+        Err(_) => false,
+    };
+    if is_expired {
+        return Ok(Entry { id, row: None });
+    }
+
+    let row = Row {
+        bytes: [head, tail].concat().into(),
+        length: head.len() + tail_len.unwrap_or(0) as usize,
+        idle: Ok(idle),
+    };
+    Ok(Entry { id, row: Some(row) })
+}
+
+/// Writes the encoded record `row` as of `now`.
+pub(super) fn put(
+    connection: &Connection,
+    id: &RecordId,
+    row: &[u8],
+    now: StoreTime,
+) -> Result<()> {
+    // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
+    const UPSERT: &str = "
+        INSERT INTO records (id, state, updated_at, expires_at, head, tail)
+        VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+        ON CONFLICT (id) DO UPDATE
+        SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
+
+    let (phase, retention) = match codec::decode_header(id, row) {
+        Ok(header) => (header.phase, header.retention),
+        Err(_) => (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
+    };
+    let state: &str = if phase == RecordPhase::Running {
+        "claimed"
+    } else {
+        phase.into()
+    };
+
+    let updated_at = to_nanos(now.0);
+    let retention_end = StoreTime(now.0.saturating_add(retention));
+    let expires_at = to_seconds(retention_end).saturating_add(1);
+
+    // Only a large record is split. Its head keeps just the prefix that a listing needs to decode.
+    let (head, tail) = if row.len() > HEAD_LEN {
+        let (head, tail) = row.split_at(codec::SUMMARY_LEN);
+        (head, Some(tail))
+    } else {
+        (row, None)
+    };
+
+    let mut statement = connection.prepare_cached(UPSERT)?;
+    statement.execute(params![id.0, state, updated_at, expires_at, head, tail])?;
+    Ok(())
+}
+
+/// Deletes the row for `id`, if there is one.
+pub(super) fn delete(connection: &Connection, id: &RecordId) -> Result<()> {
+    let mut statement = connection.prepare_cached("DELETE FROM records WHERE id = ?")?;
+    statement.execute([id.0])?;
+    Ok(())
 }
 
 /// Returns the IDs of up to `limit` expired records, including unreadable ones.
@@ -140,17 +211,26 @@ pub(super) fn expired(
     limit: usize,
 ) -> Result<Vec<RecordId>> {
     // Without `+ 0`, the query planner would recompile the statement for each new value.
-    let sql = "SELECT id, ifnull(length(tail), 0) FROM records WHERE expires_at <= ? + 0 ORDER BY \
-         expires_at";
-    let mut statement = connection.prepare_cached(sql)?;
+    const EXPIRED: &str = "
+        SELECT id, ifnull(length(tail), 0)
+        FROM records
+        WHERE expires_at <= ? + 0
+        ORDER BY expires_at";
+
+    let mut statement = connection.prepare_cached(EXPIRED)?;
     let mut rows = statement.query([to_seconds(now)])?;
-    let (mut ids, mut bytes) = (Vec::new(), 0);
-    while ids.len() < limit
-        && bytes < MAX_SWEPT_BYTES
-        && let Some(row) = rows.next()?
-    {
-        ids.push(RecordId(row.get(0)?));
-        bytes += row.get::<_, i64>(1)?;
+
+    let mut ids = Vec::new();
+    let mut bytes = 0;
+    while ids.len() < limit && bytes < MAX_SWEPT_BYTES {
+        let Some(columns) = rows.next()? else {
+            break;
+        };
+        let id = RecordId(columns.get(0)?);
+        let tail_len: i64 = columns.get(1)?;
+
+        ids.push(id);
+        bytes += tail_len;
     }
     Ok(ids)
 }
@@ -158,102 +238,71 @@ pub(super) fn expired(
 /// Deletes a row that [`expired`] returned. Fails if the ID index lacks it, because sweeping would
 /// never finish.
 pub(super) fn delete_expired(connection: &Connection, id: &RecordId) -> Result<()> {
-    put(connection, id, None, StoreTime::default())?;
-    if connection.changes() == 0 {
-        return Err(rusqlite::Error::SqliteFailure(
-            ffi::Error::new(ffi::SQLITE_CORRUPT),
-            None,
-        ));
-    }
-    Ok(())
-}
+    delete(connection, id)?;
 
-/// Writes the encoded record `row` as of `now`, or deletes the row if it is `None`.
-pub(super) fn put(
-    connection: &Connection,
-    id: &RecordId,
-    row: Option<&[u8]>,
-    now: StoreTime,
-) -> Result<()> {
-    let Some(row) = row else {
-        return connection
-            .prepare_cached("DELETE FROM records WHERE id = ?")?
-            .execute([id.0])
-            .map(drop);
-    };
-    // Unlike REPLACE, an upsert keeps the rowid and so does not write to the ID index.
-    let sql = "INSERT INTO records (id, state, updated_at, expires_at, head, tail) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
-               ON CONFLICT (id) DO UPDATE SET state = ?2, updated_at = ?3, expires_at = ?4, head = ?5, tail = ?6";
-    let (phase, retention) = codec::decode_header(id, row).map_or(
-        (RecordPhase::Unknown, codec::UNREADABLE_RETENTION),
-        |header| (header.phase, header.retention),
-    );
-    let state = if phase == RecordPhase::Running {
-        "claimed"
-    } else {
-        phase.into()
-    };
-    // Split only a large record. Its head keeps just the prefix that a listing needs to decode.
-    let (head, tail) = row.split_at(if row.len() > HEAD_LEN {
-        codec::SUMMARY_LEN
-    } else {
-        row.len()
-    });
-    let expires_at = to_seconds(StoreTime(now.0.saturating_add(retention))).saturating_add(1);
-    let tail = Some(tail).filter(|tail| !tail.is_empty());
-    connection.prepare_cached(sql)?.execute(params![
-        id.0,
-        state,
-        to_nanos(now.0),
-        expires_at,
-        head,
-        tail
-    ])?;
+    if connection.changes() == 0 {
+        let corrupt = ffi::Error::new(ffi::SQLITE_CORRUPT);
+        return Err(rusqlite::Error::SqliteFailure(corrupt, None));
+    }
     Ok(())
 }
 
 /// Returns the store's clock as of the last commit.
 pub(super) fn clock(connection: &Connection) -> Result<ClockSample> {
-    connection.query_row("SELECT time, boot_id, since_boot FROM clock", [], |row| {
-        Ok(ClockSample {
-            time: StoreTime(from_nanos(row.get(0)?)),
-            boot_id: row.get::<_, Option<i64>>(1)?.map(i64::cast_unsigned),
-            since_boot: from_nanos(row.get(2)?),
-        })
-    })
+    connection.query_row(
+        "SELECT time, boot_id, since_boot FROM clock",
+        [],
+        |columns| {
+            let time = from_nanos(columns.get(0)?);
+            let boot_id: Option<i64> = columns.get(1)?;
+            let since_boot = from_nanos(columns.get(2)?);
+
+            Ok(ClockSample {
+                time: StoreTime(time),
+                boot_id: boot_id.map(i64::cast_unsigned),
+                since_boot,
+            })
+        },
+    )
 }
 
 pub(super) fn set_clock(connection: &Connection, sample: ClockSample) -> Result<()> {
-    let sql = "INSERT INTO clock (rowid, time, boot_id, since_boot) VALUES (1, ?1, ?2, ?3)
-               ON CONFLICT DO UPDATE SET time = ?1, boot_id = ?2, since_boot = ?3";
-    let values = (
-        to_nanos(sample.time.0),
-        sample.boot_id.map(u64::cast_signed),
-        to_nanos(sample.since_boot),
-    );
-    connection.prepare_cached(sql)?.execute(values).map(drop)
+    const UPSERT: &str = "
+        INSERT INTO clock (rowid, time, boot_id, since_boot) VALUES (1, ?1, ?2, ?3)
+        ON CONFLICT DO UPDATE SET time = ?1, boot_id = ?2, since_boot = ?3";
+
+    let time = to_nanos(sample.time.0);
+    let boot_id = sample.boot_id.map(u64::cast_signed);
+    let since_boot = to_nanos(sample.since_boot);
+
+    let mut statement = connection.prepare_cached(UPSERT)?;
+    statement.execute((time, boot_id, since_boot))?;
+    Ok(())
 }
 
 /// Returns the encoded [ID settings](crate::store::checks::id_settings).
 pub(super) fn settings(connection: &Connection) -> Result<Option<Bytes>> {
-    connection
-        .query_row("SELECT value FROM settings", [], |row| {
-            row.get::<_, Vec<u8>>(0).map(Bytes::from)
-        })
-        .optional()
+    let value: Option<Vec<u8>> = connection
+        .query_row("SELECT value FROM settings", [], |columns| columns.get(0))
+        .optional()?;
+    Ok(value.map(Bytes::from))
 }
 
 pub(super) fn set_settings(connection: &Connection, value: &[u8]) -> Result<()> {
-    let sql =
-        "INSERT INTO settings (rowid, value) VALUES (1, ?1) ON CONFLICT DO UPDATE SET value = ?1";
-    connection.execute(sql, [value]).map(drop)
+    const UPSERT: &str = "
+        INSERT INTO settings (rowid, value) VALUES (1, ?1)
+        ON CONFLICT DO UPDATE SET value = ?1";
+
+    connection.execute(UPSERT, [value])?;
+    Ok(())
 }
 
+/// Returns the whole seconds of `time`, rounded down.
 fn to_seconds(time: StoreTime) -> i64 {
     i64::try_from(time.0.as_secs()).unwrap_or(i64::MAX)
 }
 
-/// Saturates in the year 2262.
+/// Converts to nanoseconds. For a time since the Unix epoch, the result saturates in the year 2262.
 fn to_nanos(time: Duration) -> i64 {
     i64::try_from(time.as_nanos()).unwrap_or(i64::MAX)
 }

@@ -2,8 +2,11 @@
 //! commit).
 //!
 //! Changes are staged in memory until the commit, so every operation is evaluated against durable
-//! state. Those that change nothing return immediately, and a replay does not wait for its batch to
-//! sync.
+//! state. An operation that changes nothing gets its reply at once, so a replay does not wait for
+//! its batch to be synced.
+//!
+//! The writer also *sweeps*, which means that it deletes expired records. After an I/O error it
+//! *freezes*: it still reads, but writes nothing until the process restarts.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -24,23 +27,30 @@ use super::{
 use crate::{
     failpoint::{self, Point},
     store::{
-        Cursor, Health, Page, StoreError,
-        backend::{Change, Row, RowPage, Selection, Tombstones, When, Written},
+        Health, StoreError,
+        backend::{Change, Row, Selection, Tombstones, When, Written},
     },
 };
 
+/// The most commands that are evaluated before a commit.
 const MAX_BATCH_COMMANDS: usize = 256;
+
 /// Bounds the response data that one batch holds in memory.
 const MAX_BATCH_BYTES: usize = 8 << 20;
+
+/// How often the writer checks its files and the free space, and looks for expired records.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A batch deletes up to this many expired records plus one per change, so that deletion keeps up
 /// under load.
 const SWEPT_PER_BATCH: usize = 64;
 
-pub(super) type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
+type ReplySender<T> = oneshot::Sender<Result<T, StoreError>>;
+pub(super) type ReplyReceiver<T> = oneshot::Receiver<Result<T, StoreError>>;
 
 /// An operation for the writer thread.
 pub(super) enum Command {
+    /// A conditional write of a record. If it is applied, it is committed with its batch.
     Write(Box<WriteRequest>),
     /// Any other operation. It does not wait for the batch, and sends its own reply.
     Immediate(Box<dyn FnOnce(&mut Writer) + Send>),
@@ -50,19 +60,22 @@ pub(super) enum Command {
 /// queued.
 pub(super) struct WriteRequest {
     id: RecordId,
-    /// `None` for [`When::HasHead`], which instead requires the first bytes of the stored row to
-    /// equal `head`.
-    predicate: Option<Predicate>,
-    head: Vec<u8>,
-    /// `None` deletes the row.
+    when: OwnedWhen,
+    /// The encoded record, or `None` to delete the row.
     row: Option<Bytes>,
-    /// The token to add to `tombstones`, so that the former holder of the ended claim cannot
+    /// The token that gets a tombstone, so that the former holder of the ended claim cannot
     /// recreate it.
     tombstone: Option<ClaimToken>,
-    /// Set for a claim. If it is still queued at this time it is rejected, which leaves the disk to
-    /// the requests in flight.
+    /// Only a claim has a deadline. If it is still queued at this time it is rejected, which leaves
+    /// the disk to the requests in flight.
     claim_deadline: Option<Instant>,
     reply_to: ReplySender<Written>,
+}
+
+/// A [`When`] that owns its data.
+enum OwnedWhen {
+    Matches(Predicate),
+    HasHead(Vec<u8>),
 }
 
 impl WriteRequest {
@@ -73,22 +86,25 @@ impl WriteRequest {
         claim_deadline: Option<Instant>,
         reply_to: ReplySender<Written>,
     ) -> Self {
-        let (predicate, head) = match when {
-            When::Matches(predicate) => (Some(*predicate), Vec::new()),
-            When::HasHead(head) => (None, head.to_vec()),
+        let owned_when = match when {
+            When::Matches(predicate) => OwnedWhen::Matches(*predicate),
+            When::HasHead(head) => OwnedWhen::HasHead(head.to_vec()),
         };
-        let (row, tombstone) = (
-            change.row.as_ref().map(|row| row.bytes.clone()),
-            Tombstones::token_for(when, change),
-        );
+
         Self {
             id: *id,
-            predicate,
-            head,
-            row,
-            tombstone,
+            when: owned_when,
+            row: change.row.as_ref().map(|row| row.bytes.clone()),
+            tombstone: Tombstones::token_for(when, change),
             claim_deadline,
             reply_to,
+        }
+    }
+
+    fn when(&self) -> When<'_> {
+        match &self.when {
+            OwnedWhen::Matches(predicate) => When::Matches(predicate),
+            OwnedWhen::HasHead(head) => When::HasHead(head),
         }
     }
 }
@@ -96,30 +112,51 @@ impl WriteRequest {
 /// Staged changes, and the replies to send once they are durable.
 #[derive(Default)]
 struct Batch {
-    /// Each new row, or `None` to delete it, and the time at which its predicate held.
-    rows: BTreeMap<RecordId, (Option<Bytes>, StoreTime)>,
+    changes: BTreeMap<RecordId, StagedChange>,
+    /// The total size of the new rows.
     bytes: usize,
-    replies: Vec<(ReplySender<Written>, Written)>,
-    /// Writes to records in `rows`. They are evaluated first in the next batch.
-    postponed: Vec<Command>,
+    replies: Vec<PendingReply>,
 }
 
+struct StagedChange {
+    /// The encoded record, or `None` to delete the row.
+    row: Option<Bytes>,
+    /// The time at which the write's precondition held.
+    time: StoreTime,
+}
+
+struct PendingReply {
+    reply_to: ReplySender<Written>,
+    written: Written,
+}
+
+/// The result of [`Writer::list`].
+pub(super) struct ListStep {
+    pub(super) records: Vec<(RecordId, Row)>,
+    /// The last ID that was visited, if more rows follow it.
+    pub(super) continue_after: Option<RecordId>,
+}
+
+/// The state of the writer thread.
 pub(super) struct Writer {
     database: Database,
     tombstones: Tombstones,
     space: SpaceLimits,
-    /// Whether there may be expired records to *sweep* (delete). While set, the writer does not
-    /// wait for commands.
+    /// Whether there may be expired records to sweep. While this is set, the writer does not wait
+    /// for commands.
     is_sweeping: bool,
-    /// The first I/O error. Nothing is written after it: the file's contents are unknown, and a
-    /// repeated sync may falsely succeed because the kernel has dropped the dirty pages.
+    /// Why the writer is frozen, which is usually the first I/O error. The file's contents are
+    /// unknown after one, and a repeated sync may falsely succeed because the kernel has dropped
+    /// the dirty pages.
     failure: Option<String>,
 }
 
 impl Writer {
+    /// `max_size` is `store.max_size` in bytes.
     pub(super) fn new(database: Database, max_size: u64) -> Self {
         let mut space = SpaceLimits::new(max_size);
         space.refresh(&database.files.path);
+
         Self {
             database,
             tombstones: Tombstones::default(),
@@ -141,38 +178,52 @@ impl Writer {
 
     /// Processes commands until the store handle is dropped, then closes the database.
     pub(super) fn run(mut self, queue: &Receiver<Command>) {
-        // Commands that were taken from `queue` but have not been evaluated.
+        // These commands were taken from `queue`, but have not been evaluated.
         let mut backlog = VecDeque::new();
         let mut last_maintenance = Instant::now();
+
         loop {
             if backlog.is_empty() {
-                match queue.recv_timeout(if self.is_sweeping {
+                let max_wait = if self.is_sweeping {
                     Duration::ZERO
                 } else {
                     MAINTENANCE_INTERVAL
-                }) {
+                };
+                match queue.recv_timeout(max_wait) {
                     Ok(command) => backlog.push_back(command),
                     Err(RecvTimeoutError::Timeout) => {}
                     Err(RecvTimeoutError::Disconnected) => break,
                 }
             }
+
             if last_maintenance.elapsed() >= MAINTENANCE_INTERVAL {
                 self.space.refresh(&self.database.files.path);
                 self.check_files();
                 self.is_sweeping = self.failure.is_none();
                 last_maintenance = Instant::now();
             }
-            // Callers whose reply channels are dropped by a failure get an indeterminate result.
-            match catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue))) {
+
+            // A failure drops the batch's reply channels, so its callers get an indeterminate
+            // result.
+            let result = catch_unwind(AssertUnwindSafe(|| self.run_batch(&mut backlog, queue)));
+            match result {
                 Ok(Ok(())) => {}
                 Ok(Err(error)) => self.freeze(&error.to_string()),
                 Err(_) => self.freeze("the writer thread panicked"),
             }
         }
+
+        self.close();
+    }
+
+    /// Closes the database cleanly, unless the writer is frozen.
+    fn close(mut self) {
         self.check_files();
-        if self.failure.is_none()
-            && let Err(error) = self.database.close()
-        {
+        if self.failure.is_some() {
+            return;
+        }
+
+        if let Err(error) = self.database.close() {
             tracing::error!(
                 "cannot close the embedded store: {error}; it will be recovered at the next start"
             );
@@ -187,157 +238,185 @@ impl Writer {
         queue: &Receiver<Command>,
     ) -> rusqlite::Result<()> {
         let mut batch = Batch::default();
+        let mut postponed = Vec::new();
+
         for _ in 0..MAX_BATCH_COMMANDS {
-            let Some(command) = backlog.pop_front().or_else(|| queue.try_recv().ok()) else {
-                break;
-            };
-            match command {
-                Command::Write(ref request) if batch.rows.contains_key(&request.id) => {
-                    batch.postponed.push(command)
+            let next = backlog.pop_front().or_else(|| queue.try_recv().ok());
+            match next {
+                // A second write to a record must see the first one, so it waits for the commit.
+                Some(Command::Write(request)) if batch.changes.contains_key(&request.id) => {
+                    postponed.push(request);
                 }
-                Command::Write(request) => self.stage_write(*request, &mut batch),
-                Command::Immediate(operation) => operation(self),
+                Some(Command::Write(request)) => self.stage_write(*request, &mut batch),
+                Some(Command::Immediate(operation)) => operation(self),
+                None => break,
             }
             if batch.bytes >= MAX_BATCH_BYTES {
                 break;
             }
         }
-        batch
-            .postponed
-            .drain(..)
-            .rev()
-            .for_each(|command| backlog.push_front(command));
-        self.commit(batch)
-    }
 
-    /// Commits the batch along with some deletions of expired records, then sends its replies.
-    fn commit(&mut self, Batch { rows, replies, .. }: Batch) -> rusqlite::Result<()> {
-        if let Some(failure) = &self.failure {
-            replies
-                .into_iter()
-                .for_each(|(reply_to, _)| drop(reply_to.send(Err(frozen(failure)))));
-            return Ok(());
+        // The postponed writes come first in the next batch, in their original order.
+        for request in postponed.into_iter().rev() {
+            backlog.push_front(Command::Write(request));
         }
-        let mut expired = Vec::new();
-        if self.is_sweeping {
-            let limit = SWEPT_PER_BATCH + rows.len();
-            expired = tables::expired(&self.database.connection, self.database.clock.now(), limit)?;
-            self.is_sweeping = !expired.is_empty();
-        }
-        if rows.is_empty() && expired.is_empty() {
-            return Ok(());
-        }
-        failpoint::hit(Point::BeforeCommit);
-        self.database.commit(|transaction| {
-            // Delete first, because the batch may contain a new record with an expired record's ID.
-            expired
-                .iter()
-                .try_for_each(|id| tables::delete_expired(transaction, id))?;
-            rows.iter()
-                .try_for_each(|(id, (row, now))| tables::put(transaction, id, row.as_deref(), *now))
-        })?;
-        failpoint::hit(Point::AfterCommit);
-        replies
-            .into_iter()
-            .for_each(|(reply_to, reply)| drop(reply_to.send(Ok(reply))));
-        self.database.checkpoint_if_due()
+        self.commit(batch)
     }
 
     /// Adds the request's change to `batch`, or replies at once if there is none.
     fn stage_write(&mut self, request: WriteRequest, batch: &mut Batch) {
-        // Skip a claim whose caller has gone, because it would only expire into an unknown outcome.
-        // Other writes are still useful.
-        if request.reply_to.is_closed() && request.claim_deadline.is_some() {
+        // A claim whose caller has gone would only expire into an unknown outcome. Other writes are
+        // still useful.
+        let is_claim = request.claim_deadline.is_some();
+        if is_claim && request.reply_to.is_closed() {
             return;
         }
+
         let now = self.database.clock.now();
-        match self.evaluate(&request, now) {
-            Ok(written @ (Written::Created | Written::Changed)) => {
-                if let Some(token) = request.tombstone {
-                    self.tombstones.add(&request.id, token);
-                }
-                batch.bytes += request.row.as_ref().map_or(0, Bytes::len);
-                batch.rows.insert(request.id, (request.row, now));
-                batch.replies.push((request.reply_to, written));
+        let written = match self.evaluate(&request, now) {
+            Ok(written @ (Written::Created | Written::Changed)) => written,
+            unchanged @ (Ok(Written::Conflict(_)) | Err(_)) => {
+                let _ = request.reply_to.send(unchanged);
+                return;
             }
-            unchanged => drop(request.reply_to.send(unchanged)),
+        };
+
+        if let Some(token) = request.tombstone {
+            self.tombstones.add(&request.id, token);
         }
+
+        let change = StagedChange {
+            row: request.row,
+            time: now,
+        };
+        batch.bytes += change.row.as_ref().map_or(0, Bytes::len);
+        batch.changes.insert(request.id, change);
+        batch.replies.push(PendingReply {
+            reply_to: request.reply_to,
+            written,
+        });
     }
 
-    /// Returns the result that the write would have, without applying it. A claim whose predicate
-    /// holds still fails if the store is low on space or `claim_deadline` has passed.
+    /// Returns the result that the write would have, without applying it.
     fn evaluate(&mut self, request: &WriteRequest, now: StoreTime) -> Result<Written, StoreError> {
-        let WriteRequest {
-            id,
-            predicate,
-            head,
-            claim_deadline,
-            ..
-        } = request;
-        let current =
-            tables::get(&self.database.connection, id, Load::Head, now).map_err(|error| {
+        let current = match tables::get(&self.database.connection, &request.id, Load::Head, now) {
+            Ok(current) => current,
+            Err(error) => {
                 let message = format!("cannot read the store file: {error}");
                 self.freeze(&message);
-                StoreError::Frozen(message)
-            })?;
-        let when = predicate
-            .as_ref()
-            .map_or(When::HasHead(head), When::Matches);
-        let written = self.tombstones.evaluate(id, when, current);
-        if let (Some(deadline), Written::Created | Written::Changed) = (claim_deadline, &written) {
-            if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
-                return Err(StoreError::Suspended(low_capacity.reason));
+                return Err(StoreError::Frozen(message));
             }
-            if Instant::now() >= *deadline {
-                return Err(StoreError::Busy);
+        };
+
+        let written = self
+            .tombstones
+            .evaluate(&request.id, request.when(), current);
+        match written {
+            Written::Created | Written::Changed => {
+                if let Some(deadline) = request.claim_deadline {
+                    self.admit_claim(deadline)?;
+                }
             }
+            Written::Conflict(_) => {}
         }
         Ok(written)
     }
 
-    pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
-        tables::get(
-            &self.database.connection,
-            id,
-            load,
-            self.database.clock.now(),
-        )
-        .map_err(|error| self.fail("read", &error))
+    /// Rejects a claim if the store is low on space or the claim's `deadline` has passed.
+    fn admit_claim(&self, deadline: Instant) -> Result<(), StoreError> {
+        if let Some(low_capacity) = self.space.low_capacity(self.database.used_bytes) {
+            return Err(StoreError::Suspended(low_capacity.reason));
+        }
+        if Instant::now() >= deadline {
+            return Err(StoreError::Busy);
+        }
+        Ok(())
     }
 
-    /// Returns one page of records. Expired rows are omitted but count towards `limit`, which
-    /// bounds the work.
+    /// Commits the batch along with some deletions of expired records, then sends its replies.
+    fn commit(&mut self, batch: Batch) -> rusqlite::Result<()> {
+        let Batch {
+            changes, replies, ..
+        } = batch;
+        if let Some(failure) = &self.failure {
+            for reply in replies {
+                let _ = reply.reply_to.send(Err(frozen(failure)));
+            }
+            return Ok(());
+        }
+
+        let mut expired = Vec::new();
+        if self.is_sweeping {
+            let now = self.database.clock.now();
+            let limit = SWEPT_PER_BATCH + changes.len();
+            expired = tables::expired(&self.database.connection, now, limit)?;
+            self.is_sweeping = !expired.is_empty();
+        }
+        if changes.is_empty() && expired.is_empty() {
+            return Ok(());
+        }
+
+        failpoint::hit(Point::BeforeCommit);
+        self.database.commit(|transaction| {
+            // The deletions come first, because a new record may have an expired record's ID.
+            for id in &expired {
+                tables::delete_expired(transaction, id)?;
+            }
+            for (id, change) in &changes {
+                match &change.row {
+                    Some(row) => tables::put(transaction, id, row, change.time)?,
+                    None => tables::delete(transaction, id)?,
+                }
+            }
+            Ok(())
+        })?;
+        failpoint::hit(Point::AfterCommit);
+
+        for reply in replies {
+            let _ = reply.reply_to.send(Ok(reply.written));
+        }
+        self.database.checkpoint_if_due()
+    }
+
+    /// Returns the row for `id`, unless it has expired.
+    pub(super) fn read(&mut self, id: &RecordId, load: Load) -> Result<Option<Row>, StoreError> {
+        let now = self.database.clock.now();
+        tables::get(&self.database.connection, id, load, now)
+            .map_err(|error| self.fail("read", &error))
+    }
+
+    /// Returns up to `limit` records with IDs greater than `after`. Expired rows are omitted but
+    /// count towards the limit, which bounds the work.
     pub(super) fn list(
         &mut self,
         which: Selection,
         after: Option<RecordId>,
         limit: usize,
-    ) -> Result<RowPage, StoreError> {
-        let mut rows = tables::list(
-            &self.database.connection,
-            which,
-            after,
-            limit + 1,
-            self.database.clock.now(),
-        )
-        .map_err(|error| self.fail("read", &error))?;
-        let has_more = rows.len() > limit;
-        rows.truncate(limit);
-        let next = rows
-            .last()
-            .filter(|_| has_more)
-            .map(|(id, _)| Cursor::After(*id));
-        let records = rows
-            .into_iter()
-            .filter_map(|(id, row)| Some((id, row?)))
-            .collect();
-        Ok(Page {
+    ) -> Result<ListStep, StoreError> {
+        // An extra row shows that more follow.
+        let now = self.database.clock.now();
+        let mut entries = tables::list(&self.database.connection, which, after, limit + 1, now)
+            .map_err(|error| self.fail("read", &error))?;
+
+        let mut continue_after = None;
+        if entries.len() > limit {
+            entries.truncate(limit);
+            continue_after = entries.last().map(|entry| entry.id);
+        }
+
+        let mut records = Vec::new();
+        for entry in entries {
+            if let Some(row) = entry.row {
+                records.push((entry.id, row));
+            }
+        }
+        Ok(ListStep {
             records,
-            next,
-            is_complete: true,
+            continue_after,
         })
     }
 
+    /// See [`Backend::swap_settings`](crate::store::Backend::swap_settings).
     pub(super) fn swap_settings(
         &mut self,
         expected: Option<Bytes>,
@@ -354,20 +433,32 @@ impl Writer {
         Ok(self.database.settings.clone())
     }
 
-    pub(super) fn health(&mut self) -> Health {
+    pub(super) fn health(&self) -> Health {
+        let used = self.database.used_bytes;
         Health {
-            low_capacity: self.space.low_capacity(self.database.used_bytes),
-            space: Some(self.space.measure(self.database.used_bytes)),
+            low_capacity: self.space.low_capacity(used),
+            space: Some(self.space.measure(used)),
             ..Health::default()
         }
     }
 
-    /// Stops writing if a file was removed or replaced, because the next process would not see
+    /// Fails if the writer is frozen.
+    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
+        match &self.failure {
+            Some(failure) => Err(frozen(failure)),
+            None => Ok(()),
+        }
+    }
+
+    /// Freezes the writer if a file was removed or replaced, because the next process would not see
     /// further claims.
     fn check_files(&mut self) {
         if !self.database.files.has_database() {
             self.freeze("the file was removed or replaced while it was open");
-        } else if self.failure.is_none() && !self.database.files.has_wal() {
+            return;
+        }
+
+        if self.failure.is_none() && !self.database.files.has_wal() {
             // The open descriptor still works, so the log's contents can be saved.
             if let Err(error) = self.database.detach_wal() {
                 tracing::error!("cannot copy the write-ahead log into the store file: {error}");
@@ -376,31 +467,26 @@ impl Writer {
         }
     }
 
-    pub(super) fn check_writable(&self) -> Result<(), StoreError> {
-        self.failure
-            .as_deref()
-            .map_or(Ok(()), |failure| Err(frozen(failure)))
-    }
-
-    /// Stops all writes and returns the error for the caller.
+    /// Freezes the writer, and returns the error for the caller whose `action` failed.
     fn fail(&mut self, action: &str, error: &rusqlite::Error) -> StoreError {
         let message = format!("cannot {action} the store file: {error}");
         self.freeze(&message);
         StoreError::Indeterminate(message.into())
     }
 
-    /// Stops all writes until the process restarts.
+    /// Stops all writes until the process restarts. Only the first failure is logged and kept.
     fn freeze(&mut self, failure: &str) {
-        if self.failure.is_none() {
-            tracing::error!(
-                file = %self.database.files.path.display(),
-                "the store cannot be written: {failure}. New keys are rejected, but stored \
-                 responses are still replayed. Free disk space or replace the disk, then restart \
-                 oncegate"
-            );
-            self.failure = Some(failure.to_owned());
-            self.is_sweeping = false;
+        if self.failure.is_some() {
+            return;
         }
+
+        tracing::error!(
+            file = %self.database.files.path.display(),
+            "the store cannot be written: {failure}. New keys are rejected, but stored responses \
+             are still replayed. Free disk space or replace the disk, then restart oncegate"
+        );
+        self.failure = Some(failure.to_owned());
+        self.is_sweeping = false;
     }
 }
 

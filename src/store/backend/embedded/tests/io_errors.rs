@@ -9,131 +9,138 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::*;
 
-/// Runs the calling test in a child process, because the file size limit would affect other tests.
-/// Returns `true` in the child, and `false` in the parent once the child has passed.
-fn in_child_process() -> bool {
-    const VARIABLE: &str = "ONCEGATE_TEST_CHILD";
-    if env::var_os(VARIABLE).is_some() {
+// The numbers of the records in a `populated` database.
+const COMPLETED: u64 = 0;
+const CLAIMED: u64 = 1;
+const ABSENT: u64 = 2;
+
+/// Runs `test` in a child process, because its [`FileSizeLimit`] would affect other tests. The
+/// child is this program, started with the name of the calling test.
+async fn in_child_process(test: impl Future<Output = ()>) {
+    const IS_CHILD: &str = "ONCEGATE_TEST_CHILD";
+
+    if env::var_os(IS_CHILD).is_some() {
         // With a handler, exceeding the limit fails the write instead of ending the process.
-        drop(signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).unwrap());
-        return true;
+        let file_too_large = SignalKind::from_raw(Signal::XFSZ.as_raw());
+        drop(signal(file_too_large).unwrap());
+        test.await;
+        return;
     }
-    let mut child = process::Command::new(env::current_exe().unwrap());
-    let output = child
-        .args(["--exact", thread::current().name().unwrap()])
-        .env(VARIABLE, "1")
+
+    let test_name = thread::current().name().unwrap().to_owned();
+    let output = process::Command::new(env::current_exe().unwrap())
+        .args(["--exact", &test_name])
+        .env(IS_CHILD, "1")
         .output()
         .unwrap();
+
     let stdout = String::from_utf8_lossy(&output.stdout);
-    assert!(
-        output.status.success() && stdout.contains("1 passed"),
-        "{stdout}"
-    );
-    false
+    assert!(output.status.success(), "{stdout}");
+    assert!(stdout.contains("1 passed"), "{stdout}");
 }
 
-/// Makes every write beyond this file offset fail, until the guard is dropped.
-struct FileSizeLimit(Rlimit);
+/// Makes every write beyond a file offset fail, until the guard is dropped.
+#[must_use]
+struct FileSizeLimit {
+    previous: Rlimit,
+}
 
 impl FileSizeLimit {
     fn set(bytes: u64) -> Self {
         let previous = getrlimit(Resource::Fsize);
-        setrlimit(
-            Resource::Fsize,
-            Rlimit {
-                current: Some(bytes),
-                ..previous
-            },
-        )
-        .unwrap();
-        Self(previous)
+        let lowered = Rlimit {
+            current: Some(bytes),
+            ..previous
+        };
+        setrlimit(Resource::Fsize, lowered).unwrap();
+        Self { previous }
     }
 }
 
 impl Drop for FileSizeLimit {
     fn drop(&mut self) {
-        setrlimit(Resource::Fsize, self.0).unwrap();
+        setrlimit(Resource::Fsize, self.previous).unwrap();
     }
 }
 
-/// Creates a database in which record 0 is completed and record 1 is claimed.
+/// Creates a database with the records [`COMPLETED`] and [`CLAIMED`].
 fn populated(dir: &TempDir) -> Database {
     let mut database = open_database(dir);
-    put(&mut database, [0], &paid());
-    put(&mut database, [1], &record(1, 24 * HOUR, State::Claimed));
+    put(&mut database, [COMPLETED], &paid());
+    put(&mut database, [CLAIMED], &record(State::Claimed));
     database
 }
 
-/// Checks a [`populated`] store after a failure, then restarts it.
+#[track_caller]
+fn assert_frozen<T: std::fmt::Debug>(result: Result<T, StoreError>) {
+    assert!(matches!(result, Err(StoreError::Frozen(_))), "{result:?}");
+}
+
+/// Checks a [`populated`] store after a failure. Then restarts it, checks it again and returns it.
 async fn assert_frozen_until_restart(store: Arc<Store>, dir: &TempDir) -> Arc<Store> {
-    assert!(matches!(store.ping().await, Err(StoreError::Frozen(_))));
-    let files = image(dir);
+    assert_frozen(store.ping().await);
+    let files = Image::read(dir);
+
     // A retry must not report a failed claim or response as stored, because it may not survive a
     // restart.
-    let release = store
-        .swap(&record_id(1), Expect::HeldBy(token(1)), &Write::Delete)
-        .await;
-    for swapped in [
-        claim(&store, 2).await,
-        complete(&store, 1, b"paid").await,
-        release,
-    ] {
-        assert!(matches!(swapped, Err(StoreError::Frozen(_))), "{swapped:?}");
-    }
-    assert_eq!(
-        (state(&store, 1).await, state(&store, 2).await),
-        (Some(State::Claimed), None)
-    );
-    let replay = store
-        .swap(&record_id(0), Expect::Absent, &claim_write(2))
-        .await
-        .unwrap();
-    assert!(
-        matches!(replay, SwapResult::Conflict { current: Some(stored) } if stored.record == paid())
-    );
+    assert_frozen(swap(&store, CLAIMED, Expect::HeldBy(token(1)), Write::Delete).await);
+    assert_frozen(claim(&store, ABSENT).await);
+    assert_frozen(complete(&store, CLAIMED, b"paid").await);
+    assert_eq!(state(&store, CLAIMED).await, Some(State::Claimed));
+    assert_eq!(state(&store, ABSENT).await, None);
+
+    // A stored response can still be replayed.
+    let retry = swap(&store, COMPLETED, Expect::Absent, claim_write(2)).await;
+    let Ok(SwapResult::Conflict {
+        current: Some(stored),
+    }) = retry
+    else {
+        panic!("the retry should find the record: {retry:?}");
+    };
+    assert_eq!(stored.record, paid());
+
     drop(store);
     assert!(
-        image(dir) == files,
+        Image::read(dir) == files,
         "the disk was written to after it had failed"
     );
 
     let store = open_store(dir, WALL);
-    assert_eq!(
-        (state(&store, 0).await, state(&store, 1).await),
-        (Some(paid().state), Some(LEASE_EXPIRED))
-    );
-    assert_eq!(claim(&store, 2).await.unwrap(), SwapResult::Applied);
+    assert_eq!(state(&store, COMPLETED).await, Some(paid().state));
+    assert_eq!(state(&store, CLAIMED).await, Some(LEASE_EXPIRED));
+    assert_applied(claim(&store, ABSENT).await);
     store
+}
+
+/// Makes the commit of `write` fail in each of its pages in turn, and checks the store each time.
+async fn fail_each_page_of(write: impl AsyncFn(&Store) -> Result<SwapResult, StoreError>) {
+    for allowed_bytes in (0..).step_by(4000) {
+        let dir = tempdir().unwrap();
+        let store = start(populated(&dir));
+
+        let limit = FileSizeLimit::set(wal_len(&dir) + allowed_bytes);
+        let swapped = write(&store).await;
+        drop(limit);
+
+        if swapped.is_ok() {
+            assert!(allowed_bytes > 0, "the write never failed");
+            return;
+        }
+        assert!(
+            matches!(swapped, Err(StoreError::Indeterminate(_))),
+            "{swapped:?}"
+        );
+        assert_frozen_until_restart(store, &dir).await;
+    }
 }
 
 #[tokio::test]
 async fn write_failure_rejects_claims_but_still_replays() {
-    if !in_child_process() {
-        return;
-    }
-    for is_claim in [true, false] {
-        // Fail in each page of the commit in turn.
-        for allowed in (0..).step_by(4000) {
-            let dir = tempdir().unwrap();
-            let store = start(populated(&dir));
-            let limit = FileSizeLimit::set(fs::metadata(wal_path(&dir)).unwrap().len() + allowed);
-            let swapped = if is_claim {
-                claim(&store, 2).await
-            } else {
-                complete(&store, 1, b"paid").await
-            };
-            drop(limit);
-            if swapped.is_ok() {
-                assert!(allowed > 0);
-                break;
-            }
-            assert!(
-                matches!(swapped, Err(StoreError::Indeterminate(_))),
-                "{swapped:?}"
-            );
-            assert_frozen_until_restart(store, &dir).await;
-        }
-    }
+    in_child_process(async {
+        fail_each_page_of(async |store| claim(store, ABSENT).await).await;
+        fail_each_page_of(async |store| complete(store, CLAIMED, b"paid").await).await;
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -146,63 +153,72 @@ async fn full_disk_rejects_claims_but_still_replays() {
         .pragma_update(None, "max_page_count", 1)
         .unwrap();
     let store = start(database);
-    assert!(matches!(
-        complete(&store, 1, &vec![7; 100_000]).await,
-        Err(StoreError::Indeterminate(_))
-    ));
-    assert!(
-        store
-            .ping()
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("disk is full")
-    );
+
+    let large_body = vec![7; 100_000];
+    let swapped = complete(&store, CLAIMED, &large_body).await;
+    assert!(matches!(swapped, Err(StoreError::Indeterminate(_))));
+
+    let error = store.ping().await.unwrap_err();
+    assert!(error.to_string().contains("disk is full"), "{error}");
     assert_frozen_until_restart(store, &dir).await;
 }
 
 #[tokio::test]
 async fn checkpoint_failure_stops_writes_without_data_loss() {
-    if !in_child_process() {
-        return;
+    in_child_process(async {
+        let dir = tempdir().unwrap();
+        let store = start(populated(&dir));
+
+        // Each response triggers a checkpoint. The second fits in the WAL, but not in the database
+        // file.
+        let body = vec![7; 9 << 20];
+        let limit = FileSizeLimit::set(12 << 20);
+        for number in [10, 11] {
+            assert_applied(claim(&store, number).await);
+            assert_applied(complete(&store, number, &body).await);
+        }
+        store.ping().await.unwrap_err();
+        drop(limit);
+
+        let store = assert_frozen_until_restart(store, &dir).await;
+        for number in [10, 11] {
+            assert!(state(&store, number).await == Some(completed_state(&body)));
+        }
+    })
+    .await;
+}
+
+/// Opens the store with one more page of space each time, and returns how often that failed.
+fn count_failures_to_open(dir: &TempDir) -> u64 {
+    for pages in 0..50 {
+        let _limit = FileSizeLimit::set(pages * 4096);
+        if try_open(dir, WALL).is_ok() {
+            return pages;
+        }
     }
-    let dir = tempdir().unwrap();
-    let store = start(populated(&dir));
-    // Each response triggers a checkpoint. The second fits in the WAL, but not in the database
-    // file.
-    let (body, limit) = (vec![7; 9 << 20], FileSizeLimit::set(12 << 20));
-    for number in [10, 11] {
-        assert_eq!(claim(&store, number).await.unwrap(), SwapResult::Applied);
-        assert_eq!(
-            complete(&store, number, &body).await.unwrap(),
-            SwapResult::Applied
-        );
-    }
-    store.ping().await.unwrap_err();
-    drop(limit);
-    let store = assert_frozen_until_restart(store, &dir).await;
-    for number in [10, 11] {
-        assert!(state(&store, number).await == Some(completed_state(&body)));
-    }
+    panic!("the store never opened");
 }
 
 #[tokio::test]
 async fn failed_creation_or_recovery_is_repeated_at_the_next_start() {
-    if !in_child_process() {
-        return;
-    }
-    let crashed = tempdir().unwrap();
-    drop(populated(&crashed));
-    for (files, expected) in [([None, None], None), (image(&crashed), Some(LEASE_EXPIRED))] {
-        let dir = from_image(&files);
-        let fails = |pages: &u64| {
-            let _limit = FileSizeLimit::set(pages * 4096);
-            try_open(&dir, WALL).is_err()
-        };
-        let failures = (0..50).take_while(fails).count();
-        assert!((2..50).contains(&failures), "{failures}");
-        assert_eq!(state(&open_store(&dir, WALL), 1).await, expected);
-    }
+    in_child_process(async {
+        let crashed = tempdir().unwrap();
+        drop(populated(&crashed));
+
+        for (files, expected_state) in [
+            (Image::NO_FILES, None),
+            (Image::read(&crashed), Some(LEASE_EXPIRED)),
+        ] {
+            let dir = files.write_to_new_dir();
+
+            let failures = count_failures_to_open(&dir);
+            assert!(failures >= 2, "{failures}");
+
+            let store = open_store(&dir, WALL);
+            assert_eq!(state(&store, CLAIMED).await, expected_state);
+        }
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -213,42 +229,42 @@ async fn read_failure_is_reported_as_such_and_is_never_bypassed() {
     database.connection.release_memory().unwrap();
     fs::write(wal_path(&dir), []).unwrap();
     let store = start(database);
-    for error in [
-        claim(&store, 0).await.unwrap_err(),
-        store.read(&record_id(0)).await.unwrap_err(),
-    ] {
+
+    let claim_error = claim(&store, COMPLETED).await.unwrap_err();
+    let read_error = store.read(&record_id(COMPLETED)).await.unwrap_err();
+
+    for error in [claim_error, read_error] {
         assert_ne!(error.failure(), StoreFailure::Unreachable);
-        assert!(
-            format!("{error:?}").contains("cannot read the store file"),
-            "{error:?}"
-        );
+        let text = format!("{error:?}");
+        assert!(text.contains("cannot read the store file"), "{text}");
     }
-    assert!(matches!(
-        complete(&store, 1, b"paid").await,
-        Err(StoreError::Frozen(_))
-    ));
-    assert!(matches!(store.ping().await, Err(StoreError::Frozen(_))));
+    assert_frozen(complete(&store, CLAIMED, b"paid").await);
+    assert_frozen(store.ping().await);
 }
 
 #[tokio::test]
 async fn replacing_open_file_stops_writes() {
     let dir = tempdir().unwrap();
     let store = start(populated(&dir));
+
     fs::rename(path(&dir), dir.path().join("moved.db")).unwrap();
     fs::write(path(&dir), b"another").unwrap();
     wait_until(async || store.ping().await.is_err()).await;
-    let swapped = claim(&store, 2).await;
-    assert!(
-        matches!(&swapped, Err(StoreError::Frozen(text)) if text.contains("removed or replaced")),
-        "{swapped:?}"
-    );
+
+    let swapped = claim(&store, ABSENT).await;
+    let Err(StoreError::Frozen(cause)) = swapped else {
+        panic!("the store should be frozen: {swapped:?}");
+    };
+    assert!(cause.contains("removed or replaced"), "{cause}");
 }
 
 #[tokio::test]
 async fn removing_open_wal_stops_writes_without_data_loss() {
     let dir = tempdir().unwrap();
     let store = start(populated(&dir));
+
     fs::remove_file(wal_path(&dir)).unwrap();
     wait_until(async || store.ping().await.is_err()).await;
+
     assert_frozen_until_restart(store, &dir).await;
 }
