@@ -1,7 +1,8 @@
 //! The PostgreSQL backend: one row per record, shared by any number of instances.
 //!
 //! Every statement is a transaction of its own, is not prepared by name and leaves no session
-//! state. No lock is held across a round trip, and a pooler in transaction mode works.
+//! state. No lock is held across a round trip. The backend therefore also works through a
+//! connection pooler in transaction mode, such as PgBouncer.
 //!
 //! The session's `search_path` may include a schema that other roles can write to, and a pooler
 //! does not let a client change it. A statement must therefore only call a function in
@@ -31,6 +32,7 @@ use self::{
     capacity::Capacity,
     connect::{ConnectError, Connector, Schema},
     pool::{Params, Pool, SMALL_TRANSFER},
+    server::Server,
 };
 use super::{Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, When, Written};
 use crate::store::{
@@ -39,10 +41,15 @@ use crate::store::{
 };
 
 const READ: &str = "SELECT * FROM oncegate.read($1, $2, $3)";
+const SCAN: &str = "SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)";
+const SWAP_SETTINGS: &str = "SELECT oncegate.swap_settings($1, $2, $3) AS value";
+const DELETE_EXPIRED: &str = "SELECT oncegate.delete_expired($1) AS count";
 
 /// The number of expired rows that one statement deletes.
 const DELETE_BATCH: i32 = 500;
-/// Enough for a batch of large records. No request waits for it.
+
+/// The time limit of that statement. It is long enough for a batch of large records, and no request
+/// waits for it.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A [`Backend`] on PostgreSQL 14 or later.
@@ -51,79 +58,79 @@ pub(in crate::store) struct PostgresBackend {
     namespace: String,
     batcher: Batcher,
     capacity: Capacity,
-    /// Held while expired rows are being deleted.
+    /// This lock is held while expired rows are being deleted.
     deleting: Arc<Mutex<()>>,
 }
 
 impl PostgresBackend {
     /// Connects, checks the server, and creates the schema if it is missing. If the server is
     /// unreachable, all of that happens on a later connection.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be used without a change of configuration.
     pub(in crate::store) async fn open(
         settings: &Settings,
         address: &PostgresAddress,
     ) -> Result<Self, OpenError> {
-        let unusable = |error: ConnectError| OpenError::Unusable(error.to_string());
-        let pool = Pool::new(Connector::new(settings, address, Schema::Create).map_err(unusable)?);
-        match pool.connect().await {
-            Err(error) if !error.is_transient() => return Err(unusable(error)),
-            Ok(()) | Err(_) => {}
+        let connector = Connector::new(settings, address, Schema::Create).map_err(open_error)?;
+        let pool = Pool::new(connector);
+
+        let connected = pool.connect().await;
+        if let Err(error) = connected
+            && !error.is_transient()
+        {
+            return Err(open_error(error));
         }
-        let (namespace, capacity) = (settings.namespace.clone(), Capacity::new(settings.max_size));
+
+        let namespace = settings.namespace.clone();
+        let batcher = Batcher::start(pool.clone(), namespace.clone());
         Ok(Self {
-            batcher: Batcher::start(pool.clone(), namespace.clone()),
             pool,
             namespace,
-            capacity,
+            batcher,
+            capacity: Capacity::new(settings.max_size),
             deleting: Arc::default(),
         })
     }
 
     /// Starts to delete the expired rows in the background, unless that is still in progress.
-    fn delete_expired(&self) {
+    fn start_deleting_expired(&self) {
         let Ok(guard) = Arc::clone(&self.deleting).try_lock_owned() else {
             return;
         };
+
         let pool = self.pool.clone();
         tokio::spawn(async move {
             let _guard = guard;
-            let (sql, params): (_, &Params<'_>) = (
-                "SELECT oncegate.delete_expired($1) AS count",
-                &[(&DELETE_BATCH, Type::INT4)],
-            );
-            // The pool logs failures, and the next health check starts over.
-            while let Ok(session) = pool.get().await
-                && let Ok(rows) = session.query_within(sql, params, DELETE_TIMEOUT).await
-                && rows
-                    .first()
-                    .is_some_and(|row| matches!(column(row, "count"), Ok(DELETE_BATCH)))
-            {
-            }
+            // The pool logs a failure, and the next health check starts over.
+            let _ = delete_expired(&pool).await;
         });
     }
 
-    /// Repeats the checks of a new connection.
+    /// Repeats the checks of a new connection, and fails if the server does not accept writes.
     async fn check_server(&self) -> Result<(), StoreError> {
         let session = self.pool.get().await?;
-        let reply = session
-            .run(
-                session.client().simple_query(server::QUERY),
-                self.pool.timeout(),
-            )
-            .await?;
-        let server = server::Server::decode(&reply)?;
+        let statement = session.client().simple_query(server::QUERY);
+        let reply = session.run(statement, self.pool.timeout()).await?;
+        let server = Server::decode(&reply)?;
         drop(session);
-        // A refusal says why the server must not be used at all. A write obstacle only prevents
-        // writes for now.
-        let problem = server
-            .refusal(self.pool.connector().assume_durable)
+
+        let assume_durable = self.pool.connector().assume_durable;
+        let refusal = server
+            .refusal(assume_durable)
             .or_else(|| server.schema_refusal());
-        if problem.is_some() || server.is_read_only {
+        if refusal.is_some() || server.is_read_only {
             // A new connection repeats these checks, and may find another primary.
             self.pool.close_connections();
         }
-        problem
-            .or_else(|| server.write_obstacle())
-            .map_or(Ok(()), |problem| Err(StoreError::Refused(problem)))
+
+        if let Some(refusal) = refusal {
+            return Err(StoreError::Refused(refusal));
+        }
+        if let Some(obstacle) = server.write_obstacle() {
+            return Err(StoreError::Refused(obstacle));
+        }
+        Ok(())
     }
 }
 
@@ -135,39 +142,46 @@ impl Backend for PostgresBackend {
         when: When<'_>,
         change: &Change<'_>,
     ) -> Result<Written, StoreError> {
-        if change.kind.starts_execution() {
+        let is_claim = change.kind.starts_execution();
+        if is_claim {
             self.capacity.check_disk()?;
         }
+
         let written = self.batcher.write(id, when, change).await;
+
         if let Err(StoreError::Suspended(SuspendReason::Full)) = written {
-            self.capacity
-                .record_disk_full(change.row.as_ref().map_or(0, |row| row.bytes.len()));
+            let size = change.row.as_ref().map_or(0, |row| row.bytes.len());
+            self.capacity.record_disk_full(size);
+
             // A suspension applies only to claims.
-            if !change.kind.starts_execution() {
-                return Err(StoreError::Refused(
-                    "PostgreSQL has run out of disk space".to_owned(),
-                ));
+            if !is_claim {
+                let message = "PostgreSQL has run out of disk space";
+                return Err(StoreError::Refused(message.to_owned()));
             }
         }
         written
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        let size = match part {
+        let max_bytes = match part {
             Part::Head => HEAD_LEN,
             Part::Full(head) => head.length,
         };
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),
-            (&&id.0[..], Type::BYTEA),
-            (&int4(size), Type::INT4),
+            (&id.0.as_slice(), Type::BYTEA),
+            (&int4(max_bytes), Type::INT4),
         ];
+
         let rows = match part {
             Part::Head => self.pool.read(READ, params).await?,
-            // `Store` limits these reads.
-            Part::Full(_) => self.pool.query(READ, params, size).await?,
+            // `Store` already limits the number of concurrent full reads.
+            Part::Full(_) => self.pool.query(READ, params, max_bytes).await?,
         };
-        rows.first().map_or(Ok(None), decode_row)
+        match rows.first() {
+            Some(row) => decode_row(row),
+            None => Ok(None),
+        }
     }
 
     async fn scan(
@@ -179,40 +193,29 @@ impl Backend for PostgresBackend {
         let Some(after) = from.in_id_order() else {
             return Ok(None);
         };
-        let after = after.as_ref().map_or(&[][..], |id| &id.0);
-        // Expired rows count towards the limit, which bounds the work. One more row shows that a
-        // page follows.
+
+        // The empty byte string sorts before every ID.
+        let after_id: &[u8] = match &after {
+            Some(id) => &id.0,
+            None => &[],
+        };
+        let only_unresolved = which == Selection::Unresolved;
+        // An extra row shows that another page follows.
+        let max_rows = limit + 1;
+        // After this time, the function returns the rows that it has found so far.
+        let max_time = self.pool.timeout() / 4;
+
         let params: &Params<'_> = &[
             (&self.namespace, Type::TEXT),
-            (&after, Type::BYTEA),
-            (&(which == Selection::Unresolved), Type::BOOL),
+            (&after_id, Type::BYTEA),
+            (&only_unresolved, Type::BOOL),
             (&int4(SUMMARY_LEN), Type::INT4),
-            (&int4(limit + 1), Type::INT4),
-            (&millis(self.pool.timeout() / 4), Type::INT8),
+            (&int4(max_rows), Type::INT4),
+            (&millis(max_time), Type::INT8),
         ];
-        let rows = self
-            .pool
-            .query(
-                "SELECT * FROM oncegate.scan($1, $2, $3, $4, $5, $6)",
-                params,
-                SMALL_TRANSFER,
-            )
-            .await?;
-        let mut page = Page {
-            records: Vec::new(),
-            next: None,
-            is_complete: true,
-        };
-        for row in rows.iter().take(limit) {
-            let id = RecordId(
-                column::<&[u8]>(row, "id")?
-                    .try_into()
-                    .map_err(|_| unexpected_reply())?,
-            );
-            page.records.extend(decode_row(row)?.map(|row| (id, row)));
-            page.next =
-                (rows.len() > limit || column(row, "is_pause")?).then_some(Cursor::After(id));
-        }
+        let rows = self.pool.query(SCAN, params, SMALL_TRANSFER).await?;
+
+        let page = decode_page(&rows, limit)?;
         Ok(Some(page))
     }
 
@@ -228,21 +231,18 @@ impl Backend for PostgresBackend {
         ];
         let rows = self
             .pool
-            .query(
-                "SELECT oncegate.swap_settings($1, $2, $3) AS value",
-                params,
-                SMALL_TRANSFER,
-            )
+            .query(SWAP_SETTINGS, params, SMALL_TRANSFER)
             .await?;
-        let value: Option<&[u8]> = column(rows.first().ok_or_else(unexpected_reply)?, "value")?;
-        Ok(value.map(Bytes::copy_from_slice))
+
+        let stored: Option<&[u8]> = column(first_row(&rows)?, "value")?;
+        Ok(stored.map(Bytes::copy_from_slice))
     }
 
     /// Also starts the deletion of expired rows, because a running proxy calls this about once per
     /// second.
     async fn health(&self) -> Result<Health, StoreError> {
         self.check_server().await?;
-        self.delete_expired();
+        self.start_deleting_expired();
         self.capacity.measure(&self.pool).await
     }
 
@@ -252,14 +252,66 @@ impl Backend for PostgresBackend {
     }
 }
 
-/// Decodes the columns of `oncegate.read`. Returns `None` for an expired or absent record.
+/// Deletes batches of expired rows, until a batch is not full.
+async fn delete_expired(pool: &Pool) -> Result<(), StoreError> {
+    let params: &Params<'_> = &[(&DELETE_BATCH, Type::INT4)];
+    loop {
+        let session = pool.get().await?;
+        let rows = session
+            .query_within(DELETE_EXPIRED, params, DELETE_TIMEOUT)
+            .await?;
+
+        let deleted: i32 = column(first_row(&rows)?, "count")?;
+        if deleted != DELETE_BATCH {
+            return Ok(());
+        }
+    }
+}
+
+/// Decodes the first `limit` rows of `oncegate.scan`. Expired records are omitted but count towards
+/// the limit, which bounds the work.
+fn decode_page(rows: &[tokio_postgres::Row], limit: usize) -> Result<RowPage, StoreError> {
+    let has_more_rows = rows.len() > limit;
+    let mut records = Vec::new();
+    let mut next = None;
+
+    for row in rows.iter().take(limit) {
+        let id_bytes: &[u8] = column(row, "id")?;
+        let id = RecordId(id_bytes.try_into().map_err(|_| unexpected_reply())?);
+        if let Some(unexpired) = decode_row(row)? {
+            records.push((id, unexpired));
+        }
+
+        // A scan that runs out of time ends with a row that has `is_pause` set.
+        next = if has_more_rows || column(row, "is_pause")? {
+            Some(Cursor::After(id))
+        } else {
+            None
+        };
+    }
+
+    Ok(Page {
+        records,
+        next,
+        is_complete: true,
+    })
+}
+
+/// Decodes the columns `head`, `length` and `idle_us`, which `oncegate.read`, `oncegate.scan` and
+/// `oncegate.write` all return. Returns `None` for an expired or absent record.
 fn decode_row(row: &tokio_postgres::Row) -> Result<Option<Row>, StoreError> {
-    let Some(head) = column::<Option<&[u8]>>(row, "head")? else {
+    let head: Option<&[u8]> = column(row, "head")?;
+    let Some(head) = head else {
         return Ok(None);
     };
-    let length = usize::try_from(column::<i32>(row, "length")?).map_err(|_| unexpected_reply())?;
-    // The time is negative after the server's clock has stepped back.
-    let idle = Duration::from_micros(u64::try_from(column::<i64>(row, "idle_us")?).unwrap_or(0));
+
+    let length: i32 = column(row, "length")?;
+    let length = usize::try_from(length).map_err(|_| unexpected_reply())?;
+
+    // The idle time is negative after the server's clock has stepped back.
+    let idle_micros: i64 = column(row, "idle_us")?;
+    let idle = Duration::from_micros(u64::try_from(idle_micros).unwrap_or(0));
+
     Ok(Some(Row {
         bytes: Bytes::copy_from_slice(head),
         length,
@@ -267,6 +319,12 @@ fn decode_row(row: &tokio_postgres::Row) -> Result<Option<Row>, StoreError> {
     }))
 }
 
+/// Returns the row of a statement that always returns one.
+fn first_row(rows: &[tokio_postgres::Row]) -> Result<&tokio_postgres::Row, StoreError> {
+    rows.first().ok_or_else(unexpected_reply)
+}
+
+/// Returns the value in the column `name`. Fails if the column is missing or has another type.
 fn column<'r, T: FromSql<'r>>(row: &'r tokio_postgres::Row, name: &str) -> Result<T, StoreError> {
     row.try_get(name)
         .map_err(|error| StoreError::Indeterminate(error.into()))
@@ -276,11 +334,17 @@ fn unexpected_reply() -> StoreError {
     StoreError::Indeterminate("unexpected reply from PostgreSQL".into())
 }
 
-/// Converts to milliseconds, capped so that a timestamp cannot overflow.
-fn millis(time: Duration) -> i64 {
-    i64::try_from(time.min(Duration::from_millis(MAX_MILLIS)).as_millis()).unwrap_or(i64::MAX)
+fn open_error(error: ConnectError) -> OpenError {
+    OpenError::Unusable(error.to_string())
 }
 
+/// Converts to milliseconds, capped so that a timestamp cannot overflow.
+fn millis(time: Duration) -> i64 {
+    let capped = time.min(Duration::from_millis(MAX_MILLIS));
+    i64::try_from(capped.as_millis()).unwrap_or(i64::MAX)
+}
+
+/// Converts to the SQL type `integer`, capped at its maximum.
 fn int4(number: usize) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX)
 }

@@ -1,8 +1,11 @@
 //! Queues writes, and commits those that are waiting in one statement. Most of a small write's cost
 //! is that of its statement and its commit.
 //!
-//! A lone write is sent at once. While its batch runs, the next one gathers. Each write has its own
-//! result, unless the statement or the commit fails.
+//! A write is sent at once if no batch is running. Otherwise it waits in the queue for the next
+//! batch. Each write has its own result, unless the statement or the commit fails.
+//!
+//! [`Batcher::write`] adds a write to the [`Queue`]. A background task decides when a batch starts,
+//! and each batch runs in a task of its own.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,7 +32,7 @@ use super::{
 use crate::{
     store::{
         StoreError,
-        backend::{Change, When, Written},
+        backend::{Change, NewRow, When, Written},
     },
     telemetry::log::with_sources,
 };
@@ -37,17 +40,221 @@ use crate::{
 const WRITE: &str = "SELECT * FROM oncegate.write($1, $2, $3, $4, $5, $6, $7, $8, $9, $10, $11, \
      $12, $13, $14, $15)";
 
-/// Each write is a subtransaction, and a transaction with more than 64 slows down every session of
-/// the server.
+/// The most writes in a batch. Each write is a subtransaction, and a transaction with more than 64
+/// of them slows down every session of the server.
 const MAX_WRITES: usize = 64;
+
 /// The most bytes of records in a batch. A larger record is sent alone.
 const MAX_BYTES: usize = 1 << 20;
-/// How long a running batch delays the next one, unless that is full.
+
+/// How long a running batch delays the next one, unless the next one is full.
 const MAX_DELAY: Duration = Duration::from_millis(5);
+
 /// The pause before a write is queued again because another transaction has locked its row.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
-/// The arguments of `oncegate.write` for one write.
+/// Sends the writes of one namespace.
+pub(super) struct Batcher {
+    shared: Arc<Shared>,
+    _task: AbortOnDropHandle<()>,
+}
+
+impl Batcher {
+    /// Spawns the task that starts batches. It runs until the `Batcher` is dropped.
+    pub(super) fn start(pool: Pool, namespace: String) -> Self {
+        let shared = Arc::new(Shared {
+            pool,
+            namespace,
+            queue: Mutex::default(),
+            write_queued: Notify::new(),
+        });
+
+        let task = tokio::spawn(Arc::clone(&shared).start_batches());
+        Self {
+            shared,
+            _task: AbortOnDropHandle::new(task),
+        }
+    }
+
+    /// Performs a write as part of a batch. Waits up to `store.timeout` for its turn and for the
+    /// row's lock, and then for the commit.
+    pub(super) async fn write(
+        &self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+    ) -> Result<Written, StoreError> {
+        let shared = &*self.shared;
+        let deadline = Instant::now() + shared.pool.timeout();
+
+        loop {
+            let (reply_to, mut reply) = oneshot::channel();
+            let ticket = shared.enqueue(Write::new(id, when, change), reply_to);
+
+            let received = match timeout_at(deadline, &mut reply).await {
+                Ok(received) => received,
+                Err(_) => {
+                    let was_queued = shared.queue.lock().writes.remove(&ticket).is_some();
+                    if was_queued {
+                        return Err(shared.pool.unavailable());
+                    }
+                    // The write has been sent, and its batch has a timeout of its own.
+                    reply.await
+                }
+            };
+
+            match received {
+                Ok(Err(StoreError::Busy)) if Instant::now() + RETRY_DELAY < deadline => {}
+                Ok(written) => return written,
+                Err(no_reply) => return Err(StoreError::Indeterminate(no_reply.into())),
+            }
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// The state that the callers share with the tasks that send batches.
+struct Shared {
+    pool: Pool,
+    namespace: String,
+    queue: Mutex<Queue>,
+    /// Wakes the task that starts batches.
+    write_queued: Notify,
+}
+
+impl Shared {
+    fn enqueue(&self, write: Write, reply_to: ReplySender) -> Ticket {
+        let ticket = self.queue.lock().push(write, reply_to);
+        self.write_queued.notify_one();
+        ticket
+    }
+
+    /// Starts a batch whenever one is due. Never returns.
+    async fn start_batches(self: Arc<Self>) {
+        // One connection is left for reads and checks.
+        let max_connections = self.pool.connector().address.max_connections;
+        let max_running = (max_connections - 1).max(1);
+
+        let mut running = JoinSet::new();
+        let mut next_start = Instant::now();
+        loop {
+            let waiting = self.queue.lock().writes.len();
+            let is_full = waiting >= MAX_WRITES;
+            let can_start = waiting > 0 && running.len() < max_running;
+            if can_start && (running.is_empty() || is_full || Instant::now() >= next_start) {
+                running.spawn(Arc::clone(&self).run_batch());
+                next_start = Instant::now() + MAX_DELAY;
+            }
+
+            tokio::select! {
+                () = self.write_queued.notified() => {}
+                Some(_) = running.join_next() => {}
+                () = sleep_until(next_start), if can_start => {}
+            }
+        }
+    }
+
+    /// Takes a batch from the queue, sends it, and passes each result to its caller.
+    async fn run_batch(self: Arc<Self>) {
+        // The writes are chosen only once there is a connection, so that another batch can send
+        // them in the meantime.
+        let session = self.pool.get().await;
+        let (writes, callers): (Vec<Write>, Vec<ReplySender>) = self
+            .queue
+            .lock()
+            .take_batch()
+            .into_iter()
+            .map(|queued| (queued.write, queued.reply_to))
+            .unzip();
+        if writes.is_empty() {
+            return;
+        }
+
+        let rows = match session {
+            Ok(session) => self.send(session, &writes).await,
+            Err(error) => Err(error),
+        };
+        // A large record blocks other large writes until it is dropped.
+        drop(writes);
+
+        // The statement returns one row for each write, in the same order.
+        for (index, caller) in callers.into_iter().enumerate() {
+            let written = match &rows {
+                Ok(rows) => self.decode_result(rows.get(index)),
+                Err(error) => Err(copy_error(error)),
+            };
+            let _ = caller.send(written);
+        }
+    }
+
+    /// Calls `oncegate.write`. Each of its array arguments has one element per write.
+    async fn send(&self, session: Session, writes: &[Write]) -> Result<Vec<Row>, StoreError> {
+        let ids = per_write(writes, |write| write.id.0.as_slice());
+        let if_phases = per_write(writes, |write| &write.if_phases);
+        let if_token = per_write(writes, |write| {
+            write.if_token.as_ref().map(|token| token.0.as_slice())
+        });
+        let if_unknown_ms = per_write(writes, |write| millis(write.if_unknown_for));
+        let if_head = per_write(writes, |write| &write.if_head);
+
+        let new_state = per_new_row(writes, |row| row.state);
+        let new_route = per_new_row(writes, |row| &*row.route.0);
+        let new_token = per_new_row(writes, |row| row.token.0.as_slice());
+        let new_started_ms = per_new_row(writes, |row| millis(row.started_at));
+        let new_lease_ms = per_new_row(writes, |row| millis(row.lease));
+        let new_retention_ms = per_new_row(writes, |row| millis(row.retention));
+        let new_record = per_new_row(writes, |row| &row.record[..]);
+
+        let replicate = per_write(writes, |write| write.kind.needs_replication());
+        let tombstone = per_write(writes, |write| write.kind.leaves_tombstone());
+
+        let params: &Params<'_> = &[
+            (&self.namespace, Type::TEXT),
+            (&ids, Type::BYTEA_ARRAY),
+            (&if_phases, Type::TEXT_ARRAY),
+            (&if_token, Type::BYTEA_ARRAY),
+            (&if_unknown_ms, Type::INT8_ARRAY),
+            (&if_head, Type::BYTEA_ARRAY),
+            (&new_state, Type::TEXT_ARRAY),
+            (&new_route, Type::TEXT_ARRAY),
+            (&new_token, Type::BYTEA_ARRAY),
+            (&new_started_ms, Type::INT8_ARRAY),
+            (&new_lease_ms, Type::INT8_ARRAY),
+            (&new_retention_ms, Type::INT8_ARRAY),
+            (&new_record, Type::BYTEA_ARRAY),
+            (&replicate, Type::BOOL_ARRAY),
+            (&tombstone, Type::BOOL_ARRAY),
+        ];
+        let size = writes.iter().map(Write::size).sum();
+        session.query(WRITE, params, size).await
+    }
+
+    /// Decodes the row that `oncegate.write` returned for one write.
+    fn decode_result(&self, row: Option<&Row>) -> Result<Written, StoreError> {
+        let row = row.ok_or_else(unexpected_reply)?;
+        match column(row, "result")? {
+            "created" => Ok(Written::Created),
+            "changed" => Ok(Written::Changed),
+            "conflict" => Ok(Written::Conflict(decode_row(row)?)),
+            sql_state => {
+                let message = column(row, "message")?;
+                Err(self.pool.rolled_back(sql_state, message))
+            }
+        }
+    }
+}
+
+/// Returns an array argument with one value of each write.
+fn per_write<'w, T>(writes: &'w [Write], value: impl Fn(&'w Write) -> T) -> Vec<T> {
+    writes.iter().map(value).collect()
+}
+
+/// Returns an array argument with one value of each write's new row, or `NULL` for a deletion.
+fn per_new_row<'w, T>(writes: &'w [Write], value: impl Fn(&'w Columns) -> T) -> Vec<Option<T>> {
+    per_write(writes, |write| write.new_row.as_ref().map(&value))
+}
+
+/// The arguments of `oncegate.write` for one write. The `if_` fields are its precondition.
 struct Write {
     id: RecordId,
     kind: WriteKind,
@@ -56,284 +263,153 @@ struct Write {
     if_token: Option<ClaimToken>,
     if_unknown_for: Duration,
     if_head: Option<Vec<u8>>,
-    row: Option<Columns>,
-}
-
-struct Columns {
-    state: &'static str,
-    route: RouteName,
-    token: ClaimToken,
-    since_epoch: Duration,
-    lease: Duration,
-    retention: Duration,
-    record: Bytes,
+    /// `None` deletes the record.
+    new_row: Option<Columns>,
 }
 
 impl Write {
     fn new(id: &RecordId, when: When<'_>, change: &Change<'_>) -> Self {
-        let (phases, if_unknown_for, if_head): (Vec<&str>, _, _) = match when {
-            When::Matches(when) => (
-                when.phases.iter().map(Into::into).collect(),
-                when.min_unknown_for,
-                None,
-            ),
-            When::HasHead(head) => (Vec::new(), Duration::ZERO, Some(head.to_vec())),
-        };
-        let row = change.row.as_ref().map(|row| Columns {
-            state: match row.record.state {
-                State::Claimed => "claimed",
-                State::Unknown { .. } => "unknown",
-                State::Completed(_) => "completed",
-            },
-            route: row.record.route.clone(),
-            token: row.record.token,
-            since_epoch: Duration::from_millis(row.record.started_at.0),
-            lease: row.record.lease,
-            retention: row.record.retention,
-            record: row.bytes.clone(),
-        });
-        Self {
+        let mut write = Self {
             id: *id,
             kind: change.kind,
-            if_phases: phases.join(" "),
+            if_phases: String::new(),
             if_token: when.token(),
-            if_unknown_for,
-            if_head,
-            row,
+            if_unknown_for: Duration::ZERO,
+            if_head: None,
+            new_row: change.row.as_ref().map(Columns::new),
+        };
+
+        match when {
+            When::Matches(predicate) => {
+                let phases: Vec<&str> = predicate.phases.iter().map(Into::into).collect();
+                write.if_phases = phases.join(" ");
+                write.if_unknown_for = predicate.min_unknown_for;
+            }
+            When::HasHead(head) => write.if_head = Some(head.to_vec()),
         }
+        write
     }
 
+    /// Returns the size of the new record in bytes.
     fn size(&self) -> usize {
-        self.row.as_ref().map_or(0, |row| row.record.len())
+        self.new_row.as_ref().map_or(0, |row| row.record.len())
     }
 }
 
-type Reply = oneshot::Sender<Result<Written, StoreError>>;
+/// The values of a row to store.
+struct Columns {
+    state: &'static str,
+    route: RouteName,
+    token: ClaimToken,
+    /// When the execution started, as the time since the Unix epoch.
+    started_at: Duration,
+    lease: Duration,
+    retention: Duration,
+    /// The encoded record.
+    record: Bytes,
+}
 
-/// A write's place in the [`Queue`].
+impl Columns {
+    fn new(row: &NewRow<'_>) -> Self {
+        let record = row.record;
+        let state = match record.state {
+            State::Claimed => "claimed",
+            State::Unknown { .. } => "unknown",
+            State::Completed(_) => "completed",
+        };
+
+        Self {
+            state,
+            route: record.route.clone(),
+            token: record.token,
+            started_at: Duration::from_millis(record.started_at.0),
+            lease: record.lease,
+            retention: record.retention,
+            record: row.bytes.clone(),
+        }
+    }
+}
+
+/// The writes that have not been sent, in the order in which they will be.
+///
+/// Writes other than claims come first, because a running execution must be able to store its
+/// outcome. Claims follow in *rounds*. Each route has one claim in a round, so that a flood of
+/// requests on one route does not delay the others.
+#[derive(Default)]
+struct Queue {
+    writes: BTreeMap<Ticket, QueuedWrite>,
+    /// The number of writes that have ever been queued.
+    arrivals: u64,
+    /// The round of the claim that was sent last.
+    current_round: u64,
+    /// The round of each route's latest claim.
+    latest_rounds: HashMap<RouteName, u64>,
+}
+
+/// A write's place in the [`Queue`]. Tickets are ordered by round, and then by arrival.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Ticket {
-    /// `None`, which sorts first, for any write but a claim: a running execution must be able to
-    /// store its outcome. Each route has one claim in a round, so that a flood on one route does
-    /// not delay the others.
+    /// The round of a claim. Any other write has `None`, which sorts first.
     round: Option<u64>,
     arrival: u64,
 }
 
-#[derive(Default)]
-struct Queue {
-    writes: BTreeMap<Ticket, (Write, Reply)>,
-    arrivals: u64,
-    /// The round of the claim that was sent last.
-    round: u64,
-    /// The round of each route's latest claim.
-    rounds: HashMap<RouteName, u64>,
+struct QueuedWrite {
+    write: Write,
+    reply_to: ReplySender,
 }
 
+type ReplySender = oneshot::Sender<Result<Written, StoreError>>;
+
 impl Queue {
-    fn push(&mut self, write: Write, reply: Reply) -> Ticket {
-        let round = write
-            .row
-            .as_ref()
-            .filter(|_| write.kind.starts_execution())
-            .map(|row| {
-                let round = self.rounds.entry(row.route.clone()).or_default();
-                *round = self.round.max(*round + 1);
-                *round
-            });
+    fn push(&mut self, write: Write, reply_to: ReplySender) -> Ticket {
+        let round = match &write.new_row {
+            Some(row) if write.kind.starts_execution() => Some(self.assign_round(&row.route)),
+            Some(_) | None => None,
+        };
         self.arrivals += 1;
+
         let ticket = Ticket {
             round,
             arrival: self.arrivals,
         };
-        self.writes.insert(ticket, (write, reply));
+        self.writes.insert(ticket, QueuedWrite { write, reply_to });
         ticket
     }
 
-    /// Removes the next batch. It is in ID order, because it holds its row locks until the commit.
-    fn take_batch(&mut self) -> Vec<(Write, Reply)> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+    /// Assigns a new claim to the earliest remaining round in which its `route` has none.
+    fn assign_round(&mut self, route: &RouteName) -> u64 {
+        let latest_round = self.latest_rounds.entry(route.clone()).or_default();
+        *latest_round = self.current_round.max(*latest_round + 1);
+        *latest_round
+    }
+
+    /// Removes and returns the next batch.
+    fn take_batch(&mut self) -> Vec<QueuedWrite> {
+        let mut batch = Vec::new();
+        let mut bytes = 0;
         while let Some(next) = self.writes.first_entry() {
-            bytes += next.get().0.size();
-            if batch.len() == MAX_WRITES || (bytes > MAX_BYTES && !batch.is_empty()) {
+            bytes += next.get().write.size();
+            let is_too_large = bytes > MAX_BYTES && !batch.is_empty();
+            if batch.len() == MAX_WRITES || is_too_large {
                 break;
             }
-            let (ticket, (write, reply)) = next.remove_entry();
-            self.round = ticket.round.unwrap_or(self.round);
-            // A cancelled claim is being released, and the release may have overtaken it.
-            if !reply.is_closed() {
-                batch.push((write, reply));
+
+            let (ticket, queued) = next.remove_entry();
+            if let Some(round) = ticket.round {
+                self.current_round = round;
+            }
+
+            // A write whose caller has gone is skipped. If it is a claim, it is being released, and
+            // that release may already have been sent.
+            if !queued.reply_to.is_closed() {
+                batch.push(queued);
             }
         }
-        batch.sort_by_key(|(write, _)| write.id);
+
+        // A batch holds its row locks until the commit, so all batches lock in the same order.
+        batch.sort_by_key(|queued| queued.write.id);
         batch
-    }
-}
-
-/// Sends the writes of one namespace.
-pub(super) struct Batcher {
-    shared: Arc<Shared>,
-    _task: AbortOnDropHandle<()>,
-}
-
-struct Shared {
-    pool: Pool,
-    namespace: String,
-    queue: Mutex<Queue>,
-    queued: Notify,
-}
-
-impl Batcher {
-    pub(super) fn start(pool: Pool, namespace: String) -> Self {
-        let shared = Arc::new(Shared {
-            pool,
-            namespace,
-            queue: Mutex::default(),
-            queued: Notify::new(),
-        });
-        Self {
-            _task: AbortOnDropHandle::new(tokio::spawn(Arc::clone(&shared).start_batches())),
-            shared,
-        }
-    }
-
-    /// Waits up to `store.timeout` for its turn and for the row's lock, and then for the commit.
-    pub(super) async fn write(
-        &self,
-        id: &RecordId,
-        when: When<'_>,
-        change: &Change<'_>,
-    ) -> Result<Written, StoreError> {
-        let Shared {
-            pool,
-            queue,
-            queued,
-            ..
-        } = &*self.shared;
-        let deadline = Instant::now() + pool.timeout();
-        loop {
-            let (reply, mut result) = oneshot::channel();
-            let ticket = queue.lock().push(Write::new(id, when, change), reply);
-            queued.notify_one();
-            let result = match timeout_at(deadline, &mut result).await {
-                Ok(result) => result,
-                Err(_) if queue.lock().writes.remove(&ticket).is_some() => {
-                    return Err(pool.unavailable());
-                }
-                // The write has been sent, and its batch has a timeout of its own.
-                Err(_) => result.await,
-            };
-            match result
-                .map_err(|error| StoreError::Indeterminate(error.into()))
-                .flatten()
-            {
-                Err(StoreError::Busy) if Instant::now() + RETRY_DELAY < deadline => {}
-                result => return result,
-            }
-            sleep(RETRY_DELAY).await;
-        }
-    }
-}
-
-impl Shared {
-    async fn start_batches(self: Arc<Self>) {
-        // One connection is left for reads and checks.
-        let max_running = (self.pool.connector().address.max_connections - 1).max(1);
-        let (mut running, mut due) = (JoinSet::new(), Instant::now());
-        loop {
-            let waiting = self.queue.lock().writes.len();
-            let can_start = waiting > 0 && running.len() < max_running;
-            if can_start && (running.is_empty() || waiting >= MAX_WRITES || Instant::now() >= due) {
-                running.spawn(Arc::clone(&self).run_batch());
-                due = Instant::now() + MAX_DELAY;
-            }
-            tokio::select! {
-                () = self.queued.notified() => {}
-                Some(_) = running.join_next() => {}
-                () = sleep_until(due), if can_start => {}
-            }
-        }
-    }
-
-    async fn run_batch(self: Arc<Self>) {
-        // The writes are chosen only once there is a connection, so that another batch can send
-        // them in the meantime.
-        let session = self.pool.get().await;
-        let (writes, replies): (Vec<_>, Vec<_>) =
-            self.queue.lock().take_batch().into_iter().unzip();
-        if writes.is_empty() {
-            return;
-        }
-        let rows = async { self.send(session?, &writes).await }.await;
-        // A large record blocks other large writes until it is dropped.
-        drop(writes);
-        for (index, reply) in replies.into_iter().enumerate() {
-            let _ = reply.send(match &rows {
-                Ok(rows) => rows
-                    .get(index)
-                    .ok_or_else(unexpected_reply)
-                    .and_then(|row| self.decode(row)),
-                Err(error) => Err(copy_error(error)),
-            });
-        }
-    }
-
-    async fn send(&self, session: Session, writes: &[Write]) -> Result<Vec<Row>, StoreError> {
-        fn each<'w, T>(writes: &'w [Write], get: impl Fn(&'w Write) -> T) -> Vec<T> {
-            writes.iter().map(get).collect()
-        }
-        fn each_row<'w, T>(writes: &'w [Write], get: impl Fn(&'w Columns) -> T) -> Vec<Option<T>> {
-            each(writes, |write| write.row.as_ref().map(&get))
-        }
-        let params: &Params<'_> = &[
-            (&self.namespace, Type::TEXT),
-            (&each(writes, |write| &write.id.0[..]), Type::BYTEA_ARRAY),
-            (&each(writes, |write| &write.if_phases), Type::TEXT_ARRAY),
-            (
-                &each(writes, |write| {
-                    write.if_token.as_ref().map(|token| &token.0[..])
-                }),
-                Type::BYTEA_ARRAY,
-            ),
-            (
-                &each(writes, |write| millis(write.if_unknown_for)),
-                Type::INT8_ARRAY,
-            ),
-            (&each(writes, |write| &write.if_head), Type::BYTEA_ARRAY),
-            (&each_row(writes, |row| row.state), Type::TEXT_ARRAY),
-            (&each_row(writes, |row| &*row.route.0), Type::TEXT_ARRAY),
-            (&each_row(writes, |row| &row.token.0[..]), Type::BYTEA_ARRAY),
-            (
-                &each_row(writes, |row| millis(row.since_epoch)),
-                Type::INT8_ARRAY,
-            ),
-            (&each_row(writes, |row| millis(row.lease)), Type::INT8_ARRAY),
-            (
-                &each_row(writes, |row| millis(row.retention)),
-                Type::INT8_ARRAY,
-            ),
-            (&each_row(writes, |row| &row.record[..]), Type::BYTEA_ARRAY),
-            (
-                &each(writes, |write| write.kind.needs_replication()),
-                Type::BOOL_ARRAY,
-            ),
-            (
-                &each(writes, |write| write.kind.leaves_tombstone()),
-                Type::BOOL_ARRAY,
-            ),
-        ];
-        session
-            .query(WRITE, params, writes.iter().map(Write::size).sum())
-            .await
-    }
-
-    fn decode(&self, row: &Row) -> Result<Written, StoreError> {
-        match column(row, "result")? {
-            "created" => Ok(Written::Created),
-            "changed" => Ok(Written::Changed),
-            "conflict" => Ok(Written::Conflict(decode_row(row)?)),
-            code => Err(self.pool.rolled_back(code, column(row, "message")?)),
-        }
     }
 }
 
@@ -360,66 +436,71 @@ mod tests {
     use oncegate_core::idempotency::{Record, samples};
 
     use super::*;
-    use crate::store::backend::NewRow;
 
-    type Receiver = oneshot::Receiver<Result<Written, StoreError>>;
+    /// A write is cancelled when this is dropped.
+    type Caller = oneshot::Receiver<Result<Written, StoreError>>;
 
-    fn push(queue: &mut Queue, id: u8, kind: WriteKind, route: &str, size: usize) -> Receiver {
+    const SMALL: usize = 1;
+
+    /// Queues a write of `size` bytes to the record whose ID consists of the byte `id`.
+    fn push(queue: &mut Queue, id: u8, kind: WriteKind, route: &str, size: usize) -> Caller {
         let claim = samples::claim(1, &samples::policy()).acquire();
         let record = Record {
             route: route.into(),
             ..claim.record().unwrap().clone()
         };
+        let row = NewRow {
+            record: &record,
+            bytes: vec![0; size].into(),
+        };
         let change = Change {
             kind,
-            row: Some(NewRow {
-                record: &record,
-                bytes: vec![0; size].into(),
-            }),
+            row: Some(row),
         };
-        let (reply, receiver) = oneshot::channel();
-        queue.push(
-            Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change),
-            reply,
-        );
-        receiver
+
+        let write = Write::new(&RecordId([id; 32]), When::HasHead(&[]), &change);
+        let (reply_to, caller) = oneshot::channel();
+        queue.push(write, reply_to);
+        caller
     }
 
-    fn take(queue: &mut Queue) -> Vec<u8> {
-        queue
-            .take_batch()
-            .iter()
-            .map(|(write, _)| write.id.0[0])
-            .collect()
+    /// Takes the next batch, and returns the first byte of each record ID in it.
+    fn take_ids(queue: &mut Queue) -> Vec<u8> {
+        let batch = queue.take_batch();
+        batch.iter().map(|queued| queued.write.id.0[0]).collect()
     }
 
     #[test]
     fn flood_delays_neither_outcomes_nor_other_routes() {
         let queue = &mut Queue::default();
-        let _flood: Vec<_> = (10..250)
-            .map(|id| push(queue, id, WriteKind::Claim, "flood", 1))
+        let _flood: Vec<Caller> = (10..250)
+            .map(|id| push(queue, id, WriteKind::Claim, "flood", SMALL))
             .collect();
-        assert_eq!(take(queue), Vec::from_iter(10..74));
-        let _others = [
-            push(queue, 255, WriteKind::Completion, "flood", 1),
-            push(queue, 2, WriteKind::Claim, "pay", 1),
-            push(queue, 1, WriteKind::Renewal, "flood", 1),
-        ];
-        assert_eq!(
-            take(queue),
-            Vec::from_iter([1, 2].into_iter().chain(74..135).chain([255]))
-        );
+        assert_eq!(take_ids(queue), Vec::from_iter(10..74));
+
+        let _completion = push(queue, 255, WriteKind::Completion, "flood", SMALL);
+        let _other_route = push(queue, 2, WriteKind::Claim, "pay", SMALL);
+        let _renewal = push(queue, 1, WriteKind::Renewal, "flood", SMALL);
+
+        // The next batch has those three writes and 61 claims of the flood, in ID order.
+        let mut expected = vec![1, 2];
+        expected.extend(74..135);
+        expected.push(255);
+        assert_eq!(take_ids(queue), expected);
     }
 
     #[test]
     fn large_record_goes_alone_and_cancelled_write_is_dropped() {
         let queue = &mut Queue::default();
-        let _waiting = [(1, 1), (2, MAX_BYTES + 1), (3, 1)]
-            .map(|(id, size)| push(queue, id, WriteKind::Completion, "", size));
-        drop(push(queue, 4, WriteKind::Claim, "", 1));
-        assert_eq!(
-            [take(queue), take(queue), take(queue), take(queue)],
-            [vec![1], vec![2], vec![3], vec![]]
-        );
+        let _before = push(queue, 1, WriteKind::Completion, "", SMALL);
+        let _large = push(queue, 2, WriteKind::Completion, "", MAX_BYTES + 1);
+        let _after = push(queue, 3, WriteKind::Completion, "", SMALL);
+        let cancelled = push(queue, 4, WriteKind::Claim, "", SMALL);
+        drop(cancelled);
+
+        assert_eq!(take_ids(queue), [1]);
+        assert_eq!(take_ids(queue), [2]);
+        assert_eq!(take_ids(queue), [3]);
+        assert!(take_ids(queue).is_empty());
     }
 }

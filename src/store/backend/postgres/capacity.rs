@@ -10,26 +10,38 @@ use bytesize::ByteSize;
 use parking_lot::Mutex;
 use tokio_postgres::types::Type;
 
-use super::{column, int4, pool::Pool, unexpected_reply};
+use super::{
+    column, first_row, int4,
+    pool::{Params, Pool},
+};
 use crate::store::{
     Health, StoreError,
     checks::{health::LowCapacity, suspension::SuspendReason, usage::Space},
 };
 
+const TEST_WRITE: &str = "SELECT oncegate.test_write($1)";
+const ESTIMATE_SIZE: &str = "SELECT oncegate.estimate_size($1) AS used";
+
 /// The least size of a test write, in bytes.
 const MIN_TEST_SIZE: usize = 1 << 20;
+
+/// The least time between two test writes.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The estimate reads one row for every so much of the limit that is in use, so an empty store
-/// costs nothing.
+/// The size of the records is estimated from a sample. `store.max_size` is divided into this many
+/// steps, and the sample has at most about one row per step in use. An empty store thus costs
+/// nothing.
 const STEPS_PER_LIMIT: u64 = 16_384;
 
-/// The least time for the statements of a check. No request waits for them.
+/// The time limit of the statements here, unless `store.timeout` is longer. No request waits for
+/// them.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// The limit on the size of the records, and what is known about the server's disk.
 pub(super) struct Capacity {
-    /// `store.max_size`
+    /// `store.max_size` in bytes.
     max_size: u64,
+    /// This is set from a write that fails for lack of space until a test write succeeds.
     disk_full: Mutex<Option<DiskFull>>,
 }
 
@@ -49,84 +61,105 @@ impl Capacity {
 
     /// Records that a write of `size` bytes failed for lack of space.
     pub(super) fn record_disk_full(&self, size: usize) {
-        let first = DiskFull {
+        let first_failure = DiskFull {
             test_size: MIN_TEST_SIZE,
             next_test: Instant::now() + TEST_INTERVAL,
         };
-        let mut disk_full = self.disk_full.lock();
-        let disk_full = disk_full.get_or_insert(first);
+
+        let mut guard = self.disk_full.lock();
+        let disk_full = guard.get_or_insert(first_failure);
         disk_full.test_size = disk_full.test_size.max(size);
     }
 
-    /// Fails with [`SuspendReason::Full`] from a failed write until a successful test write.
+    /// Fails with [`SuspendReason::Full`] while the disk is considered full.
     pub(super) fn check_disk(&self) -> Result<(), StoreError> {
-        if self.disk_full.lock().is_some() {
-            Err(StoreError::Suspended(SuspendReason::Full))
-        } else {
-            Ok(())
+        if self.is_disk_full() {
+            return Err(StoreError::Suspended(SuspendReason::Full));
         }
+        Ok(())
     }
 
     /// Makes a test write if one is due, and estimates the size of the records.
     pub(super) async fn measure(&self, pool: &Pool) -> Result<Health, StoreError> {
-        let limit = CHECK_TIMEOUT.max(pool.timeout());
-        if let Some(size) = self.start_test() {
-            let (session, size) = (pool.get().await?, int4(size));
-            if session
-                .query_within(
-                    "SELECT oncegate.test_write($1)",
-                    &[(&size, Type::INT4)],
-                    limit,
-                )
-                .await
-                .is_ok()
-            {
-                *self.disk_full.lock() = None;
-            }
-        }
-        let step = (self.max_size / STEPS_PER_LIMIT) as f64;
-        let sql = "SELECT oncegate.estimate_size($1) AS used";
-        let rows = pool
-            .get()
-            .await?
-            .query_within(sql, &[(&step, Type::FLOAT8)], limit)
-            .await?;
-        let used =
-            column::<i64>(rows.first().ok_or_else(unexpected_reply)?, "used")?.unsigned_abs();
-        let message = if self.check_disk().is_err() {
-            Some(
-                "PostgreSQL has run out of disk space; free some, and lower store.max_size"
-                    .to_owned(),
-            )
-        } else {
-            (used >= self.max_size).then(|| {
-                let (used, limit) = (ByteSize(used), ByteSize(self.max_size));
-                format!(
-                    "the store uses about {used} and its limit is {limit}; raise store.max_size or \
-                     shorten `retention`"
-                )
-            })
+        let time_limit = CHECK_TIMEOUT.max(pool.timeout());
+        self.test_disk_if_due(pool, time_limit).await?;
+        let used = self.estimate_size(pool, time_limit).await?;
+
+        let space = Space {
+            used,
+            limit: self.max_size,
         };
         Ok(Health {
-            low_capacity: message.map(|message| LowCapacity {
-                reason: SuspendReason::Full,
-                message,
-            }),
-            space: Some(Space {
-                used,
-                limit: self.max_size,
-            }),
+            low_capacity: self.low_capacity(used),
+            space: Some(space),
             ..Health::default()
         })
     }
 
-    /// Returns the size of the test write, if one is due.
+    /// Makes a test write if one is due. If it commits, the disk is no longer considered full.
+    async fn test_disk_if_due(&self, pool: &Pool, time_limit: Duration) -> Result<(), StoreError> {
+        let Some(size) = self.start_test() else {
+            return Ok(());
+        };
+
+        let session = pool.get().await?;
+        let params: &Params<'_> = &[(&int4(size), Type::INT4)];
+        let written = session.query_within(TEST_WRITE, params, time_limit).await;
+        if written.is_ok() {
+            *self.disk_full.lock() = None;
+        }
+        Ok(())
+    }
+
+    /// If a test write is due, returns its size and schedules the next one.
     fn start_test(&self) -> Option<usize> {
-        let (now, mut disk_full) = (Instant::now(), self.disk_full.lock());
-        let due = disk_full
-            .as_mut()
-            .filter(|disk_full| disk_full.next_test <= now)?;
-        due.next_test = now + TEST_INTERVAL;
-        Some(due.test_size)
+        let now = Instant::now();
+        let mut guard = self.disk_full.lock();
+        let disk_full = guard.as_mut()?;
+        if now < disk_full.next_test {
+            return None;
+        }
+
+        disk_full.next_test = now + TEST_INTERVAL;
+        Some(disk_full.test_size)
+    }
+
+    /// Returns the approximate size of all records in bytes.
+    async fn estimate_size(&self, pool: &Pool, time_limit: Duration) -> Result<u64, StoreError> {
+        let step = (self.max_size / STEPS_PER_LIMIT) as f64;
+        let params: &Params<'_> = &[(&step, Type::FLOAT8)];
+
+        let session = pool.get().await?;
+        let rows = session
+            .query_within(ESTIMATE_SIZE, params, time_limit)
+            .await?;
+
+        let used: i64 = column(first_row(&rows)?, "used")?;
+        Ok(used.unsigned_abs())
+    }
+
+    /// Returns the reason to reject new claims, if there is one. `used` is in bytes.
+    fn low_capacity(&self, used: u64) -> Option<LowCapacity> {
+        let message = if self.is_disk_full() {
+            "PostgreSQL has run out of disk space; free some, and lower store.max_size".to_owned()
+        } else if used >= self.max_size {
+            let used = ByteSize(used);
+            let limit = ByteSize(self.max_size);
+            format!(
+                "the store uses about {used} and its limit is {limit}; raise store.max_size or \
+                 shorten `retention`"
+            )
+        } else {
+            return None;
+        };
+
+        Some(LowCapacity {
+            reason: SuspendReason::Full,
+            message,
+        })
+    }
+
+    fn is_disk_full(&self) -> bool {
+        self.disk_full.lock().is_some()
     }
 }

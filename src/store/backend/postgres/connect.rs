@@ -2,6 +2,8 @@
 //! server.
 
 use std::{
+    error::Error as _,
+    future::poll_fn,
     io,
     sync::{
         Arc,
@@ -15,7 +17,7 @@ use tokio::time::timeout;
 use tokio_postgres::{
     AsyncMessage, Client, Config, Error, Socket,
     config::{ChannelBinding, SslMode as Negotiation},
-    error::{Severity, SqlState},
+    error::{DbError, Severity, SqlState},
     tls::MakeTlsConnect,
 };
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -31,6 +33,9 @@ use crate::{
 /// The default `connect_timeout`, unless `store.timeout` is longer. A login takes many round trips
 /// and a new process.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The idle time before a TCP keepalive is sent, so that firewalls do not drop the connection.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 
 /// Why no connection was opened. The messages contain no secrets.
 #[derive(Debug, thiserror::Error)]
@@ -55,23 +60,32 @@ pub(super) enum ConnectError {
 impl ConnectError {
     /// Returns whether the failure may end without a change of configuration.
     pub(super) fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable(_) | Self::Busy(_) | Self::ReadOnly(_)
-        )
+        match self {
+            Self::Unreachable(_) | Self::Busy(_) | Self::ReadOnly(_) => true,
+            Self::Rejected(_) | Self::Unusable(_) => false,
+        }
     }
 
-    /// Combines the errors of several hosts into one with this `message`.
+    /// Combines the errors of several hosts into one with this `message`. The first kind below that
+    /// any host had is the kind of the result.
     fn combine(errors: &[Self], message: String) -> Self {
-        let any = |is_kind: fn(&Self) -> bool| errors.iter().any(is_kind);
-        if any(|error| matches!(error, Self::Rejected(_))) {
+        if errors
+            .iter()
+            .any(|error| matches!(error, Self::Rejected(_)))
+        {
             Self::Rejected(message)
-        } else if any(|error| matches!(error, Self::Busy(_))) {
+        } else if errors.iter().any(|error| matches!(error, Self::Busy(_))) {
             Self::Busy(message)
-        } else if any(|error| matches!(error, Self::Unreachable(_))) {
+        } else if errors
+            .iter()
+            .any(|error| matches!(error, Self::Unreachable(_)))
+        {
             // The host that is down may be the primary.
             Self::Unreachable(message)
-        } else if any(|error| matches!(error, Self::ReadOnly(_))) {
+        } else if errors
+            .iter()
+            .any(|error| matches!(error, Self::ReadOnly(_)))
+        {
             Self::ReadOnly(message)
         } else {
             Self::Unusable(message)
@@ -93,15 +107,19 @@ pub(super) struct Connection {
     pub(super) client: Client,
     /// The state of the server when the connection was opened.
     pub(super) server: Server,
-    warning: Warning,
+    warning: LatestWarning,
     _task: AbortOnDropHandle<()>,
 }
 
 /// The latest warning from the server.
-type Warning = Arc<Mutex<Option<String>>>;
+type LatestWarning = Arc<Mutex<Option<String>>>;
 
-/// A client, and the task that drives its connection and saves the server's warnings.
-type Login = (Client, AbortOnDropHandle<()>);
+/// A connection whose server has accepted the login, but has not been checked.
+struct Login {
+    client: Client,
+    /// The task that drives the connection and saves the server's warnings.
+    task: AbortOnDropHandle<()>,
+}
 
 impl Connection {
     /// Returns the latest warning since the previous call. A statement's warnings arrive before its
@@ -111,6 +129,7 @@ impl Connection {
     }
 }
 
+/// Opens connections to the servers in `store.url`.
 pub(super) struct Connector {
     pub(super) address: PostgresAddress,
     pub(super) tls: Tls,
@@ -120,7 +139,8 @@ pub(super) struct Connector {
     pub(super) assume_durable: bool,
     credentials: CredentialSource,
     schema: Schema,
-    /// Once set, a missing schema means that records were lost, so it is not created again.
+    /// Whether a connection has found the schema. If it is missing after that, records were lost,
+    /// so it is not created again.
     has_seen_schema: AtomicBool,
     /// The index of the host that worked last. It is tried first, so a dead host does not delay
     /// every connection.
@@ -133,23 +153,9 @@ impl Connector {
         address: &PostgresAddress,
         schema: Schema,
     ) -> Result<Self, ConnectError> {
-        let unverified = || {
-            tls::Client::new(tls::ClientSettings {
-                verification: Verification::None,
-                ..Default::default()
-            })
-        };
-        let client = settings
-            .tls
-            .clone()
-            .map_or_else(unverified, Ok)
-            .map_err(|error| ConnectError::Unusable(error.reason))?;
         Ok(Self {
             address: address.clone(),
-            tls: Tls {
-                inner: MakeRustlsConnect::new(Arc::unwrap_or_clone(client.config())),
-                server_name: client.settings.server_name.clone(),
-            },
+            tls: Tls::new(settings)?,
             timeout: settings.timeout,
             assume_durable: settings.assume_durable,
             credentials: settings.rotation.url.clone(),
@@ -165,59 +171,45 @@ impl Connector {
             .credentials
             .candidates(&self.address.credentials, self.timeout)
             .await;
-        let limit = self
-            .address
-            .connect_timeout
-            .unwrap_or(CONNECT_TIMEOUT.max(self.timeout));
-        let (hosts, first) = (&self.address.hosts, self.primary.load(Relaxed));
-        let (mut messages, mut errors) = (Vec::new(), Vec::new());
-        for (index, (host, port)) in hosts
-            .iter()
-            .enumerate()
-            .cycle()
-            .skip(first)
-            .take(hosts.len())
-        {
-            let timed_out = |_| ConnectError::Unreachable(format!("no reply within {limit:?}"));
-            match timeout(limit, self.connect_to(host, *port, &candidates))
-                .await
-                .map_err(timed_out)
-                .flatten()
-            {
-                Ok(connection) => {
+        let default_limit = CONNECT_TIMEOUT.max(self.timeout);
+        let limit = self.address.connect_timeout.unwrap_or(default_limit);
+
+        let hosts = &self.address.hosts;
+        let first = self.primary.load(Relaxed);
+        let mut messages = Vec::new();
+        let mut errors = Vec::new();
+        for offset in 0..hosts.len() {
+            let index = (first + offset) % hosts.len();
+            let (host, port) = &hosts[index];
+
+            let attempt = timeout(limit, self.connect_to(host, *port, &candidates)).await;
+            let error = match attempt {
+                Ok(Ok(connection)) => {
                     self.primary.store(index, Relaxed);
                     return Ok(connection);
                 }
-                Err(error) => {
-                    messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
-                    errors.push(error);
-                }
-            }
+                Ok(Err(error)) => error,
+                Err(_) => ConnectError::Unreachable(format!("no reply within {limit:?}")),
+            };
+            messages.push(format!("PostgreSQL at {host} port {port}: {error}"));
+            errors.push(error);
         }
+
         Err(ConnectError::combine(&errors, messages.join(". ")))
     }
 
+    /// Logs in to one host, and checks it.
     async fn connect_to(
         &self,
         host: &str,
         port: u16,
         candidates: &[Credentials],
     ) -> Result<Connection, ConnectError> {
-        let warning = Warning::default();
-        let mut login = Err(ConnectError::Rejected("no credentials".to_owned()));
-        for credentials in candidates {
-            login = self.log_in(host, port, credentials, &warning).await;
-            if login.is_ok() {
-                // Remembers the credentials for later logins, and warns if the preferred ones were
-                // rejected.
-                let preferred = &candidates[0];
-                self.credentials.record_accepted(credentials, preferred);
-            }
-            if !matches!(login, Err(ConnectError::Rejected(_))) {
-                break;
-            }
-        }
-        let (client, task) = login?;
+        let warning = LatestWarning::default();
+        let Login { client, task } = self
+            .log_in_with_any(host, port, candidates, &warning)
+            .await?;
+
         let server = self.check(&client).await?;
         Ok(Connection {
             client,
@@ -227,48 +219,67 @@ impl Connector {
         })
     }
 
-    /// Logs in. Like libpq, `allow` and `prefer` try the other transport if TLS fails or
-    /// `pg_hba.conf` rejects theirs.
+    /// Logs in with the first of the `candidates` that the server does not reject.
+    async fn log_in_with_any(
+        &self,
+        host: &str,
+        port: u16,
+        candidates: &[Credentials],
+        warning: &LatestWarning,
+    ) -> Result<Login, ConnectError> {
+        let mut rejection = ConnectError::Rejected("no credentials".to_owned());
+        for credentials in candidates {
+            match self.log_in(host, port, credentials, warning).await {
+                Ok(login) => {
+                    // This remembers the credentials for later logins, and warns if the preferred
+                    // ones were rejected.
+                    let preferred = &candidates[0];
+                    self.credentials.record_accepted(credentials, preferred);
+                    return Ok(login);
+                }
+                Err(error @ ConnectError::Rejected(_)) => rejection = error,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(rejection)
+    }
+
+    /// Logs in. As in libpq, the modes `allow` and `prefer` try the other transport if TLS fails or
+    /// `pg_hba.conf` rejects their first choice.
     async fn log_in(
         &self,
         host: &str,
         port: u16,
         credentials: &Credentials,
-        warning: &Warning,
+        warning: &LatestWarning,
     ) -> Result<Login, ConnectError> {
-        let (first, second) = match self.address.ssl_mode.unwrap_or(SslMode::Prefer) {
-            _ if host.starts_with('/') => (Negotiation::Disable, None),
-            SslMode::Disable => (Negotiation::Disable, None),
-            SslMode::Allow => (Negotiation::Disable, Some(Negotiation::Prefer)),
-            SslMode::Prefer => (Negotiation::Prefer, Some(Negotiation::Disable)),
-            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => {
-                (Negotiation::Require, None)
-            }
-        };
+        let transports = Transports::new(host, self.address.ssl_mode);
         let mut config = self.config(host, port, credentials);
-        let error = match self.open(config.ssl_mode(first), warning).await {
+
+        config.ssl_mode(transports.first);
+        let first_error = match self.open(&config, warning).await {
             Ok(login) => return Ok(login),
             Err(error) => error,
         };
-        let is_about_transport = tls::find_tls_error(&error).is_some()
-            || error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
-            // A pooler that insists on TLS uses this code.
-            || (first == Negotiation::Disable && error.code() == Some(&SqlState::PROTOCOL_VIOLATION));
-        let Some(second) = second.filter(|_| is_about_transport) else {
-            return Err(classify(&error));
+
+        let Some(fallback) = transports.fallback else {
+            return Err(classify(&first_error));
         };
-        self.open(config.ssl_mode(second), warning)
-            .await
-            .map_err(|second_error| {
-                // That the server also rejects plain text would hide why TLS failed.
-                let is_first_useful = first == Negotiation::Prefer
-                    && second_error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION);
-                classify(if is_first_useful {
-                    &error
-                } else {
-                    &second_error
-                })
-            })
+        if !is_transport_error(&first_error, transports.first) {
+            return Err(classify(&first_error));
+        }
+
+        config.ssl_mode(fallback);
+        let second_error = match self.open(&config, warning).await {
+            Ok(login) => return Ok(login),
+            Err(error) => error,
+        };
+
+        // Reporting that the server also rejects plain text would hide why TLS failed.
+        if transports.first == Negotiation::Prefer && is_rejected_by_pg_hba(&second_error) {
+            return Err(classify(&first_error));
+        }
+        Err(classify(&second_error))
     }
 
     fn config(&self, host: &str, port: u16, credentials: &Credentials) -> Config {
@@ -276,15 +287,16 @@ impl Connector {
         config
             .host(host)
             .port(port)
-            .application_name(&self.address.application_name);
-        // Keeps firewalls from forgetting an idle connection.
-        config.keepalives_idle(Duration::from_secs(60));
-        if let Some(is_used) = self.address.uses_channel_binding {
-            config.channel_binding(if is_used {
+            .application_name(&self.address.application_name)
+            .keepalives_idle(KEEPALIVE_IDLE);
+
+        if let Some(uses_channel_binding) = self.address.uses_channel_binding {
+            let channel_binding = if uses_channel_binding {
                 ChannelBinding::Require
             } else {
                 ChannelBinding::Disable
-            });
+            };
+            config.channel_binding(channel_binding);
         }
         if let Some(database) = &self.address.database {
             config.dbname(database);
@@ -298,12 +310,13 @@ impl Connector {
         config
     }
 
-    async fn open(&self, config: &Config, warning: &Warning) -> Result<Login, Error> {
+    /// Makes one attempt to log in, and spawns the task that drives the connection.
+    async fn open(&self, config: &Config, warning: &LatestWarning) -> Result<Login, Error> {
         let (client, mut connection) = config.connect(self.tls.clone()).await?;
+
         let warning = Arc::clone(warning);
         let task = tokio::spawn(async move {
-            while let Some(Ok(message)) =
-                std::future::poll_fn(|context| connection.poll_message(context)).await
+            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await
             {
                 if let AsyncMessage::Notice(notice) = message
                     && notice.parsed_severity() == Some(Severity::Warning)
@@ -312,53 +325,35 @@ impl Connector {
                 }
             }
         });
-        Ok((client, AbortOnDropHandle::new(task)))
+
+        Ok(Login {
+            client,
+            task: AbortOnDropHandle::new(task),
+        })
     }
 
+    /// Checks the server and then, unless it is to be ignored, the schema.
     async fn check(&self, client: &Client) -> Result<Server, ConnectError> {
-        let describe = async || {
-            let reply = client
-                .simple_query(server::QUERY)
-                .await
-                .map_err(|error| classify(&error))?;
-            Server::decode(&reply).map_err(|error| ConnectError::Unusable(with_sources(&error)))
-        };
-        let mut server = describe().await?;
+        let mut server = describe_server(client).await?;
         if let Some(refusal) = server.refusal(self.assume_durable) {
             return Err(ConnectError::Unusable(refusal));
         }
+
         // A read-only server can still serve replays. With several hosts, though, another one may
         // now be the primary.
-        let needs_writes =
-            self.address.requires_writes || self.address.hosts.len() > 1 || !server.has_tables();
+        let has_other_hosts = self.address.hosts.len() > 1;
+        let needs_writes = self.address.requires_writes || has_other_hosts || !server.has_tables();
         if server.is_read_only && needs_writes {
-            return Err(ConnectError::ReadOnly(
-                server.write_obstacle().unwrap_or_default(),
-            ));
+            let obstacle = server.write_obstacle().unwrap_or_default();
+            return Err(ConnectError::ReadOnly(obstacle));
         }
+
         if self.schema == Schema::Ignore {
             return Ok(server);
         }
+
         if !server.has_tables() && !self.has_seen_schema.load(Relaxed) {
-            // If instances start together, the catalog's unique indexes let one succeed. The others
-            // find its schema.
-            let created = client.batch_execute(&server.create_schema()).await;
-            if created.is_err() {
-                client
-                    .batch_execute("ROLLBACK")
-                    .await
-                    .map_err(|error| classify(&error))?;
-            }
-            server = describe().await?;
-            if let Err(error) = created
-                && !server.has_tables()
-            {
-                let message = format!(
-                    "cannot create the schema oncegate: {}; see {GUIDE}",
-                    describe_error(&error)
-                );
-                return Err(ConnectError::Unusable(message));
-            }
+            server = create_schema(client, &server).await?;
         }
         if let Some(refusal) = server.schema_refusal() {
             return Err(ConnectError::Unusable(refusal));
@@ -368,46 +363,159 @@ impl Connector {
     }
 }
 
+async fn describe_server(client: &Client) -> Result<Server, ConnectError> {
+    let reply = client
+        .simple_query(server::QUERY)
+        .await
+        .map_err(|error| classify(&error))?;
+    Server::decode(&reply).map_err(|error| ConnectError::Unusable(with_sources(&error)))
+}
+
+/// Creates the schema, and returns the state of the server afterwards.
+///
+/// If several instances start together, the catalog's unique indexes let only one succeed. The
+/// others then find its schema, so their failure is ignored.
+async fn create_schema(client: &Client, before: &Server) -> Result<Server, ConnectError> {
+    let created = client.batch_execute(&before.create_schema_sql()).await;
+    if created.is_err() {
+        let rolled_back = client.batch_execute("ROLLBACK").await;
+        rolled_back.map_err(|error| classify(&error))?;
+    }
+
+    let after = describe_server(client).await?;
+    if let Err(error) = created
+        && !after.has_tables()
+    {
+        let cause = describe_error(&error);
+        let message = format!("cannot create the schema oncegate: {cause}; see {GUIDE}");
+        return Err(ConnectError::Unusable(message));
+    }
+    Ok(after)
+}
+
+/// Whether the first attempt to log in uses TLS, and what a second attempt would use.
+struct Transports {
+    first: Negotiation,
+    fallback: Option<Negotiation>,
+}
+
+impl Transports {
+    fn new(host: &str, ssl_mode: Option<SslMode>) -> Self {
+        let is_unix_socket = host.starts_with('/');
+        let ssl_mode = if is_unix_socket {
+            SslMode::Disable
+        } else {
+            ssl_mode.unwrap_or(SslMode::Prefer)
+        };
+
+        match ssl_mode {
+            SslMode::Disable => Self {
+                first: Negotiation::Disable,
+                fallback: None,
+            },
+            SslMode::Allow => Self {
+                first: Negotiation::Disable,
+                fallback: Some(Negotiation::Prefer),
+            },
+            SslMode::Prefer => Self {
+                first: Negotiation::Prefer,
+                fallback: Some(Negotiation::Disable),
+            },
+            SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull => Self {
+                first: Negotiation::Require,
+                fallback: None,
+            },
+        }
+    }
+}
+
+/// Returns whether a login that failed with `transport` might succeed with the other one.
+fn is_transport_error(error: &Error, transport: Negotiation) -> bool {
+    // A pooler that insists on TLS reports a protocol violation.
+    let pooler_requires_tls =
+        transport == Negotiation::Disable && error.code() == Some(&SqlState::PROTOCOL_VIOLATION);
+    tls::find_tls_error(error).is_some() || is_rejected_by_pg_hba(error) || pooler_requires_tls
+}
+
+fn is_rejected_by_pg_hba(error: &Error) -> bool {
+    error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+}
+
+/// Decides what an error during the login or the checks says about the server.
 fn classify(error: &Error) -> ConnectError {
     if let Some(advice) = tls::explain_error(error, "store.tls") {
         return ConnectError::Rejected(advice);
     }
-    let is_rejected = match error.as_db_error() {
-        // The SQLSTATE classes for authorization, an unknown database and missing privileges.
-        // PgBouncer uses one code for all of its errors, so only its message can tell.
-        Some(error) => {
-            matches!(error.code().code().get(..2), Some("28" | "3D" | "42"))
-                || error.message().contains("authentication failed")
-        }
-        // Anything but a network failure. For example, the server wants a missing password, or does
-        // not offer TLS.
-        None => {
-            !error.is_closed()
-                && !std::error::Error::source(error).is_some_and(|source| source.is::<io::Error>())
-        }
-    };
+
     let message = describe_error(error);
-    if is_rejected {
-        ConnectError::Rejected(format!("{message}; check store.url"))
-    } else if error.as_db_error().is_some() {
-        ConnectError::Busy(message)
-    } else {
-        ConnectError::Unreachable(message)
+    match error.as_db_error() {
+        Some(reply) if !is_rejection(reply) => ConnectError::Busy(message),
+        None if is_network_failure(error) => ConnectError::Unreachable(message),
+        // The client can also give up by itself. For example, the server may ask for a password
+        // that is not configured, or may not offer TLS.
+        Some(_) | None => ConnectError::Rejected(format!("{message}; check store.url")),
     }
+}
+
+/// Returns whether the server's `reply` rejects the role or the database.
+fn is_rejection(reply: &DbError) -> bool {
+    const INVALID_AUTHORIZATION: &str = "28";
+    const UNKNOWN_DATABASE: &str = "3D";
+    const MISSING_PRIVILEGE: &str = "42";
+
+    // The first two characters of an SQLSTATE code are its class.
+    let class = reply.code().code().get(..2);
+    if let Some(INVALID_AUTHORIZATION | UNKNOWN_DATABASE | MISSING_PRIVILEGE) = class {
+        return true;
+    }
+
+    // PgBouncer uses one code for all of its errors, so only its message can tell.
+    reply.message().contains("authentication failed")
+}
+
+fn is_network_failure(error: &Error) -> bool {
+    error.is_closed()
+        || error
+            .source()
+            .is_some_and(|source| source.is::<io::Error>())
 }
 
 /// Formats an error without the server's `DETAIL`, which can quote a row.
 pub(super) fn describe_error(error: &Error) -> String {
-    error
-        .as_db_error()
-        .map_or_else(|| with_sources(error), |error| error.message().to_owned())
+    match error.as_db_error() {
+        Some(reply) => reply.message().to_owned(),
+        None => with_sources(error),
+    }
 }
 
-/// Applies `store.tls.server_name`, for which tokio-postgres has no option.
+/// A TLS connector that applies `store.tls.server_name`, for which tokio-postgres has no option.
 #[derive(Clone)]
 pub(super) struct Tls {
     inner: MakeRustlsConnect,
     server_name: Option<String>,
+}
+
+impl Tls {
+    /// Uses the store's TLS client if one is configured, and otherwise accepts any certificate.
+    fn new(settings: &Settings) -> Result<Self, ConnectError> {
+        let client = match &settings.tls {
+            Some(client) => client.clone(),
+            None => {
+                let unverified = tls::ClientSettings {
+                    verification: Verification::None,
+                    ..Default::default()
+                };
+                tls::Client::new(unverified)
+                    .map_err(|error| ConnectError::Unusable(error.reason))?
+            }
+        };
+
+        let config = Arc::unwrap_or_clone(client.config());
+        Ok(Self {
+            inner: MakeRustlsConnect::new(config),
+            server_name: client.settings.server_name.clone(),
+        })
+    }
 }
 
 impl MakeTlsConnect<Socket> for Tls {
@@ -416,9 +524,7 @@ impl MakeTlsConnect<Socket> for Tls {
     type Error = <MakeRustlsConnect as MakeTlsConnect<Socket>>::Error;
 
     fn make_tls_connect(&mut self, host: &str) -> Result<Self::TlsConnect, Self::Error> {
-        MakeTlsConnect::<Socket>::make_tls_connect(
-            &mut self.inner,
-            self.server_name.as_deref().unwrap_or(host),
-        )
+        let server_name = self.server_name.as_deref().unwrap_or(host);
+        MakeTlsConnect::<Socket>::make_tls_connect(&mut self.inner, server_name)
     }
 }

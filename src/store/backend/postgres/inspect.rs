@@ -1,25 +1,22 @@
 //! The checks of `oncegate doctor` and of a reload. They write nothing, and do not create the
 //! schema.
 
-use std::{net::IpAddr, time::Instant};
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use super::{
     connect::{ConnectError, Connection, Connector, Schema},
-    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE},
+    open_error,
+    server::{FAILOVER_REMEDY, FAILOVER_RISK, GUIDE, Server},
 };
 use crate::{
     store::{OpenError, PostgresAddress, Settings, SslMode, backend::finding::Finding},
     tls::Verification,
 };
 
-async fn connect(
-    settings: &Settings,
-    address: &PostgresAddress,
-) -> Result<Connection, ConnectError> {
-    Box::pin(Connector::new(settings, address, Schema::Ignore)?.connect()).await
-}
-
-/// Checks the server, the schema and replication.
+/// Checks the server, the schema, replication and TLS.
 pub(in crate::store) async fn inspect(
     settings: &Settings,
     address: &PostgresAddress,
@@ -34,74 +31,17 @@ pub(in crate::store) async fn inspect(
         }
         Err(error) => return vec![Finding::error("store", error.to_string(), "")],
     };
-    let millis = started.elapsed().as_secs_f64() * 1000.0;
-    let store = match server.write_obstacle() {
-        Some(obstacle) => Finding::error("store", obstacle, "new keys get 503 until this ends"),
-        None => Finding::ok(
-            "store",
-            format!(
-                "PostgreSQL {}, a primary; connected in {millis:.1} ms",
-                server.version
-            ),
-        ),
-    };
-    let check = "store schema";
-    let schema = match server.schema_refusal() {
-        None => Finding::ok(
-            check,
-            format!("version {}", server.schema_versions().unwrap_or_default().0),
-        ),
-        // Missing tables make the schema unusable for now, but startup creates them if the role is
-        // allowed to.
-        Some(_) if !server.has_tables() && server.may_create => {
-            Finding::ok(check, "will be created on the first start")
-        }
-        Some(_) if !server.has_tables() => Finding::error(
-            check,
-            "missing, and the role cannot create it",
-            format!("see {GUIDE}"),
-        ),
-        Some(refusal) => Finding::error(check, refusal, ""),
-    };
-    let check = "store replication";
-    let replication = if let Some(message) = server.missing_standby() {
-        Finding::error(
-            check,
-            message,
-            "start the standby, or correct `synchronous_standby_names`",
-        )
-    } else if server.has_failover_risk(address.hosts.len()) {
-        Finding::warning(check, FAILOVER_RISK, FAILOVER_REMEDY)
-    } else if server.is_synchronous() {
-        Finding::ok(check, "commits wait for a synchronous standby")
-    } else {
-        Finding::ok(check, "no standby")
-    };
-    [store, schema, replication]
-        .into_iter()
-        .chain(check_tls(settings, address))
-        .collect()
-}
+    let connect_time = started.elapsed();
 
-/// Warns if a server on another machine could be impersonated.
-fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> {
-    let is_local = |host: &str| {
-        host.starts_with('/')
-            || host == "localhost"
-            || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-    };
-    let (host, _) = address.hosts.iter().find(|(host, _)| !is_local(host))?;
-    let verification = settings
-        .tls
-        .as_ref()
-        .map_or(Verification::None, |client| client.settings.verification);
-    (address.ssl_mode < Some(SslMode::Require) || verification == Verification::None).then(|| {
-        let message = format!(
-            "{host} is not verified, so an attacker on the network could read and change records"
-        );
-        let remedy = "add sslmode=verify-full to store.url, and sslrootcert=FILE for a private CA";
-        Finding::warning("store tls", message, remedy)
-    })
+    let mut findings = vec![
+        check_server(&server, connect_time),
+        check_schema(&server),
+        check_replication(&server, address),
+    ];
+    if let Some(warning) = check_tls(settings, address) {
+        findings.push(warning);
+    }
+    findings
 }
 
 /// Logs in to the primary with the credentials in `settings`.
@@ -109,10 +49,10 @@ pub(in crate::store) async fn check_credentials(
     settings: &Settings,
     address: &PostgresAddress,
 ) -> Result<(), String> {
-    connect(settings, address)
-        .await
-        .map(drop)
-        .map_err(|error| error.to_string())
+    match connect(settings, address).await {
+        Ok(_) => Ok(()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Returns whether the schema has been created.
@@ -120,9 +60,86 @@ pub(in crate::store) async fn has_tables(
     settings: &Settings,
     address: &PostgresAddress,
 ) -> Result<bool, OpenError> {
-    Ok(connect(settings, address)
-        .await
-        .map_err(|error| OpenError::Unusable(error.to_string()))?
-        .server
-        .has_tables())
+    let connection = connect(settings, address).await.map_err(open_error)?;
+    Ok(connection.server.has_tables())
+}
+
+async fn connect(
+    settings: &Settings,
+    address: &PostgresAddress,
+) -> Result<Connection, ConnectError> {
+    let connector = Connector::new(settings, address, Schema::Ignore)?;
+    Box::pin(connector.connect()).await
+}
+
+fn check_server(server: &Server, connect_time: Duration) -> Finding {
+    let check = "store";
+    if let Some(obstacle) = server.write_obstacle() {
+        return Finding::error(check, obstacle, "new keys get 503 until this ends");
+    }
+
+    let version = server.version;
+    let millis = connect_time.as_secs_f64() * 1000.0;
+    let message = format!("PostgreSQL {version}, a primary; connected in {millis:.1} ms");
+    Finding::ok(check, message)
+}
+
+fn check_schema(server: &Server) -> Finding {
+    let check = "store schema";
+    if !server.has_tables() {
+        if server.may_create {
+            return Finding::ok(check, "will be created on the first start");
+        }
+        let message = "missing, and the role cannot create it";
+        return Finding::error(check, message, format!("see {GUIDE}"));
+    }
+
+    if let Some(refusal) = server.schema_refusal() {
+        return Finding::error(check, refusal, "");
+    }
+
+    let version = server.schema_versions().unwrap_or_default().version;
+    Finding::ok(check, format!("version {version}"))
+}
+
+fn check_replication(server: &Server, address: &PostgresAddress) -> Finding {
+    let check = "store replication";
+    if let Some(message) = server.missing_standby() {
+        let remedy = "start the standby, or correct `synchronous_standby_names`";
+        Finding::error(check, message, remedy)
+    } else if server.has_failover_risk(address.hosts.len()) {
+        Finding::warning(check, FAILOVER_RISK, FAILOVER_REMEDY)
+    } else if server.is_synchronous() {
+        Finding::ok(check, "commits wait for a synchronous standby")
+    } else {
+        Finding::ok(check, "no standby")
+    }
+}
+
+/// Warns if a server on another machine could be impersonated.
+fn check_tls(settings: &Settings, address: &PostgresAddress) -> Option<Finding> {
+    let (remote_host, _port) = address.hosts.iter().find(|(host, _port)| !is_local(host))?;
+
+    let requires_tls = address
+        .ssl_mode
+        .is_some_and(|mode| mode >= SslMode::Require);
+    let verifies_certificate = match &settings.tls {
+        Some(client) => client.settings.verification != Verification::None,
+        None => false,
+    };
+    if requires_tls && verifies_certificate {
+        return None;
+    }
+
+    let message = format!(
+        "{remote_host} is not verified, so an attacker on the network could read and change records"
+    );
+    let remedy = "add sslmode=verify-full to store.url, and sslrootcert=FILE for a private CA";
+    Some(Finding::warning("store tls", message, remedy))
+}
+
+fn is_local(host: &str) -> bool {
+    let is_unix_socket = host.starts_with('/');
+    let is_loopback = host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    is_unix_socket || is_loopback || host == "localhost"
 }
