@@ -13,15 +13,16 @@ use oncegate_core::idempotency::{RecordId, State, StoreTime, record::codec};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{
-    Backend, Change, HEAD_LEN, Part, Row, RowPage, Selection, Tombstones, When, Written,
+    Backend, Change, HEAD_LEN, NewRow, Part, Row, RowPage, Selection, Tombstones, When, Written,
     listing::{Cursor, Page},
 };
 use crate::store::{checks::health::Health, error::StoreError};
 
-/// Number of independently locked shards, to reduce contention.
+/// The number of shards. Each has its own lock, which reduces contention.
 const SHARDS: usize = 16;
 
-/// Expired rows removed per write. A write adds at most one, so expired rows cannot accumulate.
+/// The most expired rows that a write removes. A write adds at most one row, so expired rows cannot
+/// accumulate.
 const SWEPT_PER_WRITE: usize = 2;
 
 /// A backend that holds rows in process memory.
@@ -30,37 +31,6 @@ pub struct MemoryBackend {
     start: Instant,
     shards: [Mutex<Shard>; SHARDS],
     settings: Mutex<Option<Bytes>>,
-}
-
-/// The rows in one range of IDs.
-#[derive(Debug, Default)]
-struct Shard {
-    entries: BTreeMap<RecordId, Entry>,
-    /// Index by expiry time, with exactly one item per entry.
-    expiries: BTreeSet<(StoreTime, RecordId)>,
-    /// The IDs of the claimed and unknown records.
-    unresolved: BTreeSet<RecordId>,
-    tombstones: Tombstones,
-}
-
-#[derive(Debug)]
-struct Entry {
-    bytes: Bytes,
-    written_at: StoreTime,
-    expires_at: StoreTime,
-}
-
-impl Entry {
-    /// Returns up to `max_len` bytes of the row, or `None` if it has expired.
-    fn row(&self, max_len: usize, now: StoreTime) -> Option<Row> {
-        let length = self.bytes.len();
-        let row = || Row {
-            bytes: self.bytes.slice(..length.min(max_len)),
-            length,
-            idle: Ok(now.since(self.written_at)),
-        };
-        (now < self.expires_at).then(row)
-    }
 }
 
 impl Default for MemoryBackend {
@@ -77,112 +47,38 @@ impl MemoryBackend {
     /// Locks a shard and reads the clock under the lock, so that time is monotonic for each row.
     fn lock_shard(&self, index: usize) -> (MutexGuard<'_, Shard>, StoreTime) {
         let shard = self.shards[index].lock();
-        (shard, StoreTime(self.start.elapsed()))
+        let now = StoreTime(self.start.elapsed());
+        (shard, now)
     }
 
-    /// Returns up to `limit` rows with IDs greater than `after`.
-    fn page(&self, which: Selection, mut after: Option<RecordId>, limit: usize) -> RowPage {
-        let mut records = Vec::new();
-        // Expired rows count towards the limit, which bounds the work per page.
-        let mut remaining = limit;
-        for index in after.as_ref().map_or(0, shard_of)..SHARDS {
-            let (shard, now) = self.lock_shard(index);
-            let range = (
-                after.map_or(Bound::Unbounded, Bound::Excluded),
-                Bound::Unbounded,
-            );
-            let entries: Box<dyn Iterator<Item = (&RecordId, &Entry)>> = match which {
-                Selection::All => Box::new(shard.entries.range(range)),
-                Selection::Unresolved => Box::new(
-                    shard
-                        .unresolved
-                        .range(range)
-                        .filter_map(|id| shard.entries.get_key_value(id)),
-                ),
-            };
-            for (id, entry) in entries {
-                if remaining == 0 {
-                    return Page {
-                        records,
-                        next: after.map(Cursor::After),
-                        is_complete: true,
-                    };
-                }
-                remaining -= 1;
-                after = Some(*id);
-                records.extend(entry.row(HEAD_LEN, now).map(|row| (*id, row)));
-            }
-        }
-        Page {
-            records,
+    /// Returns up to `limit` rows with IDs greater than `after`. Expired rows are omitted but count
+    /// towards the limit, which bounds the work.
+    fn page(&self, which: Selection, after: Option<RecordId>, limit: usize) -> RowPage {
+        let mut page = Page {
+            records: Vec::new(),
             next: None,
             is_complete: true,
-        }
-    }
-}
-
-/// Shards by ID prefix, so that iterating over the shards yields sorted IDs.
-fn shard_of(id: &RecordId) -> usize {
-    usize::from(id.0[0]) * SHARDS / 256
-}
-
-impl Shard {
-    fn write(
-        &mut self,
-        id: &RecordId,
-        when: When<'_>,
-        change: &Change<'_>,
-        now: StoreTime,
-    ) -> Written {
-        self.sweep(now);
-        let entry = self.entries.get(id);
-        // Check the condition `when` against the current row and the tombstones. This changes
-        // nothing yet.
-        let written =
-            self.tombstones
-                .evaluate(id, when, entry.and_then(|entry| entry.row(HEAD_LEN, now)));
-        if let Written::Conflict(_) = written {
-            return written;
-        }
-        if let Some(token) = Tombstones::token_for(when, change) {
-            self.tombstones.add(id, token);
-        }
-        if let Some(entry) = entry {
-            self.expiries.remove(&(entry.expires_at, *id));
-            self.unresolved.remove(id);
-        }
-        let Some(row) = &change.row else {
-            self.entries.remove(id);
-            return written;
         };
-        let expires_at = StoreTime(
-            now.0
-                .saturating_add(Duration::from_millis(codec::millis(row.record.retention))),
-        );
-        self.expiries.insert((expires_at, *id));
-        if !matches!(row.record.state, State::Completed(_)) {
-            self.unresolved.insert(*id);
-        }
-        self.entries.insert(
-            *id,
-            Entry {
-                bytes: Bytes::copy_from_slice(&row.bytes),
-                written_at: now,
-                expires_at,
-            },
-        );
-        written
-    }
+        let mut last_visited = after;
+        let mut remaining = limit;
 
-    fn sweep(&mut self, now: StoreTime) {
-        for _ in 0..SWEPT_PER_WRITE {
-            let Some(&(_, id)) = self.expiries.first().filter(|(expiry, _)| *expiry <= now) else {
-                return;
-            };
-            self.expiries.pop_first();
-            self.entries.remove(&id);
-            self.unresolved.remove(&id);
+        let first_shard = after.as_ref().map_or(0, shard_of);
+        for index in first_shard..SHARDS {
+            let (shard, now) = self.lock_shard(index);
+            for (id, entry) in shard.entries_after(which, last_visited) {
+                if remaining == 0 {
+                    page.next = last_visited.map(Cursor::After);
+                    return page;
+                }
+                remaining -= 1;
+                last_visited = Some(*id);
+
+                if let Some(row) = entry.row(HEAD_LEN, now) {
+                    page.records.push((*id, row));
+                }
+            }
         }
+        page
     }
 }
 
@@ -199,16 +95,14 @@ impl Backend for MemoryBackend {
     }
 
     async fn read(&self, id: &RecordId, part: Part<'_>) -> Result<Option<Row>, StoreError> {
-        let max_len = if let Part::Head = part {
-            HEAD_LEN
-        } else {
-            usize::MAX
+        let max_len = match part {
+            Part::Head => HEAD_LEN,
+            Part::Full(_) => usize::MAX,
         };
+
         let (shard, now) = self.lock_shard(shard_of(id));
-        Ok(shard
-            .entries
-            .get(id)
-            .and_then(|entry| entry.row(max_len, now)))
+        let entry = shard.entries.get(id);
+        Ok(entry.and_then(|entry| entry.row(max_len, now)))
     }
 
     async fn scan(
@@ -217,11 +111,11 @@ impl Backend for MemoryBackend {
         from: &Cursor,
         limit: usize,
     ) -> Result<Option<RowPage>, StoreError> {
-        // `in_id_order` yields the ID to continue after, if any, or fails for a cursor from another
-        // kind of backend.
-        Ok(from
-            .in_id_order()
-            .map(|after| self.page(which, after, limit)))
+        let Some(after) = from.in_id_order() else {
+            // The cursor is from another kind of backend.
+            return Ok(None);
+        };
+        Ok(Some(self.page(which, after, limit)))
     }
 
     async fn swap_settings(
@@ -230,8 +124,10 @@ impl Backend for MemoryBackend {
         new: Option<&[u8]>,
     ) -> Result<Option<Bytes>, StoreError> {
         let mut settings = self.settings.lock();
-        if new.is_some() && settings.as_deref() == expected {
-            *settings = new.map(Bytes::copy_from_slice);
+        if let Some(new) = new
+            && settings.as_deref() == expected
+        {
+            *settings = Some(Bytes::copy_from_slice(new));
         }
         Ok(settings.clone())
     }
@@ -241,29 +137,168 @@ impl Backend for MemoryBackend {
     }
 }
 
-/// The removal of expired rows is not observable through the trait.
+/// Returns the index of the shard that holds `id`. It depends on the first byte, so that iterating
+/// over the shards yields sorted IDs.
+fn shard_of(id: &RecordId) -> usize {
+    let first_byte = usize::from(id.0[0]);
+    first_byte * SHARDS / 256
+}
+
+/// The rows in one range of IDs.
+#[derive(Debug, Default)]
+struct Shard {
+    entries: BTreeMap<RecordId, Entry>,
+    /// An index by expiry time, with exactly one item per entry.
+    expiries: BTreeSet<(StoreTime, RecordId)>,
+    /// The IDs of the claimed and unknown records.
+    unresolved: BTreeSet<RecordId>,
+    tombstones: Tombstones,
+}
+
+impl Shard {
+    /// Applies `change` if `when` holds.
+    fn write(
+        &mut self,
+        id: &RecordId,
+        when: When<'_>,
+        change: &Change<'_>,
+        now: StoreTime,
+    ) -> Written {
+        self.sweep(now);
+
+        let old_entry = self.entries.get(id);
+        let current = old_entry.and_then(|entry| entry.row(HEAD_LEN, now));
+        let written = self.tombstones.evaluate(id, when, current);
+        match written {
+            Written::Created | Written::Changed => {}
+            Written::Conflict(_) => return written,
+        }
+
+        if let Some(token) = Tombstones::token_for(when, change) {
+            self.tombstones.add(id, token);
+        }
+        if let Some(old_entry) = old_entry {
+            self.expiries.remove(&(old_entry.expires_at, *id));
+            self.unresolved.remove(id);
+        }
+
+        match &change.row {
+            Some(row) => self.insert(id, row, now),
+            None => {
+                self.entries.remove(id);
+            }
+        }
+        written
+    }
+
+    /// Stores `row`, and adds it to the indexes. They must not contain an earlier row of `id`.
+    fn insert(&mut self, id: &RecordId, row: &NewRow<'_>, now: StoreTime) {
+        // The retention is rounded as in the encoded record.
+        let retention = Duration::from_millis(codec::millis(row.record.retention));
+        let expires_at = StoreTime(now.0.saturating_add(retention));
+        self.expiries.insert((expires_at, *id));
+
+        match row.record.state {
+            State::Claimed | State::Unknown { .. } => {
+                self.unresolved.insert(*id);
+            }
+            State::Completed(_) => {}
+        }
+
+        let entry = Entry {
+            bytes: Bytes::copy_from_slice(&row.bytes),
+            written_at: now,
+            expires_at,
+        };
+        self.entries.insert(*id, entry);
+    }
+
+    /// Removes up to [`SWEPT_PER_WRITE`] expired rows.
+    fn sweep(&mut self, now: StoreTime) {
+        for _ in 0..SWEPT_PER_WRITE {
+            let Some(&(expires_at, id)) = self.expiries.first() else {
+                return;
+            };
+            if now < expires_at {
+                return;
+            }
+
+            self.expiries.pop_first();
+            self.entries.remove(&id);
+            self.unresolved.remove(&id);
+        }
+    }
+
+    /// Returns the selected entries with IDs greater than `after`, in ID order.
+    fn entries_after(
+        &self,
+        which: Selection,
+        after: Option<RecordId>,
+    ) -> Box<dyn Iterator<Item = (&RecordId, &Entry)> + '_> {
+        let start = match after {
+            Some(id) => Bound::Excluded(id),
+            None => Bound::Unbounded,
+        };
+        let range = (start, Bound::Unbounded);
+
+        match which {
+            Selection::All => Box::new(self.entries.range(range)),
+            Selection::Unresolved => {
+                let ids = self.unresolved.range(range);
+                Box::new(ids.filter_map(|id| self.entries.get_key_value(id)))
+            }
+        }
+    }
+}
+
+/// A stored row, which may have expired.
+#[derive(Debug)]
+struct Entry {
+    bytes: Bytes,
+    written_at: StoreTime,
+    expires_at: StoreTime,
+}
+
+impl Entry {
+    /// Returns up to `max_len` bytes of the row, or `None` if it has expired.
+    fn row(&self, max_len: usize, now: StoreTime) -> Option<Row> {
+        if now >= self.expires_at {
+            return None;
+        }
+
+        let length = self.bytes.len();
+        Some(Row {
+            bytes: self.bytes.slice(..length.min(max_len)),
+            length,
+            idle: Ok(now.since(self.written_at)),
+        })
+    }
+}
+
+/// These tests use a shard directly, because the trait does not show the removal of expired rows.
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::store::backend::NewRow;
     use oncegate_core::idempotency::{
         CallerTag, ClaimToken, Expect, Fingerprint, Record, RouteName, WallMillis, Write,
         protocol::swap::Transition,
     };
 
-    const HOLDER: Expect = Expect::HeldBy(ClaimToken([1; 16]));
+    use super::*;
+
+    const TOKEN: ClaimToken = ClaimToken([1; 16]);
+    const HOLDER: Expect = Expect::HeldBy(TOKEN);
 
     fn at(millis: u64) -> StoreTime {
         StoreTime(Duration::from_millis(millis))
     }
 
-    fn claim(retention: u64) -> Record {
+    fn claim_with_retention(millis: u64) -> Record {
         Record {
-            token: ClaimToken([1; 16]),
+            token: TOKEN,
             fingerprint: Fingerprint([0; 32]),
             caller: CallerTag([0; 32]),
             lease: Duration::from_millis(10),
-            retention: Duration::from_millis(retention),
+            retention: Duration::from_millis(millis),
             started_at: WallMillis(0),
             details: None,
             route: RouteName::from("r"),
@@ -271,69 +306,63 @@ mod tests {
         }
     }
 
-    fn swap(shard: &mut Shard, number: u8, expect: Expect, write: &Write, millis: u64) -> Written {
-        let id = RecordId([number; 32]);
+    fn swap(
+        shard: &mut Shard,
+        id: RecordId,
+        expect: Expect,
+        write: &Write,
+        now: StoreTime,
+    ) -> Written {
         let row = write.record().map(|record| NewRow {
             record,
             bytes: codec::encode(&id, record).into(),
         });
         let Transition { when, kind } = Transition::new(expect, write);
-        shard.write(&id, When::Matches(&when), &Change { kind, row }, at(millis))
+        shard.write(&id, When::Matches(&when), &Change { kind, row }, now)
     }
 
     #[test]
     fn expired_rows_are_removed_faster_than_added() {
         let mut shard = Shard::default();
+        let claim = Write::Claim(claim_with_retention(100));
+
+        // The first 100 rows have expired when the last 50 are written.
         for number in 0..150 {
-            let now = if number < 100 { 0 } else { 100 };
-            assert_eq!(
-                swap(
-                    &mut shard,
-                    number,
-                    Expect::Absent,
-                    &Write::Claim(claim(100)),
-                    now
-                ),
-                Written::Created
-            );
+            let id = RecordId([number; 32]);
+            let now = if number < 100 { at(0) } else { at(100) };
+            let written = swap(&mut shard, id, Expect::Absent, &claim, now);
+            assert_eq!(written, Written::Created);
         }
-        assert_eq!(
-            (
-                shard.entries.len(),
-                shard.expiries.len(),
-                shard.unresolved.len()
-            ),
-            (50, 50, 50)
-        );
+
+        assert_eq!(shard.entries.len(), 50);
+        assert_eq!(shard.expiries.len(), 50);
+        assert_eq!(shard.unresolved.len(), 50);
     }
 
     #[test]
     fn row_has_one_expiry_entry_after_rewrites() {
         let mut shard = Shard::default();
-        assert_eq!(
-            swap(&mut shard, 1, Expect::Absent, &Write::Claim(claim(100)), 0),
-            Written::Created
-        );
-        assert_eq!(
-            swap(&mut shard, 1, HOLDER, &Write::Renew(claim(50)), 5),
-            Written::Changed
-        );
-        let refused = swap(&mut shard, 1, Expect::Absent, &Write::Claim(claim(100)), 6);
+        let id = RecordId([1; 32]);
+        let claim = Write::Claim(claim_with_retention(100));
+        let renewal = Write::Renew(claim_with_retention(50));
+
+        let claimed = swap(&mut shard, id, Expect::Absent, &claim, at(0));
+        assert_eq!(claimed, Written::Created);
+        let renewed = swap(&mut shard, id, HOLDER, &renewal, at(5));
+        assert_eq!(renewed, Written::Changed);
+        let refused = swap(&mut shard, id, Expect::Absent, &claim, at(6));
         assert!(matches!(refused, Written::Conflict(Some(_))));
-        assert_eq!(
-            shard.expiries.iter().collect::<Vec<_>>(),
-            [&(at(55), RecordId([1; 32]))]
-        );
-        assert_eq!(
-            swap(&mut shard, 1, HOLDER, &Write::Delete, 7),
-            Written::Changed
-        );
-        assert_eq!(
-            swap(&mut shard, 1, HOLDER, &Write::Delete, 8),
-            Written::Conflict(None)
-        );
-        assert!(
-            shard.expiries.is_empty() && shard.entries.is_empty() && shard.unresolved.is_empty()
-        );
+
+        // Only the expiry time of the renewal remains.
+        assert_eq!(shard.expiries, BTreeSet::from([(at(55), id)]));
+
+        let deleted = swap(&mut shard, id, HOLDER, &Write::Delete, at(7));
+        assert_eq!(deleted, Written::Changed);
+        let deleted_again = swap(&mut shard, id, HOLDER, &Write::Delete, at(8));
+        assert_eq!(deleted_again, Written::Conflict(None));
+
+        assert!(shard.entries.is_empty());
+        assert!(shard.expiries.is_empty());
+        assert!(shard.unresolved.is_empty());
     }
 }
