@@ -14,6 +14,7 @@ mod error;
 mod explain;
 mod healthcheck;
 mod init;
+mod input;
 mod keys;
 mod man;
 mod migrate;

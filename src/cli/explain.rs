@@ -17,7 +17,7 @@ use super::{
     Exit, admin_client, config_lookup,
     derive_id::{self, parse_headers},
     error::CliError,
-    output,
+    input, output,
 };
 use crate::{app::trial_probe::TrialProbe, config::Settings};
 
@@ -190,7 +190,7 @@ impl ExplainRequest {
             (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
             (None, None) => String::new(),
         };
-        let body = data.map_or(Ok(Vec::new()), output::read_body)?;
+        let body = data.map_or(Ok(Vec::new()), input::read_body)?;
         let target = path.as_str().to_owned();
         Ok(Self {
             method,

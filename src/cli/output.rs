@@ -1,12 +1,8 @@
-//! Terminal output, file I/O and formatting helpers shared by the subcommands.
+//! Terminal output and formatting helpers shared by the subcommands.
 
-use std::{
-    fs,
-    io::{self, ErrorKind, Read, Write},
-    path::Path,
-};
+use std::io::{self, ErrorKind, Write};
 
-use super::{Exit, error::CliError};
+use super::Exit;
 use crate::{
     app::log::has_color,
     config::{self, Diagnostic},
@@ -43,25 +39,6 @@ pub(super) fn exit_for_write(result: io::Result<()>) -> Exit {
 
 pub(super) fn print_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
-}
-
-/// Returns the contents of the file for `@FILE`, standard input for `@-`, and otherwise the
-/// argument itself.
-pub(super) fn read_body(argument: &str) -> Result<Vec<u8>, CliError> {
-    let Some(file) = argument.strip_prefix('@') else {
-        return Ok(argument.into());
-    };
-    read(Path::new(file))
-        .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))
-}
-
-/// Reads a file, or standard input if the path is `-`.
-pub(super) fn read(file: &Path) -> io::Result<Vec<u8>> {
-    if file.as_os_str() == "-" {
-        io::stdin().lock().bytes().collect()
-    } else {
-        fs::read(file)
-    }
 }
 
 // ANSI styles (SGR parameters) for `paint`.

@@ -21,7 +21,7 @@ use crate::{
         Exit,
         admin_client::{AdminArgs, AdminClient},
         error::CliError,
-        output,
+        input, output,
     },
 };
 
@@ -111,7 +111,7 @@ pub(super) fn execute(
 
 fn read_rows(file: &Path, reason: Option<&str>) -> Result<Vec<Row>, CliError> {
     let name = file.display();
-    let bytes = output::read(file)
+    let bytes = input::read(file)
         .map_err(|error| CliError::failed(format!("cannot read {name}: {error}")))?;
     parse_verdicts(&bytes, reason).map_err(|errors| {
         let lines: Vec<_> = errors

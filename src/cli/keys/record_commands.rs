@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     admin::api_types::{ReleaseRequest, ResolveRequest, StateChange},
-    cli::{admin_client::AdminClient, output},
+    cli::{admin_client::AdminClient, input, output},
 };
 
 /// Show one record
@@ -137,7 +137,7 @@ impl Resolve {
 }
 
 fn read_text_body(argument: &str) -> Result<String, CliError> {
-    String::from_utf8(output::read_body(argument)?).map_err(|_| {
+    String::from_utf8(input::read_body(argument)?).map_err(|_| {
         CliError::usage("the response given with --body is not UTF-8; only text can be stored")
     })
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use serde_json::Value;
 
 use super::yaml::{self, text};
-use crate::cli::output;
+use crate::cli::input;
 
 /// An OpenAPI document with a supported version. Its errors and notes start with the document's
 /// name.
@@ -78,7 +78,7 @@ impl Document {
     /// document.
     pub(super) fn read(file: &Path) -> Result<Self, String> {
         let name = file.display().to_string();
-        let bytes = output::read(file).map_err(|error| format!("cannot read {name}: {error}"))?;
+        let bytes = input::read(file).map_err(|error| format!("cannot read {name}: {error}"))?;
         let source = str::from_utf8(&bytes)
             .map_err(|_| format!("cannot read {name}: the content is not UTF-8"))?;
         Self::parse(&name, source)
