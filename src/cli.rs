@@ -11,6 +11,7 @@ mod demo;
 mod derive_id;
 mod doctor;
 mod error;
+mod exit;
 mod explain;
 mod healthcheck;
 mod init;
@@ -26,7 +27,7 @@ mod token;
 
 use clap::{CommandFactory, Parser, Subcommand};
 
-pub(crate) use self::error::Exit;
+pub(crate) use self::exit::Exit;
 use self::{admin_client::AdminArgs, error::CliError};
 use crate::{config, failpoint::VERSION};
 
