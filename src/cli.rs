@@ -4,6 +4,7 @@
 //! its default and its configuration key.
 
 mod admin_client;
+mod blocking;
 mod check;
 mod config_lookup;
 mod control;

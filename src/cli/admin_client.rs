@@ -11,7 +11,7 @@ use oncegate_core::idempotency::RecordId;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Exit, config_lookup, error::CliError, output};
+use super::{Exit, blocking::block_on, config_lookup, error::CliError, output};
 use crate::{
     admin::{
         Settings,
@@ -259,20 +259,6 @@ impl AdminClient {
     }
 }
 
-/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any
-/// async code.
-pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build();
-    let runtime = runtime
-        .map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
-    let output = runtime.block_on(future);
-    // Do not wait for a pending DNS lookup.
-    runtime.shutdown_background();
-    Ok(output)
-}
-
 /// Sends a GET request without a token, and returns the status and body.
 pub(super) async fn get(
     address: &str,
@@ -335,4 +321,38 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         exit,
         format!("{address} returned {}: {detail}", status.as_u16()),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_must_be_a_host_and_port() {
+        for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
+            assert_eq!(parse_address(address).as_deref(), Ok(address));
+        }
+        for address in [
+            "admin",
+            ":9180",
+            "admin:65536",
+            "http://admin:9180",
+            "other/admin:9180",
+            "user@admin:9180",
+        ] {
+            assert!(parse_address(address).is_err(), "{address}");
+        }
+    }
+
+    #[test]
+    fn wildcard_address_maps_to_loopback() {
+        for (listen, expected) in [
+            ("0.0.0.0:9180", "127.0.0.1:9180"),
+            ("[::]:9180", "[::1]:9180"),
+            ("10.1.2.3:80", "10.1.2.3:80"),
+            ("admin.local:80", "admin.local:80"),
+        ] {
+            assert_eq!(connect_address(listen), expected);
+        }
+    }
 }

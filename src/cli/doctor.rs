@@ -6,7 +6,9 @@ use http::StatusCode;
 use serde_json::json;
 
 use super::{
-    Exit, admin_client, config_lookup,
+    Exit, admin_client,
+    blocking::block_on,
+    config_lookup,
     error::CliError,
     output::{self, Format},
 };
@@ -65,7 +67,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
             warning.hint.clone().unwrap_or_default(),
         ));
     }
-    admin_client::block_on(async {
+    block_on(async {
         let (findings, is_store_reachable) = run_checks(&loaded.settings).await;
         results.extend(findings);
         if is_store_reachable {

@@ -14,7 +14,9 @@ use oncegate_core::idempotency::{
 
 use self::report::Protected;
 use super::{
-    Exit, admin_client, config_lookup,
+    Exit,
+    blocking::block_on,
+    config_lookup,
     derive_id::{self, parse_headers},
     error::CliError,
     input, output,
@@ -135,7 +137,7 @@ fn send_probe(
         started_at: args.time,
     };
     let mut steps = Vec::new();
-    let result = admin_client::block_on(probe.run(settings, &mut steps))?;
+    let result = block_on(probe.run(settings, &mut steps))?;
     let lines = steps
         .iter()
         .chain(&result)

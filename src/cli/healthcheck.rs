@@ -8,6 +8,7 @@ use http::StatusCode;
 use super::{
     Exit,
     admin_client::{self, OnError, load_settings, select_address},
+    blocking::block_on,
     error::CliError,
     output,
 };
@@ -57,7 +58,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         (true, None) => "/readyz",
         (false, _) => "/livez",
     };
-    let body = admin_client::block_on(probe(&address, path))??;
+    let body = block_on(probe(&address, path))??;
     // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
     let _ = output::print(&body);
     Ok(Exit::Ok)
@@ -89,7 +90,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::cli::admin_client::{connect_address, parse_address};
 
     fn unhealthy(reason: &str) -> Result<String, CliError> {
         Err(CliError {
@@ -165,34 +165,5 @@ mod tests {
             stream
         });
         assert_eq!(health, unhealthy("no complete response within 2 s"));
-    }
-
-    #[test]
-    fn address_must_be_a_host_and_port() {
-        for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
-            assert_eq!(parse_address(address).as_deref(), Ok(address));
-        }
-        for address in [
-            "admin",
-            ":9180",
-            "admin:65536",
-            "http://admin:9180",
-            "other/admin:9180",
-            "user@admin:9180",
-        ] {
-            assert!(parse_address(address).is_err(), "{address}");
-        }
-    }
-
-    #[test]
-    fn wildcard_address_maps_to_loopback() {
-        for (listen, expected) in [
-            ("0.0.0.0:9180", "127.0.0.1:9180"),
-            ("[::]:9180", "[::1]:9180"),
-            ("10.1.2.3:80", "10.1.2.3:80"),
-            ("admin.local:80", "admin.local:80"),
-        ] {
-            assert_eq!(connect_address(listen), expected);
-        }
     }
 }

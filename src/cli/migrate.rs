@@ -5,7 +5,7 @@ use std::{
     path::PathBuf,
 };
 
-use super::{Exit, admin_client, config_lookup, error::CliError, output};
+use super::{Exit, blocking::block_on, config_lookup, error::CliError, output};
 use crate::{
     app::migrate::{Messages, MigrateError, Migration, Tally},
     config,
@@ -76,7 +76,7 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T, CliError> {
-    let result = admin_client::block_on(work)?;
+    let result = block_on(work)?;
     show_progress("");
 
     result.map_err(|error| match error {

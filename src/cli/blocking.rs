@@ -1,0 +1,17 @@
+//! Lets a synchronous command wait for async code.
+
+use super::error::CliError;
+
+/// Runs `future` on a new single-threaded runtime. Commands are synchronous, and use this for any
+/// async code.
+pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build();
+    let runtime = runtime
+        .map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
+    let output = runtime.block_on(future);
+    // Do not wait for a pending DNS lookup.
+    runtime.shutdown_background();
+    Ok(output)
+}
