@@ -164,15 +164,17 @@ impl Cli {
             Command::Migrate(args) => migrate::execute(&args),
             Command::Report(args) => report::execute(&args),
             Command::Openapi(args) => openapi::execute(&args),
-            Command::Schema => Ok(output::print(&format!("{:#}\n", config::schema()))),
-            Command::Completions { shell } => {
-                let mut script = Vec::new();
-                clap_complete::generate(shell, &mut Self::command(), "oncegate", &mut script);
-                Ok(output::print(&String::from_utf8_lossy(&script)))
-            }
+            Command::Schema => Ok(output::print_json(&config::schema())),
+            Command::Completions { shell } => Ok(print_completions(shell)),
             Command::Man => man::execute(),
         }
     }
+}
+
+fn print_completions(shell: clap_complete::Shell) -> Exit {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "oncegate", &mut script);
+    output::print(&String::from_utf8_lossy(&script))
 }
 
 #[cfg(test)]
@@ -184,23 +186,23 @@ mod tests {
         Cli::command().debug_assert();
     }
 
+    fn assert_subcommands_have_help(command: &clap::Command) {
+        for subcommand in command.get_subcommands() {
+            let name = subcommand.get_name();
+            assert!(subcommand.get_about().is_some(), "{name}");
+
+            for argument in subcommand.get_arguments() {
+                let id = argument.get_id();
+                assert!(argument.get_help().is_some(), "{name} {id}");
+            }
+
+            assert_subcommands_have_help(subcommand);
+        }
+    }
+
     #[test]
     fn every_command_and_option_has_a_help_text() {
-        fn check(command: &clap::Command) {
-            for sub in command.get_subcommands() {
-                assert!(sub.get_about().is_some(), "{}", sub.get_name());
-                for argument in sub.get_arguments() {
-                    assert!(
-                        argument.get_help().is_some(),
-                        "{} {}",
-                        sub.get_name(),
-                        argument.get_id()
-                    );
-                }
-                check(sub);
-            }
-        }
-        check(&Cli::command());
+        assert_subcommands_have_help(&Cli::command());
     }
 
     #[test]
@@ -214,10 +216,13 @@ mod tests {
             Exit::StoreFile,
             Exit::Config,
         ];
+
+        // In the help, only the lines of exit codes start with a number.
         let listed: Vec<u8> = AFTER_HELP
             .lines()
             .filter_map(|line| line.split_whitespace().next()?.parse().ok())
             .collect();
+
         assert_eq!(listed, codes.map(|code| code as u8));
     }
 }

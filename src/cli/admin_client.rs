@@ -3,6 +3,7 @@
 use std::{
     net::IpAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -25,7 +26,7 @@ const UNEXPECTED_RESPONSE: &str = "unexpected response; is this the oncegate adm
 
 /// A page of 500 records is at most about 4 MiB. The timeout allows for a slow store.
 const LIMITS: Limits = Limits {
-    timeout: std::time::Duration::from_secs(10),
+    timeout: Duration::from_secs(10),
     max_body_bytes: 8 << 20,
 };
 
@@ -76,8 +77,9 @@ impl AdminArgs {
     /// Creates a client. Reads only those settings from the configuration that the options do not
     /// give.
     pub(super) fn client_or(&self, on_error: OnError) -> Result<AdminClient, CliError> {
-        let token = self.token.clone().filter(|token| !token.is_empty());
-        let keys: &[&str] = match (&self.admin, &token) {
+        let given_token = self.token.as_ref().filter(|token| !token.is_empty());
+
+        let keys_to_load: &[&str] = match (&self.admin, given_token) {
             (Some(address), Some(token)) => {
                 return Ok(AdminClient {
                     address: connect_address(address),
@@ -88,12 +90,17 @@ impl AdminArgs {
             (None, Some(_)) => &["listen"],
             (None, None) => &["listen", "token", "token_file"],
         };
-        let settings = load_settings(self.config.as_deref(), keys, on_error)?;
-        let address = select_address(self.admin.as_deref(), &settings)?;
-        Ok(AdminClient {
-            address,
-            token: token.map_or_else(|| configured_token(settings), Ok)?,
-        })
+        let settings = load_settings(self.config.as_deref(), keys_to_load, on_error)?;
+
+        let address = match &self.admin {
+            Some(address) => connect_address(address),
+            None => configured_address(&settings)?,
+        };
+        let token = match given_token {
+            Some(token) => token.clone(),
+            None => configured_token(settings)?,
+        };
+        Ok(AdminClient { address, token })
     }
 }
 
@@ -104,13 +111,17 @@ pub(super) fn load_settings(
     keys: &[&str],
     on_error: OnError,
 ) -> Result<Settings, CliError> {
-    let (settings, diagnostics) = config_lookup::locate(file, Flags::default()).load_admin(keys);
+    let source = config_lookup::locate(file, Flags::default());
+    let (settings, diagnostics) = source.load_admin(keys);
+
     let has_errors = diagnostics
         .iter()
         .any(|diagnostic| diagnostic.severity == Severity::Error);
-    if has_errors && (on_error == OnError::Fail || file.is_some()) {
+    let may_use_defaults = on_error == OnError::UseDefault && file.is_none();
+    if has_errors && !may_use_defaults {
         return Err(Diagnostics(diagnostics).into());
     }
+
     output::print_stderr(&output::diagnostics(&diagnostics));
     if has_errors {
         output::print_stderr(
@@ -120,37 +131,53 @@ pub(super) fn load_settings(
     Ok(settings)
 }
 
-/// Returns the token that `oncegate run` uses with these `settings`.
-pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
-    // The exit code is the same as for a 401 from the admin API.
-    match (settings.token, settings.token_file) {
-        (Some(token), _) => Ok(token),
-        (None, Some(file)) => file.read().map_err(|error| {
-            CliError::unavailable(format!(
-                "no admin token: cannot use {}: {error}\n  hint: `oncegate run` creates this \
-                 file. Run this command in the same directory and as the same user, or set \
-                 admin.token, $ONCEGATE_ADMIN_TOKEN or $ONCEGATE_ADMIN_TOKEN_FILE",
-                file.path.display()
-            ))
-        }),
-        (None, None) => Err(CliError::unavailable(
-            "no admin token: admin.token and admin.token_file are empty\n  hint: set \
-             $ONCEGATE_ADMIN_TOKEN as for `oncegate run`, or remove `token_file = \"\"` and send \
-             oncegate SIGHUP to have one generated",
+/// Returns the address at which a client reaches `admin.listen`.
+pub(super) fn configured_address(settings: &Settings) -> Result<String, CliError> {
+    match &settings.listen {
+        Some(listen) => Ok(connect_address(listen)),
+        None => Err(CliError::unavailable(
+            "the admin API is disabled (admin.listen is \"off\")",
         )),
     }
 }
 
+/// Returns the token that `oncegate run` uses with these `settings`. If there is none, the exit
+/// code is the same as for a 401 from the admin API.
+pub(super) fn configured_token(settings: Settings) -> Result<String, CliError> {
+    if let Some(token) = settings.token {
+        return Ok(token);
+    }
+
+    let Some(file) = settings.token_file else {
+        return Err(CliError::unavailable(
+            "no admin token: admin.token and admin.token_file are empty\n  \
+             hint: set $ONCEGATE_ADMIN_TOKEN as for `oncegate run`, or remove \
+             `token_file = \"\"` and send oncegate SIGHUP to have one generated",
+        ));
+    };
+
+    file.read().map_err(|error| {
+        CliError::unavailable(format!(
+            "no admin token: cannot use {}: {error}\n  \
+             hint: `oncegate run` creates this file. Run this command in the same directory and \
+             as the same user, or set admin.token, $ONCEGATE_ADMIN_TOKEN or \
+             $ONCEGATE_ADMIN_TOKEN_FILE",
+            file.path.display()
+        ))
+    })
+}
+
 /// Validates the `HOST:PORT` value of `--admin`.
 pub(super) fn parse_address(text: &str) -> Result<String, &'static str> {
-    let is_valid = |address: Authority| {
-        !address.host().is_empty() && address.port().is_some() && !text.contains('@')
-    };
-    if text.parse().is_ok_and(is_valid) {
-        Ok(text.to_owned())
-    } else {
-        Err("expected HOST:PORT, such as 127.0.0.1:9180")
+    const EXPECTED: &str = "expected HOST:PORT, such as 127.0.0.1:9180";
+
+    let authority: Authority = text.parse().map_err(|_| EXPECTED)?;
+    let has_user_info = text.contains('@');
+    if authority.host().is_empty() || authority.port().is_none() || has_user_info {
+        return Err(EXPECTED);
     }
+
+    Ok(text.to_owned())
 }
 
 /// Converts a listen address to one that a client can connect to, replacing a wildcard IP with
@@ -159,19 +186,13 @@ pub(super) fn connect_address(address: &str) -> String {
     let Some((host, port)) = address.rsplit_once(':') else {
         return address.to_owned();
     };
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    match bare.parse::<IpAddr>() {
+
+    let bare_host = host.trim_start_matches('[').trim_end_matches(']');
+    match bare_host.parse::<IpAddr>() {
         Ok(IpAddr::V4(ip)) if ip.is_unspecified() => format!("127.0.0.1:{port}"),
         Ok(IpAddr::V6(ip)) if ip.is_unspecified() => format!("[::1]:{port}"),
         Ok(_) | Err(_) => address.to_owned(),
     }
-}
-
-/// Returns the address to connect to: the value of `--admin`, else `admin.listen`.
-pub(super) fn select_address(flag: Option<&str>, settings: &Settings) -> Result<String, CliError> {
-    let address = flag.or(settings.listen.as_deref()).map(connect_address);
-    address
-        .ok_or_else(|| CliError::unavailable("the admin API is disabled (admin.listen is \"off\")"))
 }
 
 impl AdminClient {
@@ -195,7 +216,9 @@ impl AdminClient {
         path: &str,
         body: Option<&Value>,
     ) -> Result<T, CliError> {
-        match self.exchange(method, path, body)? {
+        let (status, json) = self.exchange(method, path, body)?;
+
+        match (status, json) {
             (StatusCode::OK | StatusCode::ACCEPTED, Some(json)) => from_json(json),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
@@ -206,31 +229,45 @@ impl AdminClient {
         &self,
         record_id: RecordId,
     ) -> Result<Option<T>, CliError> {
-        match self.exchange(Method::GET, &format!("/records/{record_id}"), None)? {
+        let path = format!("/records/{record_id}");
+        let (status, json) = self.exchange(Method::GET, &path, None)?;
+
+        match (status, json) {
             (StatusCode::OK, Some(json)) => from_json(json).map(Some),
+            // A 404 without JSON comes from some other server, and says nothing about the record.
             (StatusCode::NOT_FOUND, Some(_)) => Ok(None),
             (status, json) => Err(status_error(&self.address, status, json.as_ref())),
         }
     }
 
-    /// Returns the pages of `GET /records` with these filters. A record may appear more than once.
+    /// Returns the pages of `GET /records` with these filters, and ends after the first error. A
+    /// record may appear more than once.
     pub(super) fn record_pages(
         &self,
         filters: ListQuery,
     ) -> impl Iterator<Item = Result<RecordPage, CliError>> {
-        let mut next = Some(ListQuery {
+        let mut next_query = Some(ListQuery {
             limit: Some(MAX_PAGE_SIZE),
             ..filters
         });
+
         std::iter::from_fn(move || {
-            let query = next.take()?;
-            let encoded = serde_urlencoded::to_string(&query).map_err(CliError::failed);
-            let page: Result<RecordPage, _> =
-                encoded.and_then(|encoded| self.get(&format!("/records?{encoded}")));
-            let cursor = page.as_ref().ok().and_then(|page| page.cursor.clone());
-            next = cursor.is_some().then_some(ListQuery { cursor, ..query });
-            Some(page)
+            let mut query = next_query.take()?;
+            let result = self.record_page(&query);
+
+            if let Ok(page) = &result
+                && page.cursor.is_some()
+            {
+                query.cursor = page.cursor.clone();
+                next_query = Some(query);
+            }
+            Some(result)
         })
+    }
+
+    fn record_page(&self, query: &ListQuery) -> Result<RecordPage, CliError> {
+        let encoded = serde_urlencoded::to_string(query).map_err(CliError::failed)?;
+        self.get(&format!("/records?{encoded}"))
     }
 
     /// Sends a request with the token. Returns the status, and the body if it is JSON.
@@ -245,17 +282,22 @@ impl AdminClient {
                 "the admin token contains characters that are not allowed in an HTTP header",
             ));
         };
-        let request = Request::builder()
+
+        let head = Request::builder()
             .method(method)
             .uri(format!("http://{}{path}", self.address))
             .header(header::AUTHORIZATION, bearer)
             .header(header::CONTENT_TYPE, "application/json");
-        let body = body
-            .map(|body| Bytes::from(body.to_string()))
-            .unwrap_or_default();
-        let (status, text) = block_on(send(request, body, LIMITS))?
-            .map_err(|error| CliError::unavailable(describe_error(&self.address, &error)))?;
-        Ok((status, serde_json::from_str(&text).ok()))
+        let body = match body {
+            Some(json) => Bytes::from(json.to_string()),
+            None => Bytes::new(),
+        };
+
+        let response = block_on(send(head, body, LIMITS))?;
+        match response {
+            Ok((status, text)) => Ok((status, serde_json::from_str(&text).ok())),
+            Err(error) => Err(CliError::unavailable(describe_error(&self.address, &error))),
+        }
     }
 }
 
@@ -265,12 +307,8 @@ pub(super) async fn get(
     path: &str,
     limits: Limits,
 ) -> Result<(StatusCode, String), RequestError> {
-    send(
-        Request::get(format!("http://{address}{path}")),
-        Bytes::new(),
-        limits,
-    )
-    .await
+    let head = Request::get(format!("http://{address}{path}"));
+    send(head, Bytes::new(), limits).await
 }
 
 /// Sends a request on a new connection. Control characters are removed so that the response body is
@@ -280,10 +318,12 @@ async fn send(
     body: Bytes,
     limits: Limits,
 ) -> Result<(StatusCode, String), RequestError> {
-    let response = HttpClient::new(None, limits).send(head.body(body)?).await?;
+    let request = head.body(body)?;
+    let response = HttpClient::new(None, limits).send(request).await?;
+
     let text = String::from_utf8_lossy(response.body())
         .chars()
-        .filter(|&c| c == '\n' || !c.is_control())
+        .filter(|&character| character == '\n' || !character.is_control())
         .collect();
     Ok((response.status(), text))
 }
@@ -293,6 +333,7 @@ pub(super) fn describe_error(address: &str, error: &RequestError) -> String {
     let RequestError::Connect(reason) = error else {
         return format!("no valid response from {address}: {error}");
     };
+
     format!(
         "cannot connect to the admin API at {address}: {reason}; check that oncegate is running, \
          or pass --admin HOST:PORT"
@@ -303,12 +344,15 @@ fn from_json<T: DeserializeOwned>(json: Value) -> Result<T, CliError> {
     serde_json::from_value(json).map_err(|_| CliError::unavailable(UNEXPECTED_RESPONSE))
 }
 
+/// Returns the error for an unsuccessful response, whose JSON body is `problem`.
 fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> CliError {
     let detail = problem
         .and_then(|problem| problem["detail"].as_str())
         .unwrap_or(UNEXPECTED_RESPONSE);
-    // These mean a rejected token, an unavailable store, or a 200 without JSON (some other server).
+
     let exit = match status {
+        // The token was rejected, the store is unavailable, or some other server has sent a 200
+        // without JSON.
         StatusCode::UNAUTHORIZED
         | StatusCode::FORBIDDEN
         | StatusCode::SERVICE_UNAVAILABLE
@@ -317,10 +361,9 @@ fn status_error(address: &str, status: StatusCode, problem: Option<&Value>) -> C
         StatusCode::UNPROCESSABLE_ENTITY => Exit::Config,
         _ => Exit::Failed,
     };
-    CliError::new(
-        exit,
-        format!("{address} returned {}: {detail}", status.as_u16()),
-    )
+
+    let message = format!("{address} returned {}: {detail}", status.as_u16());
+    CliError::new(exit, message)
 }
 
 #[cfg(test)]
@@ -332,6 +375,7 @@ mod tests {
         for address in ["127.0.0.1:9180", "[::1]:9180", "admin.local:80"] {
             assert_eq!(parse_address(address).as_deref(), Ok(address));
         }
+
         for address in [
             "admin",
             ":9180",

@@ -7,11 +7,12 @@ use super::error::CliError;
 pub(super) fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CliError> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .build();
-    let runtime = runtime
+        .build()
         .map_err(|error| CliError::failed(format!("cannot start the async runtime: {error}")))?;
+
     let output = runtime.block_on(future);
-    // Do not wait for a pending DNS lookup.
+
+    // Dropping the runtime instead would wait for a pending DNS lookup.
     runtime.shutdown_background();
     Ok(output)
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::{
     Exit, config_lookup,
     error::CliError,
-    output::{self, Format},
+    output::{self, Format, pluralize},
 };
 use crate::config::{self, ConfigSource, Diagnostic, Flags, Severity};
 
@@ -32,65 +32,88 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let files = args.config.iter().chain(&args.files);
-    let mut sources: Vec<_> = files
-        .map(|file| ConfigSource::new(Some(file.clone())))
-        .collect();
-    if sources.is_empty() {
-        sources.push(config_lookup::require(None, Flags::default(), "check")?);
-    }
-    let mut json_diagnostics: Vec<Diagnostic> = Vec::new();
+    let sources = sources_to_check(args)?;
+
+    // `Exit::or` keeps the first failure, so a failed write does not hide an invalid file.
     let mut exit = Exit::Ok;
+    let mut json_diagnostics = Vec::new();
     for source in &sources {
-        let (diagnostics, routes) = match source.load() {
-            Ok(loaded) => (loaded.warnings, Some(loaded.settings.routes.routes.len())),
-            Err(diagnostics) => {
-                exit = Exit::Config;
-                (diagnostics.0, None)
-            }
-        };
+        let checked = CheckedFile::new(source);
+        if checked.route_count.is_none() {
+            exit = Exit::Config;
+        }
+
         match args.format {
-            Format::Json => json_diagnostics.extend(diagnostics),
+            Format::Json => json_diagnostics.extend(checked.diagnostics),
             Format::Text => {
-                output::print_stderr(&output::diagnostics(&diagnostics));
-                let printed = output::print(&format!(
-                    "{}: {}\n",
-                    source.name(),
-                    summary(routes, &diagnostics)
-                ));
-                // `Exit::or` keeps the first failure.
+                output::print_stderr(&output::diagnostics(&checked.diagnostics));
+                let line = format!("{}: {}\n", source.name(), checked.summary());
+                let printed = output::print(&line);
                 exit = exit.or(printed);
             }
         }
     }
-    Ok(match args.format {
-        Format::Json => exit.or(output::print(&format!(
-            "{:#}\n",
-            config::to_json(&json_diagnostics)
-        ))),
-        Format::Text => exit,
-    })
+
+    if args.format == Format::Json {
+        let printed = output::print_json(&config::to_json(&json_diagnostics));
+        exit = exit.or(printed);
+    }
+    Ok(exit)
 }
 
-/// `routes` is the number of routes, or `None` if the file is not valid.
-fn summary(routes: Option<usize>, diagnostics: &[Diagnostic]) -> String {
-    let count = |severity| {
-        diagnostics
+/// Returns the files that the arguments name, or else the configuration that `run` would use.
+fn sources_to_check(args: &Args) -> Result<Vec<ConfigSource>, CliError> {
+    let mut sources = Vec::new();
+    for file in args.config.iter().chain(&args.files) {
+        sources.push(ConfigSource::new(Some(file.clone())));
+    }
+
+    if sources.is_empty() {
+        sources.push(config_lookup::require(None, Flags::default(), "check")?);
+    }
+    Ok(sources)
+}
+
+/// The result of loading one file.
+struct CheckedFile {
+    /// The number of routes, or `None` if the file is not valid.
+    route_count: Option<usize>,
+    diagnostics: Vec<Diagnostic>,
+}
+
+impl CheckedFile {
+    fn new(source: &ConfigSource) -> Self {
+        match source.load() {
+            Ok(loaded) => Self {
+                route_count: Some(loaded.settings.routes.routes.len()),
+                diagnostics: loaded.warnings,
+            },
+            Err(diagnostics) => Self {
+                route_count: None,
+                diagnostics: diagnostics.0,
+            },
+        }
+    }
+
+    /// Returns a text such as `valid, 2 routes, 1 warning`.
+    fn summary(&self) -> String {
+        let errors = self.count(Severity::Error);
+        let warnings = self.count(Severity::Warning);
+
+        let mut text = match self.route_count {
+            Some(routes) => format!("valid, {}", pluralize(routes, "route")),
+            None => format!("not valid, {}", pluralize(errors, "error")),
+        };
+        if warnings > 0 {
+            text += &format!(", {}", pluralize(warnings, "warning"));
+        }
+        text
+    }
+
+    fn count(&self, severity: Severity) -> usize {
+        self.diagnostics
             .iter()
             .filter(|diagnostic| diagnostic.severity == severity)
             .count()
-    };
-    let (errors, warnings) = (count(Severity::Error), count(Severity::Warning));
-    let warnings = if warnings == 0 {
-        String::new()
-    } else {
-        format!(", {}", output::pluralize(warnings, "warning"))
-    };
-    match routes {
-        Some(routes) => format!("valid, {}{warnings}", output::pluralize(routes, "route")),
-        None => format!(
-            "not valid, {}{warnings}",
-            output::pluralize(errors, "error")
-        ),
     }
 }

@@ -14,16 +14,18 @@ const SYSTEM_PATH: &str = "/etc/oncegate/oncegate.toml";
 
 /// Returns the source of the configuration, given the value of `--config` and the other flags.
 pub(super) fn locate(file: Option<&Path>, flags: Flags) -> ConfigSource {
-    // The system path belongs to the service, and the quick start must work beside it.
-    let paths = [LOCAL_PATH, SYSTEM_PATH].map(Path::new);
-    let defaults = if flags.upstream.is_some() {
-        &paths[..1]
-    } else {
-        &paths
-    };
+    let mut default_paths = vec![Path::new(LOCAL_PATH)];
+    // The file at the system path configures an installed service. The quick start, which passes
+    // `--upstream`, must also work on a machine that has one.
+    if flags.upstream.is_none() {
+        default_paths.push(Path::new(SYSTEM_PATH));
+    }
+
+    let variable = std::env::var_os(FILE_VARIABLE);
+    let path = find(file, variable, &default_paths);
     ConfigSource {
         flags,
-        ..ConfigSource::new(find(file, std::env::var_os(FILE_VARIABLE), defaults))
+        ..ConfigSource::new(path)
     }
 }
 
@@ -34,32 +36,40 @@ pub(super) fn require(
     flags: Flags,
     purpose: &str,
 ) -> Result<ConfigSource, CliError> {
-    Some(locate(file, flags)).filter(|source| !source.is_empty()).ok_or_else(|| {
+    let source = locate(file, flags);
+    if source.is_empty() {
         let text = format!(
-            "no configuration file to {purpose} at ./{LOCAL_PATH} or {SYSTEM_PATH}\n  hint: create \
-             one with `oncegate init > {LOCAL_PATH}`, or name one with --config or \
-             ${FILE_VARIABLE}. Without a file, set $ONCEGATE_UPSTREAM or use `oncegate run \
-             --upstream http://127.0.0.1:9000`"
+            "no configuration file to {purpose} at ./{LOCAL_PATH} or {SYSTEM_PATH}\n  \
+             hint: create one with `oncegate init > {LOCAL_PATH}`, or name one with --config or \
+             ${FILE_VARIABLE}. Without a file, set $ONCEGATE_UPSTREAM or use \
+             `oncegate run --upstream http://127.0.0.1:9000`"
         );
-        CliError::new(Exit::Config, text)
-    })
+        return Err(CliError::new(Exit::Config, text));
+    }
+
+    Ok(source)
 }
 
-/// Finds the configuration with [`require`], and returns its name and content. Fails if it is
-/// missing or invalid.
-pub(super) fn load(file: Option<&Path>, purpose: &str) -> Result<(String, LoadedConfig), CliError> {
+/// Finds the configuration with [`require`], and loads it. Fails if it is missing or invalid.
+pub(super) fn load(file: Option<&Path>, purpose: &str) -> Result<LoadedConfig, CliError> {
     let source = require(file, Flags::default(), purpose)?;
-    Ok((source.name(), source.load()?))
+    Ok(source.load()?)
 }
 
+/// Returns the file that the flag names, else the one that the environment variable names, else the
+/// first of `defaults` that exists.
 fn find(flag: Option<&Path>, variable: Option<OsString>, defaults: &[&Path]) -> Option<PathBuf> {
     if let Some(file) = flag {
         return Some(file.to_owned());
     }
+
     // Compose files and systemd units use an empty value to mean unset.
-    if let Some(file) = variable.filter(|file| !file.is_empty()) {
+    if let Some(file) = variable
+        && !file.is_empty()
+    {
         return Some(file.into());
     }
+
     // If `try_exists` fails (for example, permission denied), select the file so that loading it
     // reports the error.
     defaults
@@ -74,34 +84,26 @@ mod tests {
 
     #[test]
     fn flag_overrides_env_var_which_overrides_default_path() {
-        let (dir, flag) = (
-            tempfile::tempdir().expect("a temporary directory"),
-            Path::new("flag.toml"),
-        );
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let absent = dir.path().join("absent.toml");
         let existing = dir.path().join("oncegate.toml");
         std::fs::write(&existing, "").expect("written");
-        let absent = dir.path().join("absent.toml");
-        let variable = || Some(OsString::from("variable.toml"));
-        assert_eq!(
-            find(Some(flag), variable(), &[&absent, &existing, dir.path()]),
-            Some(flag.to_owned())
-        );
-        assert_eq!(
-            find(None, variable(), &[&absent, &existing, dir.path()]),
-            Some("variable.toml".into())
-        );
-        assert_eq!(
-            find(None, None, &[&absent, &existing, dir.path()]),
-            Some(existing.clone())
-        );
-        assert_eq!(
-            find(
-                None,
-                Some(OsString::new()),
-                &[&absent, &existing, dir.path()]
-            ),
-            Some(existing)
-        );
+        let defaults: [&Path; 3] = [&absent, &existing, dir.path()];
+        let flag = Path::new("flag.toml");
+        let variable = OsString::from("variable.toml");
+
+        let with_flag = find(Some(flag), Some(variable.clone()), &defaults);
+        assert_eq!(with_flag, Some(flag.to_owned()));
+
+        let with_variable = find(None, Some(variable), &defaults);
+        assert_eq!(with_variable, Some("variable.toml".into()));
+
+        let with_neither = find(None, None, &defaults);
+        assert_eq!(with_neither, Some(existing.clone()));
+
+        let with_empty_variable = find(None, Some(OsString::new()), &defaults);
+        assert_eq!(with_empty_variable, Some(existing.clone()));
+
         assert_eq!(find(None, None, &[&absent]), None);
     }
 }

@@ -15,11 +15,15 @@ use self::payment_api::PaymentApi;
 use super::{
     Exit,
     error::CliError,
-    output::{self, BOLD, GREEN, RED, paint},
+    output::{self, Style, paint},
 };
 use crate::{BoxError, admin::auth, app::App, config};
 
+/// How long all scenarios together may take.
 const DEMO_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// How long the proxy, and then the runtime, may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Demonstrate oncegate with a sample payment API
 ///
@@ -36,17 +40,19 @@ pub(super) struct Args {
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let runtime = tokio::runtime::Runtime::new().map_err(demo_failed)?;
-    let all_passed = runtime.block_on(run_demo(args.keep_running));
-    runtime.shutdown_timeout(Duration::from_secs(1));
-    Ok(if all_passed.map_err(demo_failed)? {
-        Exit::Ok
+    let result = runtime.block_on(run_demo(args));
+    runtime.shutdown_timeout(STOP_TIMEOUT);
+
+    let all_passed = result.map_err(demo_failed)?;
+    if all_passed {
+        Ok(Exit::Ok)
     } else {
-        Exit::Failed
-    })
+        Ok(Exit::Failed)
+    }
 }
 
 /// Runs all scenarios and returns whether every check passed.
-async fn run_demo(keep_running: bool) -> Result<bool, BoxError> {
+async fn run_demo(args: &Args) -> Result<bool, BoxError> {
     let dir = tempfile::Builder::new()
         .prefix("oncegate-demo-")
         .permissions(Permissions::from_mode(0o700))
@@ -54,28 +60,37 @@ async fn run_demo(keep_running: bool) -> Result<bool, BoxError> {
     let api = PaymentApi::start().await?;
     let token = auth::generate_token()?;
     let proxy = start_proxy(&api, &dir, &token).await?;
+
     let mut printer = Printer {
-        passed: true,
+        all_passed: true,
         printed: Exit::Ok,
     };
     printer.intro(api.address, proxy.address());
     tokio::select! {
         result = scenarios::run_all(&mut printer, &api, proxy.address()) => result?,
-        () = tokio::time::sleep(DEMO_TIMEOUT) => return Err(format!("timed out after {} s", DEMO_TIMEOUT.as_secs()).into()),
+        () = tokio::time::sleep(DEMO_TIMEOUT) => {
+            return Err(format!("timed out after {} s", DEMO_TIMEOUT.as_secs()).into());
+        }
         // Handle signals so that the temporary directory is removed on Ctrl-C too.
-        interrupted = wait_for_interrupt() => return interrupted.and(Err("interrupted".into())),
+        result = wait_for_interrupt() => {
+            result?;
+            return Err("interrupted".into());
+        }
     }
-    printer.finish(keep_running.then_some((api.address, proxy.address())));
-    if keep_running {
+
+    if args.keep_running {
+        printer.finish(&next_steps_with_sample_api(api.address, proxy.address()));
         scenarios::leave_unknown_payments(&api, proxy.address()).await?;
-        printer.console(
-            proxy.admin_address().ok_or("the admin API is disabled")?,
-            &token,
-        );
+
+        let admin = proxy.admin_address().ok_or("the admin API is disabled")?;
+        printer.console(admin, &token);
         wait_for_interrupt().await?;
+    } else {
+        printer.finish(&next_steps_with_own_api());
     }
-    proxy.stop(Duration::from_secs(1)).await?;
-    Ok(printer.passed && printer.printed == Exit::Ok)
+
+    proxy.stop(STOP_TIMEOUT).await?;
+    Ok(printer.all_passed && printer.printed == Exit::Ok)
 }
 
 /// Waits for Ctrl-C or SIGTERM.
@@ -91,7 +106,7 @@ async fn wait_for_interrupt() -> Result<(), BoxError> {
 const CONFIG: &str = r#"
 server.listen = "127.0.0.1:0"
 upstream.url = "http://${API}"
-# The disk is often busy right after a build. With the default timeout, a slow sync would cause 503s.
+# The disk is often busy after a build. With the default timeout, a slow sync would cause 503s.
 store.timeout = "5s"
 admin = { listen = "127.0.0.1:0", token = "${TOKEN}" }
 defaults.anonymous = "share"
@@ -107,8 +122,10 @@ async fn start_proxy(api: &PaymentApi, dir: &TempDir, token: &str) -> Result<App
     let text = CONFIG
         .replace("${API}", &api.address.to_string())
         .replace("${TOKEN}", token);
-    let loaded = config::parse(&text, "demo", dir.path(), &|_| None)
+    let no_variables = |_: &str| None;
+    let loaded = config::parse(&text, "demo", dir.path(), &no_variables)
         .map_err(|diagnostics| diagnostics.render(false))?;
+
     Ok(App::start(loaded.settings).await?)
 }
 
@@ -119,37 +136,63 @@ fn demo_failed(error: impl std::fmt::Display) -> CliError {
 /// Prints steps and tracks whether all of them passed.
 #[derive(Debug)]
 struct Printer {
-    passed: bool,
+    all_passed: bool,
     /// The result of the last write to standard output.
     printed: Exit,
 }
 
 impl Printer {
     fn intro(&mut self, api: SocketAddr, proxy: &str) {
+        let title = paint(Style::Bold, "Retrying a payment, with and without oncegate");
         self.print(&format!(
-            "\n  {}\n\n  API        http://{api}   charges on every POST /payments, ignores \
-             Idempotency-Key\n  oncegate   http://{proxy}   proxies to the API, using the embedded \
-             store\n",
-            paint(BOLD, "Retrying a payment, with and without oncegate"),
+            "
+  {title}
+
+  API        http://{api}   charges on every POST /payments, ignores Idempotency-Key
+  oncegate   http://{proxy}   proxies to the API, using the embedded store
+"
         ));
     }
 
     fn heading(&mut self, title: &str) {
-        let head = format!("{:<38} {:<43} CHARGES", title, "RESPONSE");
-        self.print(&format!("\n  {}\n", paint(BOLD, &head)));
+        let heading = format!("{title:<38} {:<43} CHARGES", "RESPONSE");
+        self.print(&format!("\n  {}\n", paint(Style::Bold, &heading)));
     }
 
     /// Prints a row of the results table, followed by its check mark and a `note`.
-    fn step(&mut self, row: &str, passed: bool, note: &str) {
-        self.passed &= passed;
-        let mark = if passed {
-            paint(GREEN, "✓")
+    fn step(&mut self, row: &str, has_passed: bool, note: &str) {
+        self.all_passed &= has_passed;
+
+        let mark = if has_passed {
+            paint(Style::Green, "✓")
         } else {
-            paint(RED, "✗ FAILED")
+            paint(Style::Red, "✗ FAILED")
         };
+        let line = format!("  {row}  {mark} {note}");
+        self.print(&format!("{}\n", line.trim_end()));
+    }
+
+    /// Prints whether all steps have passed, followed by `next_steps`.
+    fn finish(&mut self, next_steps: &str) {
+        let summary = if self.all_passed {
+            let text = "All checks passed. Charge counts come from the API's own ledger.";
+            paint(Style::Green, text)
+        } else {
+            paint(Style::Red, "Some checks failed.")
+        };
+        self.print(&format!("\n  {summary}\n\n{next_steps}"));
+    }
+
+    /// Prints how to sign in to the web console.
+    fn console(&mut self, admin: SocketAddr, token: &str) {
         self.print(&format!(
-            "{}\n",
-            format!("  {row}  {mark} {note}").trim_end()
+            "  The API crashed during several payments. Compare them with its charges, and resolve \
+             them:
+
+    Console   http://{admin}/ui/
+    Token     {token}
+
+"
         ));
     }
 
@@ -159,54 +202,47 @@ impl Printer {
             self.printed = output::print(text);
         }
     }
-
-    /// Prints the summary and next steps. With `--keep-running`, `running` holds the API and proxy
-    /// addresses.
-    fn finish(&mut self, running: Option<(SocketAddr, &str)>) {
-        let summary = if self.passed {
-            paint(
-                GREEN,
-                "All checks passed. Charge counts come from the API's own ledger.",
-            )
-        } else {
-            paint(RED, "Some checks failed.")
-        };
-        self.print(&format!("\n  {summary}\n\n{}", next_steps(running)));
-    }
-
-    fn console(&mut self, admin: SocketAddr, token: &str) {
-        self.print(&format!(
-            "  The API crashed during several payments. Compare them with its charges, and resolve \
-             them:\n\n    Console   http://{admin}/ui/\n    Token     {token}\n\n"
-        ));
-    }
 }
 
-/// Returns example commands that produce an execution, a replay and a 422.
-fn next_steps(running: Option<(SocketAddr, &str)>) -> String {
-    let requests = |proxy: &str| {
-        let request =
-            format!("    curl -i http://{proxy}/payments -H 'Idempotency-Key: example-1'");
-        [4200, 4200, 9900]
-            .map(|amount| format!("{request} -d '{{\"amount\": {amount}}}'\n"))
-            .concat()
-    };
-    match running {
-        Some((api, proxy)) => format!(
-            "  Still running (Ctrl-C to stop). In another terminal, send a payment, retry it, then \
-             change the amount:\n\n{}\n  List the API's charges: curl http://{api}/payments\n  \
-             Start your own proxy like the one at {proxy}: oncegate run --upstream \
-             http://{api}\n\n",
-            requests(proxy)
-        ),
-        None => format!(
-            "  To try oncegate with your own API, here on port 9000:\n\n    oncegate run \
-             --upstream http://127.0.0.1:9000\n\n  Then send a request (executed), retry it \
-             (replayed) and change its body (422):\n\n{}\n  To use the sample API instead: \
-             oncegate demo --keep-running\n\n",
-            requests("127.0.0.1:8080")
-        ),
+fn next_steps_with_sample_api(api: SocketAddr, proxy: &str) -> String {
+    let requests = example_requests(proxy);
+    format!(
+        "  Still running (Ctrl-C to stop). In another terminal, send a payment, retry it, then \
+         change the amount:
+
+{requests}
+  List the API's charges: curl http://{api}/payments
+  Start your own proxy like the one at {proxy}: oncegate run --upstream http://{api}
+
+"
+    )
+}
+
+fn next_steps_with_own_api() -> String {
+    let requests = example_requests("127.0.0.1:8080");
+    format!(
+        "  To try oncegate with your own API, here on port 9000:
+
+    oncegate run --upstream http://127.0.0.1:9000
+
+  Then send a request (executed), retry it (replayed) and change its body (422):
+
+{requests}
+  To use the sample API instead: oncegate demo --keep-running
+
+"
+    )
+}
+
+/// Returns three commands, which produce an execution, a replay and a 422.
+fn example_requests(proxy: &str) -> String {
+    let curl = format!("curl -i http://{proxy}/payments -H 'Idempotency-Key: example-1'");
+
+    let mut commands = String::new();
+    for amount in [4200, 4200, 9900] {
+        commands += &format!("    {curl} -d '{{\"amount\": {amount}}}'\n");
     }
+    commands
 }
 
 #[cfg(test)]
@@ -215,6 +251,10 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn demo_checks_pass() {
-        assert!(run_demo(false).await.expect("demo runs"));
+        let args = Args {
+            keep_running: false,
+        };
+
+        assert!(run_demo(&args).await.expect("demo runs"));
     }
 }

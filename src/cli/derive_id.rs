@@ -15,20 +15,23 @@ use crate::{config::Settings, jwt};
 /// Parses `Name: value` arguments. An error identifies the argument by `label` and position,
 /// because its text may contain a credential.
 pub(super) fn parse_headers(lines: &[String], label: &str) -> Result<HeaderMap, CliError> {
-    let parse = |line: &str| -> Option<(HeaderName, HeaderValue)> {
-        let (name, value) = line.split_once(':')?;
-        Some((
-            name.parse().ok()?,
-            value.trim_matches([' ', '\t']).parse().ok()?,
-        ))
-    };
-    let invalid =
-        |number| CliError::usage(format!("{label} {number} is not of the form 'Name: value'"));
-    lines
-        .iter()
-        .zip(1_usize..)
-        .map(|(line, number)| parse(line).ok_or_else(|| invalid(number)))
-        .collect()
+    let mut headers = HeaderMap::new();
+    for (index, line) in lines.iter().enumerate() {
+        let Some((name, value)) = parse_header(line) else {
+            let number = index + 1;
+            let message = format!("{label} {number} is not of the form 'Name: value'");
+            return Err(CliError::usage(message));
+        };
+        headers.append(name, value);
+    }
+    Ok(headers)
+}
+
+fn parse_header(line: &str) -> Option<(HeaderName, HeaderValue)> {
+    let (name, value) = line.split_once(':')?;
+    let name = name.parse().ok()?;
+    let value = value.trim_matches([' ', '\t']).parse().ok()?;
+    Some((name, value))
 }
 
 /// Returns the identity in the PEM file given with `--client-cert`, if any. Does not verify the
@@ -40,13 +43,14 @@ pub(super) fn read_certificate_name(
     file: Option<&Path>,
 ) -> Result<Option<CertificateName>, CliError> {
     let Some(file) = file else { return Ok(None) };
+
     let with_context =
         |reason: String| CliError::failed(format!("--client-cert {}: {reason}", file.display()));
     let pem = std::fs::read(file).map_err(|error| with_context(error.to_string()))?;
     jwt::certificate_name(&pem).map_err(with_context)
 }
 
-/// Returns the caller and the record ID.
+/// Identifies the caller, and returns it with the ID of its record for `key`.
 pub(super) fn caller_and_id(
     settings: &Settings,
     policy: &Policy,

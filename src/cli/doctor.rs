@@ -3,18 +3,18 @@
 use std::{path::PathBuf, time::Duration};
 
 use http::StatusCode;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     Exit, admin_client,
     blocking::block_on,
     config_lookup,
     error::CliError,
-    output::{self, Format},
+    output::{self, Format, Style},
 };
 use crate::{
     app::doctor::{self, CheckStatus, Finding, UnknownTotals, run_checks},
-    config::{Settings, Severity},
+    config::{Diagnostic, Flags, Settings, Severity},
     http_client::{Limits, RequestError},
 };
 
@@ -50,40 +50,55 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let (name, loaded) = config_lookup::load(args.config.as_deref(), "check")?;
-    let mut results = vec![Finding::ok("configuration", format!("{name} is valid"))];
-    for warning in loaded
-        .warnings
-        .iter()
-        .filter(|diagnostic| diagnostic.severity == Severity::Warning)
-    {
+    let source = config_lookup::require(args.config.as_deref(), Flags::default(), "check")?;
+    let loaded = source.load()?;
+
+    let mut findings = configuration_findings(&source.name(), &loaded.warnings);
+    let deployment_findings = block_on(check_deployment(&loaded.settings))?;
+    findings.extend(deployment_findings);
+
+    let printed = match args.format {
+        Format::Text => output::print(&to_text(&findings)),
+        Format::Json => output::print_json(&to_json(&findings)),
+    };
+
+    let worst_status = findings.iter().map(|finding| finding.severity).max();
+    match worst_status {
+        Some(CheckStatus::Unreachable) => Ok(Exit::Unavailable),
+        Some(CheckStatus::Error) => Ok(Exit::Failed),
+        Some(CheckStatus::Ok | CheckStatus::Warning) | None => Ok(printed),
+    }
+}
+
+/// Returns the findings about the valid configuration with this `name`.
+fn configuration_findings(name: &str, diagnostics: &[Diagnostic]) -> Vec<Finding> {
+    const CHECK: &str = "configuration";
+
+    let mut findings = vec![Finding::ok(CHECK, format!("{name} is valid"))];
+    for diagnostic in diagnostics {
+        if diagnostic.severity != Severity::Warning {
+            continue;
+        }
+
         let message = format!(
             "{}:{}:{}: {}",
-            warning.file, warning.line, warning.column, warning.message
+            diagnostic.file, diagnostic.line, diagnostic.column, diagnostic.message
         );
-        results.push(Finding::warning(
-            "configuration",
-            message,
-            warning.hint.clone().unwrap_or_default(),
-        ));
+        let remedy = diagnostic.hint.clone().unwrap_or_default();
+        findings.push(Finding::warning(CHECK, message, remedy));
     }
-    block_on(async {
-        let (findings, is_store_reachable) = run_checks(&loaded.settings).await;
-        results.extend(findings);
-        if is_store_reachable {
-            results.extend(check_unknown_records(&loaded.settings).await);
-        }
-        results.extend(check_running_instance(&loaded.settings).await);
-    })?;
-    let printed = output::print(&match args.format {
-        Format::Text => render_text(&results),
-        Format::Json => render_json(&results),
-    });
-    Ok(match results.iter().map(|result| result.severity).max() {
-        Some(CheckStatus::Unreachable) => Exit::Unavailable,
-        Some(CheckStatus::Error) => Exit::Failed,
-        Some(CheckStatus::Ok | CheckStatus::Warning) | None => printed,
-    })
+    findings
+}
+
+/// Checks the dependencies, the unknown outcomes and any running instance.
+async fn check_deployment(settings: &Settings) -> Vec<Finding> {
+    let (mut findings, is_store_reachable) = run_checks(settings).await;
+
+    if is_store_reachable {
+        findings.extend(check_unknown_records(settings).await);
+    }
+    findings.extend(check_running_instance(settings).await);
+    findings
 }
 
 /// Counts unknown records in a shared store, or else from a running instance's metrics. Returns
@@ -92,47 +107,82 @@ async fn check_unknown_records(settings: &Settings) -> Option<Finding> {
     if let Some(finding) = doctor::check_unknown_in_store(&settings.store).await {
         return Some(finding);
     }
+
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
-    let (StatusCode::OK, metrics) = admin_client::get(&address, "/metrics", LIMITS).await.ok()?
-    else {
+    let response = admin_client::get(&address, "/metrics", LIMITS).await;
+    let Ok((StatusCode::OK, text)) = response else {
         return None;
     };
-    // Yields the labels and value of each sample of the gauge `oncegate_unknown_{name}`. The labels
-    // name the route.
-    let samples = |name: &'static str| {
-        let lines = metrics
-            .lines()
-            .filter_map(move |line| line.strip_prefix("oncegate_unknown_")?.strip_prefix(name));
-        lines.filter_map(|line| {
-            line.rsplit_once(' ')
-                .and_then(|(labels, value)| Some((labels, value.parse().ok()?)))
-        })
-    };
-    let sum = |name| samples(name).map(|(_, value): (_, f64)| value).sum::<f64>();
-    // Yields the durations in a gauge, except for routes without unknown records, whose values have
-    // no meaning.
-    let times = |name| {
-        let has_records =
-            |route| samples("records").any(|(labels, count)| labels == route && count > 0.0);
-        let times = samples(name).filter(move |(route, _)| has_records(*route));
-        times.filter_map(|(_, seconds)| Duration::try_from_secs_f64(seconds).ok())
-    };
-    let totals = UnknownTotals {
-        count: sum("records") as u32,
-        expiring: sum("expiring_records") as u32,
-        oldest_age: times("oldest_age_seconds").max().unwrap_or_default(),
-        earliest_expiry: times("earliest_expiry_seconds").min().unwrap_or_default(),
-    };
-    let covers_whole_store = sum("index_complete") > 0.0;
+
+    let metrics = Metrics { text };
+    let covers_whole_store = metrics.sum("oncegate_unknown_index_complete") > 0.0;
+    let totals = metrics.unknown_totals();
     Some(doctor::describe_unknown_totals(totals, covers_whole_store))
+}
+
+/// The response of `/metrics`, in the Prometheus text format.
+struct Metrics {
+    text: String,
+}
+
+/// One line of a gauge, such as `oncegate_unknown_records{route="pay"} 2`.
+struct Sample<'a> {
+    /// The text between the name and the value, which names the route.
+    labels: &'a str,
+    value: f64,
+}
+
+impl Metrics {
+    const UNKNOWN_RECORDS: &str = "oncegate_unknown_records";
+
+    fn unknown_totals(&self) -> UnknownTotals {
+        let ages = self.durations("oncegate_unknown_oldest_age_seconds");
+        let expiries = self.durations("oncegate_unknown_earliest_expiry_seconds");
+
+        UnknownTotals {
+            count: self.sum(Self::UNKNOWN_RECORDS) as u32,
+            expiring: self.sum("oncegate_unknown_expiring_records") as u32,
+            oldest_age: ages.into_iter().max().unwrap_or_default(),
+            earliest_expiry: expiries.into_iter().min().unwrap_or_default(),
+        }
+    }
+
+    fn sum(&self, gauge: &str) -> f64 {
+        self.samples(gauge).map(|sample| sample.value).sum()
+    }
+
+    /// Returns the values of a gauge in seconds. Omits routes without unknown records, whose values
+    /// have no meaning.
+    fn durations(&self, gauge: &str) -> Vec<Duration> {
+        self.samples(gauge)
+            .filter(|sample| self.has_unknown_records(sample.labels))
+            .filter_map(|sample| Duration::try_from_secs_f64(sample.value).ok())
+            .collect()
+    }
+
+    fn has_unknown_records(&self, labels: &str) -> bool {
+        self.samples(Self::UNKNOWN_RECORDS)
+            .any(|sample| sample.labels == labels && sample.value > 0.0)
+    }
+
+    fn samples(&self, gauge: &str) -> impl Iterator<Item = Sample<'_>> {
+        self.text.lines().filter_map(move |line| {
+            let (labels, value) = line.strip_prefix(gauge)?.rsplit_once(' ')?;
+            let value = value.parse().ok()?;
+            Some(Sample { labels, value })
+        })
+    }
 }
 
 /// Queries `/readyz`. Returns `None` if the admin API is disabled.
 async fn check_running_instance(settings: &Settings) -> Option<Finding> {
-    let check = "instance";
+    const CHECK: &str = "instance";
+
     let address = admin_client::connect_address(settings.admin.listen.as_deref()?);
-    Some(match admin_client::get(&address, "/readyz", LIMITS).await {
-        Ok((StatusCode::OK, _)) => Finding::ok(check, format!("ready (admin API at {address})")),
+    let response = admin_client::get(&address, "/readyz", LIMITS).await;
+
+    let finding = match response {
+        Ok((StatusCode::OK, _)) => Finding::ok(CHECK, format!("ready (admin API at {address})")),
         Ok((status, body)) => {
             let message = format!(
                 "not ready (admin API at {address}): {} {}",
@@ -140,62 +190,63 @@ async fn check_running_instance(settings: &Settings) -> Option<Finding> {
                 body.trim()
             );
             let remedy = "see \"Readiness reasons\" in docs/reference/admin-api.md";
-            Finding::error(check, message, remedy)
+            Finding::error(CHECK, message, remedy)
         }
         Err(RequestError::Connect(_)) => {
-            Finding::ok(check, format!("not running (cannot connect to {address})"))
+            Finding::ok(CHECK, format!("not running (cannot connect to {address})"))
         }
-        Err(error) => Finding::error(
-            check,
-            admin_client::describe_error(&address, &error),
-            "check admin.listen",
-        ),
-    })
+        Err(error) => {
+            let message = admin_client::describe_error(&address, &error);
+            Finding::error(CHECK, message, "check admin.listen")
+        }
+    };
+    Some(finding)
 }
 
-/// Returns the verdict to print and its color.
-fn verdict(status: CheckStatus) -> (&'static str, u8) {
+fn verdict(status: CheckStatus) -> &'static str {
     match status {
-        CheckStatus::Ok => ("ok", output::GREEN),
-        CheckStatus::Warning => ("warn", output::YELLOW),
-        CheckStatus::Error | CheckStatus::Unreachable => ("fail", output::RED),
+        CheckStatus::Ok => "ok",
+        CheckStatus::Warning => "warn",
+        CheckStatus::Error | CheckStatus::Unreachable => "fail",
     }
 }
 
-fn render_text(results: &[Finding]) -> String {
-    let width = results
-        .iter()
-        .map(|result| result.check.chars().count())
-        .max()
-        .unwrap_or_default();
-    let line = |Finding {
-                    check,
-                    severity,
-                    message,
-                    remedy,
-                }: &Finding| {
-        let (label, color) = verdict(*severity);
-        let arrow = if remedy.is_empty() { "" } else { " -> " };
-        format!(
-            "{}  {check:<width$}  {message}{arrow}{remedy}\n",
-            output::paint(color, &format!("{label:<4}"))
-        )
-    };
-    results.iter().map(line).collect()
+fn color(status: CheckStatus) -> Style {
+    match status {
+        CheckStatus::Ok => Style::Green,
+        CheckStatus::Warning => Style::Yellow,
+        CheckStatus::Error | CheckStatus::Unreachable => Style::Red,
+    }
 }
 
-fn render_json(results: &[Finding]) -> String {
-    let row = |Finding {
-                   check,
-                   severity,
-                   message,
-                   remedy,
-               }: &Finding| {
-        let (label, _) = verdict(*severity);
-        json!({ "check": check, "verdict": label, "message": message, "remedy": remedy })
+fn to_text(findings: &[Finding]) -> String {
+    let check_width = findings
+        .iter()
+        .map(|finding| finding.check.chars().count())
+        .max()
+        .unwrap_or_default();
+
+    let mut text = String::new();
+    for finding in findings {
+        let padded_verdict = format!("{:<4}", verdict(finding.severity));
+        text += &output::paint(color(finding.severity), &padded_verdict);
+        text += &format!("  {:<check_width$}  {}", finding.check, finding.message);
+        if !finding.remedy.is_empty() {
+            text += &format!(" -> {}", finding.remedy);
+        }
+        text.push('\n');
+    }
+    text
+}
+
+fn to_json(findings: &[Finding]) -> Value {
+    let to_object = |finding: &Finding| {
+        json!({
+            "check": finding.check,
+            "verdict": verdict(finding.severity),
+            "message": finding.message,
+            "remedy": finding.remedy,
+        })
     };
-    format!(
-        "{:#}\n",
-        results.iter().map(row).collect::<serde_json::Value>()
-    )
+    findings.iter().map(to_object).collect()
 }

@@ -9,6 +9,7 @@ use crate::config::Diagnostics;
 #[derive(Debug, PartialEq)]
 pub(super) struct CliError {
     pub(super) exit: Exit,
+    /// The complete output for standard error, with its final newline.
     pub(super) text: String,
 }
 

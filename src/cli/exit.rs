@@ -26,6 +26,7 @@ pub enum Exit {
 
 impl Exit {
     /// Returns `self` if it is a failure, otherwise `later`.
+    #[must_use]
     pub(super) fn or(self, later: Self) -> Self {
         if self == Self::Ok { later } else { self }
     }
@@ -62,12 +63,14 @@ mod tests {
             address: "x".to_owned(),
             source: io::Error::other("no"),
         };
-        for (failure, code) in [
+        let cases = [
             (AppError::StoreUnusable("evicts".to_owned()), 69),
             (bind, 71),
             (AppError::StoreFile("in use".to_owned()), 73),
             (AppError::Internal("bug".to_owned()), 1),
-        ] {
+        ];
+
+        for (failure, code) in cases {
             assert_eq!(Exit::from(&failure) as u8, code, "{failure}");
         }
     }

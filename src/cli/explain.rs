@@ -1,26 +1,21 @@
 //! `oncegate explain`: shows how a request would be handled, without executing it or contacting the
 //! store.
 
+mod policy_summary;
+mod reasons;
 mod report;
+mod request;
 
 use std::path::PathBuf;
 
-use http::{HeaderMap, Method, Uri, header};
 use oncegate_core::idempotency::{
-    CancelHeader, RequestHead, WallMillis,
+    WallMillis,
     identity::caller::{UpstreamIdentity, VerifiedIdentity},
     probe::verdict,
 };
 
-use self::report::Protected;
-use super::{
-    Exit,
-    blocking::block_on,
-    config_lookup,
-    derive_id::{self, parse_headers},
-    error::CliError,
-    input, output,
-};
+use self::{report::Protected, request::ExplainRequest};
+use super::{Exit, blocking::block_on, config_lookup, derive_id, error::CliError, output};
 use crate::{app::trial_probe::TrialProbe, config::Settings};
 
 /// Show how oncegate would handle a request
@@ -77,140 +72,78 @@ pub(super) struct Args {
 }
 
 fn parse_time(text: &str) -> Result<WallMillis, &'static str> {
-    let millis = verdict::parse_time(text)
-        .and_then(|seconds| u64::try_from(seconds).ok()?.checked_mul(1000));
-    millis
-        .map(WallMillis)
-        .ok_or("expected a time such as 2026-12-01T04:18:48Z")
+    const EXPECTED: &str = "expected a time such as 2026-12-01T04:18:48Z";
+
+    let signed_seconds = verdict::parse_time(text).ok_or(EXPECTED)?;
+    let seconds = u64::try_from(signed_seconds).map_err(|_| EXPECTED)?;
+    let millis = seconds.checked_mul(1000).ok_or(EXPECTED)?;
+    Ok(WallMillis(millis))
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let certificate = derive_id::read_certificate_name(args.client_cert.as_deref())?;
-    let upstream = args.identity.as_deref().map(UpstreamIdentity::new);
-    let request = ExplainRequest::parse(
-        &args.method,
-        &args.target,
-        &args.headers,
-        args.data.as_deref(),
-    )?;
-    let (_, loaded) = config_lookup::load(args.config.as_deref(), "explain the request with")?;
-    let request = ExplainRequest {
-        credentials: VerifiedIdentity {
-            token: None,
-            certificate,
-            upstream,
-        },
-        ..request
+    let request = read_request(args)?;
+    let loaded = config_lookup::load(args.config.as_deref(), "explain the request with")?;
+
+    let explanation = report::explain(&loaded.settings, &request);
+    let printed = output::print(&explanation.text);
+    if !args.probe {
+        return Ok(printed);
+    }
+
+    let Some(protected) = explanation.protected else {
+        return Err(CliError::failed(
+            "cannot probe: the request has no record ID; see the lines above",
+        ));
     };
-    let (text, protected) = report::explain(&loaded.settings, &request);
-    let print_exit = output::print(&text);
-    let probe_exit = if args.probe {
-        send_probe(args, &loaded.settings, &request, protected)?
-    } else {
-        Exit::Ok
-    };
-    Ok(print_exit.or(probe_exit))
+    let probed = send_probe(args, &loaded.settings, &request, &protected)?;
+    Ok(printed.or(probed))
 }
 
-/// Sends the probe for `request` and prints its result.
+/// Returns the request that the arguments describe.
+fn read_request(args: &Args) -> Result<ExplainRequest, CliError> {
+    let credentials = VerifiedIdentity {
+        token: None,
+        certificate: derive_id::read_certificate_name(args.client_cert.as_deref())?,
+        upstream: args.identity.as_deref().map(UpstreamIdentity::new),
+    };
+
+    let data = args.data.as_deref();
+    let mut request = ExplainRequest::parse(&args.method, &args.target, &args.headers, data)?;
+    request.credentials = credentials;
+    Ok(request)
+}
+
+/// Sends the probe for `request`, and prints its steps and its result.
 fn send_probe(
     args: &Args,
     settings: &Settings,
     request: &ExplainRequest,
-    found: Option<Protected<'_>>,
+    protected: &Protected<'_>,
 ) -> Result<Exit, CliError> {
-    let Protected {
-        route,
-        key,
-        record_id,
-    } = found.ok_or_else(|| {
-        CliError::failed("cannot probe: the request has no record ID; see the lines above")
-    })?;
-    let (head, body, stamp) = (request.head(), &request.body, args.stamp.as_deref());
     let probe = TrialProbe {
-        route,
-        head,
-        body,
-        key: &key,
-        record_id,
-        stamp,
+        route: protected.route,
+        head: request.head(),
+        body: &request.body,
+        key: &protected.key,
+        record_id: protected.record_id,
+        stamp: args.stamp.as_deref(),
         started_at: args.time,
     };
     let mut steps = Vec::new();
     let result = block_on(probe.run(settings, &mut steps))?;
-    let lines = steps
-        .iter()
-        .chain(&result)
-        .map(|line| format!("probe        {}\n", line.replace(char::is_control, " ")));
-    let exit = output::print(&lines.collect::<String>());
-    result.map(|_| exit).map_err(CliError::failed)
-}
-
-/// The request to explain.
-#[derive(Clone, Debug)]
-struct ExplainRequest {
-    method: Method,
-    /// The authority from the URL, else from the `Host` header, else empty.
-    authority: String,
-    /// Path and query.
-    target: String,
-    headers: HeaderMap,
-    /// The `Idempotency-Cancel` header, which has been removed from `headers`.
-    cancel: CancelHeader,
-    /// The identity in the client certificate, and the result to assume for a `forward-auth`
-    /// lookup.
-    credentials: VerifiedIdentity,
-    body: Vec<u8>,
-}
-
-impl ExplainRequest {
-    fn parse(
-        method: &str,
-        target: &str,
-        header_lines: &[String],
-        data: Option<&str>,
-    ) -> Result<Self, CliError> {
-        let wrong_target = || {
-            CliError::usage(format!(
-                "invalid target `{target}`: expected a URL or a path such as /payments?x=1"
-            ))
-        };
-        let method = Method::from_bytes(method.as_bytes())
-            .map_err(|_| CliError::usage(format!("`{method}` is not a valid HTTP method")))?;
-        let uri: Uri = target.parse().map_err(|_| wrong_target())?;
-        let path = uri
-            .path_and_query()
-            .filter(|path| path.as_str().starts_with('/'))
-            .ok_or_else(wrong_target)?;
-        if uri.authority().is_some() != uri.scheme().is_some() {
-            return Err(wrong_target());
-        }
-        let mut headers = parse_headers(header_lines, "header")?;
-        let cancel = CancelHeader::take(&mut headers);
-        let authority = match (uri.authority(), headers.get(header::HOST)) {
-            (Some(authority), _) => authority.as_str().to_owned(),
-            (None, Some(host)) => String::from_utf8_lossy(host.as_bytes()).into_owned(),
-            (None, None) => String::new(),
-        };
-        let body = data.map_or(Ok(Vec::new()), input::read_body)?;
-        let target = path.as_str().to_owned();
-        Ok(Self {
-            method,
-            authority,
-            target,
-            headers,
-            cancel,
-            credentials: VerifiedIdentity::default(),
-            body,
-        })
+    if let Ok(conclusion) = &result {
+        steps.push(conclusion.clone());
     }
 
-    fn head(&self) -> RequestHead<'_> {
-        RequestHead {
-            method: &self.method,
-            authority: &self.authority,
-            target: &self.target,
-            headers: &self.headers,
-        }
+    let mut text = String::new();
+    for step in &steps {
+        let printable = step.replace(char::is_control, " ");
+        text += &format!("probe        {printable}\n");
+    }
+    let printed = output::print(&text);
+
+    match result {
+        Ok(_) => Ok(printed),
+        Err(reason) => Err(CliError::failed(reason)),
     }
 }

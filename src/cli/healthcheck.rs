@@ -7,14 +7,14 @@ use http::StatusCode;
 
 use super::{
     Exit,
-    admin_client::{self, OnError, load_settings, select_address},
+    admin_client::{self, OnError, configured_address, load_settings},
     blocking::block_on,
     error::CliError,
     output,
 };
 use crate::http_client::{Limits, RequestError};
 
-/// Short enough to report a failure before the container runtime's own probe timeout.
+/// The timeout is short, so that a failure is reported before the container runtime's own timeout.
 const LIMITS: Limits = Limits {
     timeout: Duration::from_secs(2),
     max_body_bytes: 64 * 1024,
@@ -48,17 +48,22 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let address = match &args.admin {
         Some(address) => admin_client::connect_address(address),
-        None => select_address(
-            None,
-            &load_settings(args.config.as_deref(), &["listen"], OnError::UseDefault)?,
-        )?,
+        None => {
+            let settings = load_settings(args.config.as_deref(), &["listen"], OnError::UseDefault)?;
+            configured_address(&settings)?
+        }
     };
-    let path = match (args.ready, &args.exclude) {
-        (true, Some(_)) => "/readyz?exclude=store",
-        (true, None) => "/readyz",
-        (false, _) => "/livez",
+    let path = if !args.ready {
+        "/livez"
+    } else if args.exclude.is_some() {
+        "/readyz?exclude=store"
+    } else {
+        "/readyz"
     };
-    let body = block_on(probe(&address, path))??;
+
+    let health = block_on(probe(&address, path))?;
+    let body = health?;
+
     // Ignore write errors: a full disk behind stdout must not get a healthy instance restarted.
     let _ = output::print(&body);
     Ok(Exit::Ok)
@@ -70,12 +75,12 @@ async fn probe(address: &str, path: &str) -> Result<String, CliError> {
         Ok((StatusCode::OK, body)) => return Ok(body),
         Ok((status, body)) => format!("{status} {}", body.trim_end()),
         Err(error @ RequestError::Connect(_)) => {
-            return Err(CliError::unavailable(admin_client::describe_error(
-                address, &error,
-            )));
+            let message = admin_client::describe_error(address, &error);
+            return Err(CliError::unavailable(message));
         }
         Err(error) => error.to_string(),
     };
+
     Err(CliError {
         exit: Exit::Failed,
         text: format!("not healthy: {reason}\n"),
@@ -103,6 +108,7 @@ mod tests {
     async fn serve_once(bytes: &'static [u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
+
         tokio::spawn(async move {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             let mut head = [0; 1024];
@@ -116,54 +122,50 @@ mod tests {
     async fn only_200_is_healthy() {
         let address = serve_once(b"HTTP/1.1 200 OK\r\nContent-Length: 3\r\n\r\nok\n").await;
         assert_eq!(probe(&address, "/livez").await, Ok("ok\n".to_owned()));
-        let address = serve_once(
-            b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n",
-        )
-        .await;
-        let health = probe(&address, "/readyz").await;
+
+        let not_ready =
+            b"HTTP/1.1 503 Service Unavailable\r\nConnection: close\r\n\r\n{\"ready\":false}\n";
+        let address = serve_once(not_ready).await;
         assert_eq!(
-            health,
+            probe(&address, "/readyz").await,
             unhealthy("503 Service Unavailable {\"ready\":false}")
         );
     }
 
     #[tokio::test]
     async fn invalid_response_is_unhealthy_and_closed_port_is_unreachable() {
-        for bytes in [&b"SSH-2.0-hello\r\n"[..], b""] {
-            let address = serve_once(bytes).await;
-            assert!(matches!(
-                probe(&address, "/livez").await,
-                Err(CliError {
-                    exit: Exit::Failed,
-                    ..
-                })
-            ));
+        for response in ["SSH-2.0-hello\r\n", ""] {
+            let address = serve_once(response.as_bytes()).await;
+            let error = probe(&address, "/livez").await.unwrap_err();
+            assert_eq!(error.exit, Exit::Failed);
         }
-        // Bound but not listening: connections are refused, and no other test can take the port.
+
+        // A socket that is bound but does not listen refuses connections, and no other test can
+        // take its port.
         let socket = TcpSocket::new_v4().expect("a socket");
         socket
             .bind(([127, 0, 0, 1], 0).into())
             .expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
-        assert!(matches!(
-            probe(&address, "/livez").await,
-            Err(CliError {
-                exit: Exit::Unavailable,
-                ..
-            })
-        ));
+
+        let error = probe(&address, "/livez").await.unwrap_err();
+        assert_eq!(error.exit, Exit::Unavailable);
     }
 
     #[tokio::test]
     async fn response_timeout_is_unhealthy() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address").to_string();
-        let (health, _stream) = tokio::join!(probe(&address, "/livez"), async {
+        let silent_server = async {
             let (mut stream, _) = listener.accept().await.expect("a connection");
             stream.read_u8().await.expect("a request");
+            // A paused clock advances to the timeout at once.
             tokio::time::pause();
             stream
-        });
+        };
+
+        let (health, _stream) = tokio::join!(probe(&address, "/livez"), silent_server);
+
         assert_eq!(health, unhealthy("no complete response within 2 s"));
     }
 }

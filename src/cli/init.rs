@@ -27,14 +27,17 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     if args.out == Path::new("-") {
         return Ok(output::print(STARTER_CONFIG));
     }
+
     let file = args.out.display();
-    write_new(&args.out, STARTER_CONFIG).map_err(|error| {
-        CliError::failed(if error.kind() == io::ErrorKind::AlreadyExists {
+    if let Err(error) = write_new(&args.out, STARTER_CONFIG) {
+        let message = if error.kind() == io::ErrorKind::AlreadyExists {
             format!("{file} already exists\n  hint: remove it, or choose another file with --out")
         } else {
             format!("cannot write {file}: {error}")
-        })
-    })?;
+        };
+        return Err(CliError::failed(message));
+    }
+
     output::print_stderr(&format!(
         "created {file}; validate it with: oncegate check {file}\n"
     ));
@@ -44,7 +47,9 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 /// Creates a file, removing it again if the write fails. Fails if `path` exists, even as a dangling
 /// symlink.
 fn write_new(path: &Path, text: &str) -> io::Result<()> {
-    File::create_new(path)?
-        .write_all(text.as_bytes())
-        .inspect_err(|_| drop(fs::remove_file(path)))
+    let written = File::create_new(path)?.write_all(text.as_bytes());
+    if written.is_err() {
+        let _ = fs::remove_file(path);
+    }
+    written
 }

@@ -14,6 +14,7 @@ pub(super) fn read_body(argument: &str) -> Result<Vec<u8>, CliError> {
     let Some(file) = argument.strip_prefix('@') else {
         return Ok(argument.into());
     };
+
     read(Path::new(file))
         .map_err(|error| CliError::failed(format!("cannot read the body: {error}")))
 }

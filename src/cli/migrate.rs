@@ -46,7 +46,7 @@ pub(super) struct Args {
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let from = config::parse_store_url(&args.from)
         .map_err(|error| CliError::usage(format!("--from: {error}")))?;
-    let (_, loaded) = config_lookup::load(args.config.as_deref(), "name the new store")?;
+    let loaded = config_lookup::load(args.config.as_deref(), "name the new store")?;
     let settings = loaded.settings;
 
     let source = format!(
@@ -55,12 +55,12 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         from.location.address()
     );
     let destination = settings.store.location.address();
-    let own = settings.id_settings();
+    let id_settings = settings.id_settings();
     let messages = Messages {
         progress: &show_progress,
         warning: &show_warning,
     };
-    let migration = Migration::new(from, settings.store, &own, messages);
+    let migration = Migration::new(from, settings.store, &id_settings, messages);
 
     if args.abort {
         let was_marked = wait_for(Box::pin(migration.abort()))?;
@@ -75,9 +75,10 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     print_tally("copied", &tally, &destination)
 }
 
+/// Runs `work` to its end, and gives its error an exit code.
 fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T, CliError> {
     let result = block_on(work)?;
-    show_progress("");
+    clear_progress();
 
     result.map_err(|error| match error {
         MigrateError::File(..) => CliError::new(Exit::StoreFile, error),
@@ -91,14 +92,21 @@ fn wait_for<T>(work: impl Future<Output = Result<T, MigrateError>>) -> Result<T,
     })
 }
 
+/// Replaces the line of progress, if standard error is a terminal.
 fn show_progress(text: &str) {
+    const ERASE_REST_OF_LINE: &str = "\x1b[K";
+
     if io::stderr().is_terminal() {
-        output::print_stderr(&format!("\r{text}\x1b[K"));
+        output::print_stderr(&format!("\r{text}{ERASE_REST_OF_LINE}"));
     }
 }
 
-fn show_warning(text: &str) {
+fn clear_progress() {
     show_progress("");
+}
+
+fn show_warning(text: &str) {
+    clear_progress();
     output::print_stderr(&format!("warning: {text}\n"));
 }
 

@@ -1,5 +1,6 @@
 //! `oncegate openapi`: adds the idempotency header and error responses to an OpenAPI document.
 
+mod additions;
 mod augment;
 mod document;
 mod humanize;
@@ -46,29 +47,22 @@ pub(super) struct Args {
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
-    let (_file, loaded) = config_lookup::load(args.config.as_deref(), "read routes from")?;
+    let loaded = config_lookup::load(args.config.as_deref(), "read routes from")?;
     let servers: Vec<Server> = args.server.iter().map(|url| Server::parse(url)).collect();
     let document = Document::read(&args.spec).map_err(CliError::failed)?;
+
     let augmented =
         augment::augment(&document, &loaded.settings.routes, &servers).map_err(CliError::failed)?;
-    if args.out != Path::new("-") {
-        let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
-        let input = if args.spec == Path::new("-") {
-            Path::new("/dev/stdin")
-        } else {
-            &args.spec
-        };
-        if file_id(input).is_some_and(|input| file_id(&args.out) == Some(input)) {
-            return Err(CliError::usage(
-                "--out is the input file, whose comments would be lost; choose another file",
-            ));
+
+    if args.out == Path::new("-") {
+        let printed = output::print(&augmented.text);
+        if printed != Exit::Ok {
+            return Ok(Exit::Failed);
         }
-        fs::write(&args.out, &augmented.text).map_err(|error| {
-            CliError::failed(format!("cannot write {}: {error}", args.out.display()))
-        })?;
-    } else if output::print(&augmented.text) != Exit::Ok {
-        return Ok(Exit::Failed);
+    } else {
+        write_file(args, &augmented.text)?;
     }
+
     for note in &augmented.notes {
         output::print_stderr(&format!("warning: {note}\n"));
     }
@@ -76,19 +70,41 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     Ok(Exit::Ok)
 }
 
-fn summary(name: &str, augmented: &Augmented) -> String {
-    let Augmented {
-        protected,
-        changed,
-        operations,
-        ..
-    } = augmented;
-    let total = output::pluralize(*operations, "operation");
-    let hint = if *protected == 0 && *operations > 0 {
-        "\n  hint: check route matching with `oncegate explain METHOD PATH`, or set the API's base \
-         URL with --server URL"
+/// Writes `text` to the file that `--out` names. Fails if that is the input.
+fn write_file(args: &Args, text: &str) -> Result<(), CliError> {
+    let input = if args.spec == Path::new("-") {
+        Path::new("/dev/stdin")
     } else {
-        ""
+        &args.spec
     };
-    format!("{name}: {total}, {protected} protected, {changed} changed{hint}\n")
+    if is_same_file(input, &args.out) {
+        return Err(CliError::usage(
+            "--out is the input file, whose comments would be lost; choose another file",
+        ));
+    }
+
+    fs::write(&args.out, text)
+        .map_err(|error| CliError::failed(format!("cannot write {}: {error}", args.out.display())))
+}
+
+/// Returns whether both paths lead to one existing file, even through links.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let (Ok(one), Ok(other)) = (fs::metadata(one), fs::metadata(other)) else {
+        return false;
+    };
+    one.dev() == other.dev() && one.ino() == other.ino()
+}
+
+fn summary(name: &str, augmented: &Augmented) -> String {
+    let total = output::pluralize(augmented.operations, "operation");
+    let mut text = format!(
+        "{name}: {total}, {} protected, {} changed\n",
+        augmented.protected, augmented.changed
+    );
+
+    if augmented.operations > 0 && augmented.protected == 0 {
+        text += "  hint: check route matching with `oncegate explain METHOD PATH`, or set the \
+                 API's base URL with --server URL\n";
+    }
+    text
 }

@@ -2,6 +2,8 @@
 
 use std::io::{self, ErrorKind, Write};
 
+use serde_json::Value;
+
 use super::Exit;
 use crate::{
     app::log::has_color,
@@ -19,8 +21,16 @@ pub(super) enum Format {
 
 /// Writes to standard output and returns the exit code from [`exit_for_write`].
 pub(super) fn print(text: &str) -> Exit {
-    let mut out = io::stdout().lock();
-    exit_for_write(out.write_all(text.as_bytes()).and_then(|()| out.flush()))
+    let mut stdout = io::stdout().lock();
+    let written = stdout
+        .write_all(text.as_bytes())
+        .and_then(|()| stdout.flush());
+    exit_for_write(written)
+}
+
+/// Like [`print()`], for an indented JSON document and a final newline.
+pub(super) fn print_json(document: &Value) -> Exit {
+    print(&format!("{document:#}\n"))
 }
 
 /// Converts the result of writing to standard output into an exit code. A broken pipe (`| head`)
@@ -37,23 +47,28 @@ pub(super) fn exit_for_write(result: io::Result<()>) -> Exit {
     }
 }
 
+/// Writes to standard error. A failure is ignored, because there is nowhere to report it.
 pub(super) fn print_stderr(text: &str) {
     let _ = io::stderr().lock().write_all(text.as_bytes());
 }
 
-// ANSI styles (SGR parameters) for `paint`.
-pub(super) const BOLD: u8 = 1;
-pub(super) const RED: u8 = 31;
-pub(super) const GREEN: u8 = 32;
-pub(super) const YELLOW: u8 = 33;
+/// A text style of the terminal. Each value is its ANSI SGR parameter.
+#[derive(Clone, Copy)]
+pub(super) enum Style {
+    Bold = 1,
+    Red = 31,
+    Green = 32,
+    Yellow = 33,
+}
 
 /// Applies `style` to `text` if standard output supports it.
-pub(super) fn paint(style: u8, text: &str) -> String {
-    if has_color(&io::stdout()) {
-        format!("\x1b[{style}m{text}\x1b[0m")
-    } else {
-        text.to_owned()
+pub(super) fn paint(style: Style, text: &str) -> String {
+    if !has_color(&io::stdout()) {
+        return text.to_owned();
     }
+
+    let parameter = style as u8;
+    format!("\x1b[{parameter}m{text}\x1b[0m")
 }
 
 /// Formats diagnostics for standard error.
@@ -64,5 +79,6 @@ pub(super) fn diagnostics(diagnostics: &[Diagnostic]) -> String {
 /// Formats a count with its noun: `1 route`, `2 routes`.
 pub(super) fn pluralize(number: impl ToString, noun: &str) -> String {
     let number = number.to_string();
-    format!("{number} {noun}{}", if number == "1" { "" } else { "s" })
+    let ending = if number == "1" { "" } else { "s" };
+    format!("{number} {noun}{ending}")
 }

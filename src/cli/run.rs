@@ -10,10 +10,10 @@ use std::{
 
 use tokio::runtime::Runtime;
 
-use super::{Exit, config_lookup, error::CliError};
+use super::{Exit, config_lookup, error::CliError, output};
 use crate::{
     app::{self, ConfigChange, Workers, log, workers},
-    config::{Diagnostics, Flags},
+    config::Flags,
 };
 
 /// Run the proxy
@@ -55,47 +55,45 @@ pub(super) struct Args {
 /// How long to wait for tasks to stop and the store file to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(250);
 
-pub(super) fn execute(
-    Args {
-        file,
-        config,
-        flags,
-        accept_config_change,
-    }: Args,
-) -> Result<Exit, CliError> {
-    let source = config_lookup::require(file.or(config).as_deref(), flags, "run with")?;
+pub(super) fn execute(args: Args) -> Result<Exit, CliError> {
+    let file = args.file.or(args.config);
+    let source = config_lookup::require(file.as_deref(), args.flags, "run with")?;
     let loaded = source.load()?;
     if let Err(message) = source.check_store_is_set(loaded.has_store_url) {
-        // A warning may name a misspelled variable.
-        CliError::from(Diagnostics(loaded.warnings)).report();
+        // The warnings are printed too, because one may name a misspelled variable.
+        output::print_stderr(&output::diagnostics(&loaded.warnings));
         return Err(CliError::new(Exit::Config, message));
     }
+
     // The guard also flushes the log if this thread panics.
     let (log, _flush_guard) = log::install(loaded.settings.log)
         .map_err(|error| CliError::failed(format!("cannot set up logging: {error}")))?;
+
     let thread_error = |error| CliError::failed(format!("cannot start worker threads: {error}"));
     let runtime = workers::build_runtime().map_err(thread_error)?;
-    let workers = Arc::new(Workers::start(workers::default_count()).map_err(thread_error)?);
-    let change = if accept_config_change {
+    let workers = Workers::start(workers::default_count()).map_err(thread_error)?;
+    let workers = Arc::new(workers);
+
+    let change = if args.accept_config_change {
         ConfigChange::Accepted
     } else {
         ConfigChange::RollbackOnly
     };
     let result = runtime.block_on(app::run(source, loaded, change, &workers, log));
     close(runtime, workers);
-    Ok(match &result {
-        Ok(()) => Exit::Ok,
-        Err(failure) => {
-            tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
-            Exit::from(failure)
-        }
-    })
+
+    if let Err(failure) = &result {
+        tracing::error!(error = log::with_sources(failure), "fatal error, exiting");
+        return Ok(Exit::from(failure));
+    }
+    Ok(Exit::Ok)
 }
 
 /// Drops the runtimes, which drops the last store handle and closes the store file. Giving up after
 /// [`CLOSE_TIMEOUT`] is safe because shutdown has already persisted all the outcomes it could.
 fn close(runtime: Runtime, workers: Arc<Workers>) {
     let (closing, closed) = mpsc::channel::<()>();
+
     // Use a thread that can be abandoned on timeout. If spawning fails, the runtime is dropped here
     // with no timeout.
     let _ = thread::Builder::new()
@@ -105,6 +103,7 @@ fn close(runtime: Runtime, workers: Arc<Workers>) {
             drop(runtime);
             drop(closing);
         });
-    // Returns when the thread drops the sender.
+
+    // Nothing is ever sent. The call returns when the thread drops the sender.
     let _ = closed.recv_timeout(CLOSE_TIMEOUT);
 }

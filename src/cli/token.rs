@@ -29,5 +29,6 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         OnError::Fail,
     )?;
     let token = admin_client::configured_token(settings)?;
+
     Ok(output::print(&format!("{token}\n")))
 }

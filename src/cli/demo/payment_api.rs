@@ -1,6 +1,6 @@
 //! The demo's upstream: a payment API that ignores `Idempotency-Key` and charges on every request.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::response::{IntoResponse, Response};
 use http::{Method, Request, StatusCode, header};
@@ -9,6 +9,9 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::watch};
+
+const MAX_BODY_BYTES: usize = 4096;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// How the API handles a payment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,15 +38,12 @@ impl PaymentApi {
     /// Starts the API on a free loopback port.
     pub(super) async fn start() -> io::Result<Arc<Self>> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let (ledger, behavior) = (
-            watch::Sender::default(),
-            watch::Sender::new(Behavior::Respond),
-        );
         let api = Arc::new(Self {
             address: listener.local_addr()?,
-            ledger,
-            behavior,
+            ledger: watch::Sender::default(),
+            behavior: watch::Sender::new(Behavior::Respond),
         });
+
         tokio::spawn(listen(listener, Arc::clone(&api)));
         Ok(api)
     }
@@ -52,96 +52,105 @@ impl PaymentApi {
         self.ledger.borrow().len()
     }
 
-    /// Waits until the ledger has at least `payments` entries.
-    pub(super) async fn wait_for_charges(&self, payments: usize) {
-        // Cannot fail, because the API owns the sender.
-        let _ = self
-            .ledger
-            .subscribe()
-            .wait_for(|ledger| ledger.len() >= payments)
-            .await;
+    /// Waits until the ledger has at least `count` entries.
+    pub(super) async fn wait_for_charges(&self, count: usize) {
+        let mut receiver = self.ledger.subscribe();
+        // The wait cannot fail, because the API owns the sender.
+        let _ = receiver.wait_for(|ledger| ledger.len() >= count).await;
     }
 
     /// Sets the behavior. Any value other than `Stall` also resumes stalled requests.
     pub(super) fn set_behavior(&self, behavior: Behavior) {
         self.behavior.send_replace(behavior);
     }
+
+    async fn wait_while_stalled(&self) {
+        let mut receiver = self.behavior.subscribe();
+        // The wait cannot fail, because the API owns the sender.
+        let _ = receiver
+            .wait_for(|behavior| *behavior != Behavior::Stall)
+            .await;
+    }
+
+    /// Adds `payment` to the ledger and returns its number, starting at 1.
+    fn charge(&self, payment: Value) -> usize {
+        let mut number = 0;
+        self.ledger.send_modify(|ledger| {
+            ledger.push(payment);
+            number = ledger.len();
+        });
+        number
+    }
 }
 
 async fn listen(listener: TcpListener, api: Arc<PaymentApi>) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
+
         let api = Arc::clone(&api);
         let service = service_fn(move |request| handle(request, Arc::clone(&api)));
-        // Errors are expected: the scenarios simulate crashes and client disconnects.
-        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+        let connection = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
+        // The result is ignored, because the scenarios simulate crashes and client disconnects.
+        tokio::spawn(connection);
     }
 }
 
-/// An error makes hyper close the connection without a response.
+/// Handles one request. An error makes hyper close the connection without a response.
 async fn handle(
     request: Request<Incoming>,
     api: Arc<PaymentApi>,
 ) -> Result<Response, &'static str> {
     match (request.method(), request.uri().path()) {
         (&Method::POST, "/payments") => pay(request, &api).await,
-        (&Method::GET, "/payments") => Ok(json_response(
-            StatusCode::OK,
-            &json!({ "payments": *api.ledger.borrow() }),
-        )),
-        _ => Ok(json_response(
-            StatusCode::NOT_FOUND,
-            &json!({ "error": "POST or GET /payments" }),
-        )),
+        (&Method::GET, "/payments") => {
+            let listing = json!({ "payments": *api.ledger.borrow() });
+            Ok(json_response(StatusCode::OK, &listing))
+        }
+        _ => {
+            let error = json!({ "error": "POST or GET /payments" });
+            Ok(json_response(StatusCode::NOT_FOUND, &error))
+        }
     }
 }
 
 async fn pay(request: Request<Incoming>, api: &PaymentApi) -> Result<Response, &'static str> {
-    let body = Limited::new(request.into_body(), 4096)
-        .collect()
-        .await
-        .map(|body| body.to_bytes())
-        .unwrap_or_default();
-    let payment: Value = serde_json::from_slice(&body).unwrap_or_default();
+    const CRASH: &str = "simulated crash";
+
+    let payment = read_json(request.into_body()).await.unwrap_or_default();
     let Some(amount) = payment["amount"].as_u64() else {
-        return Ok(json_response(
-            StatusCode::BAD_REQUEST,
-            &json!({ "error": "send {\"amount\": 4200}" }),
-        ));
+        let error = json!({ "error": "send {\"amount\": 4200}" });
+        return Ok(json_response(StatusCode::BAD_REQUEST, &error));
     };
+
     let behavior = *api.behavior.borrow();
-    let mut number = 0;
-    if behavior != Behavior::CrashBeforeCharge {
-        api.ledger.send_modify(|ledger| {
-            ledger.push(payment);
-            number = ledger.len();
-        });
-    }
-    match behavior {
-        Behavior::Respond => {}
-        // Cannot fail, because the API owns the sender.
-        Behavior::Stall => drop(
-            api.behavior
-                .subscribe()
-                .wait_for(|behavior| *behavior != Behavior::Stall)
-                .await,
-        ),
-        Behavior::Crash | Behavior::CrashBeforeCharge => return Err("simulated crash"),
-    }
-    Ok(json_response(
-        StatusCode::CREATED,
-        &json!({ "payment": number, "amount": amount, "status": "paid" }),
-    ))
+    let number = match behavior {
+        Behavior::Respond => api.charge(payment),
+        Behavior::Stall => {
+            let number = api.charge(payment);
+            api.wait_while_stalled().await;
+            number
+        }
+        Behavior::Crash => {
+            api.charge(payment);
+            return Err(CRASH);
+        }
+        Behavior::CrashBeforeCharge => return Err(CRASH),
+    };
+
+    let receipt = json!({ "payment": number, "amount": amount, "status": "paid" });
+    Ok(json_response(StatusCode::CREATED, &receipt))
+}
+
+/// Returns `None` if the body is incomplete, too large or not JSON.
+async fn read_json(body: Incoming) -> Option<Value> {
+    let collected = Limited::new(body, MAX_BODY_BYTES).collect().await.ok()?;
+    serde_json::from_slice(&collected.to_bytes()).ok()
 }
 
 fn json_response(status: StatusCode, body: &Value) -> Response {
-    (
-        status,
-        [(header::CONTENT_TYPE, "application/json")],
-        format!("{body}\n"),
-    )
-        .into_response()
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    (status, headers, format!("{body}\n")).into_response()
 }

@@ -19,6 +19,8 @@ use super::{
 };
 use crate::http_client::{HttpClient, Limits, RequestError};
 
+/// The amount of most payments, in cents.
+const AMOUNT: u64 = 4200;
 const CONCURRENT_REQUESTS: usize = 50;
 /// How long the client waits in the lost-response scenarios.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(300);
@@ -35,8 +37,10 @@ pub(super) async fn run_all(
         api,
         charges_before: 0,
     };
+
     demo.printer.heading("WITHOUT ONCEGATE");
     demo.lost_response_without_proxy().await?;
+
     demo.printer.heading("WITH ONCEGATE");
     demo.lost_response(proxy).await?;
     demo.reused_key(proxy).await?;
@@ -51,61 +55,80 @@ struct Demo<'a> {
     charges_before: usize,
 }
 
+/// A row of the results table.
+struct Step<'a> {
+    /// What the client did.
+    action: &'a str,
+    /// What the client received.
+    response: String,
+    is_expected_response: bool,
+    /// How many charges the scenario must have caused so far.
+    expected_charges: usize,
+    note: &'a str,
+}
+
 impl Demo<'_> {
     /// The API ignores the key, so a retry after a lost response charges twice.
     async fn lost_response_without_proxy(&mut self) -> Result<(), BoxError> {
-        let payment = self.begin(&self.api.address.to_string(), "order-1001", 4200);
+        let payment = self.begin(&self.api.address.to_string(), "order-1001", AMOUNT);
         self.lose_response(&payment).await?;
+
         self.api.set_behavior(Behavior::Respond);
         let retry = payment.send().await?;
-        self.step(
-            "Retry with the same key",
-            &retry,
-            retry.summary == "201",
-            2,
-            "charged twice",
-        );
+        self.check(&Step {
+            action: "Retry with the same key",
+            response: retry.to_string(),
+            is_expected_response: retry.summary == "201",
+            expected_charges: 2,
+            note: "charged twice",
+        });
         Ok(())
     }
 
     /// Through oncegate, the retry receives the stored response.
     async fn lost_response(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let payment = self.begin(proxy, "order-1002", 4200);
+        let payment = self.begin(proxy, "order-1002", AMOUNT);
         self.lose_response(&payment).await?;
+
         let mut retry = payment.send().await?;
-        let is_expected = retry.is_in_progress() && retry.retry_after.is_some();
-        self.step(
-            "Retry while the API is still working",
-            &retry,
-            is_expected,
-            1,
-            "not forwarded",
-        );
+        self.check(&Step {
+            action: "Retry while the API is still working",
+            response: retry.to_string(),
+            is_expected_response: retry.is_in_progress() && retry.retry_after.is_some(),
+            expected_charges: 1,
+            note: "not forwarded",
+        });
+
         self.api.set_behavior(Behavior::Respond);
-        while let Some(seconds) = retry.retry_after.filter(|_| retry.is_in_progress()) {
+        while retry.is_in_progress()
+            && let Some(seconds) = retry.retry_after
+        {
             sleep(Duration::from_secs(seconds)).await;
             retry = payment.send().await?;
         }
-        self.step(
-            "Retry after waiting",
-            &retry,
-            retry.is_replay(),
-            1,
-            "charged once",
-        );
+        self.check(&Step {
+            action: "Retry after waiting",
+            response: retry.to_string(),
+            is_expected_response: retry.is_replay(),
+            expected_charges: 1,
+            note: "charged once",
+        });
         Ok(())
     }
 
     /// Reusing a key with a different amount is rejected with 422.
     async fn reused_key(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let response = self.begin(proxy, "order-1002", 9900).send().await?;
-        self.step(
-            "Reuse the key to pay 99.00",
-            &response,
-            response.summary == "422 key-reused",
-            0,
-            "rejected",
-        );
+        let other_amount = 9900;
+        let payment = self.begin(proxy, "order-1002", other_amount);
+
+        let response = payment.send().await?;
+        self.check(&Step {
+            action: "Reuse the key to pay 99.00",
+            response: response.to_string(),
+            is_expected_response: response.summary == "422 key-reused",
+            expected_charges: 0,
+            note: "rejected",
+        });
         Ok(())
     }
 
@@ -113,74 +136,72 @@ impl Demo<'_> {
     /// received 409.
     async fn concurrent_duplicates(&mut self, proxy: &str) -> Result<(), BoxError> {
         const DUPLICATES: usize = CONCURRENT_REQUESTS - 1;
-        let payment = self.begin(proxy, "order-1003", 4200);
+
+        let payment = self.begin(proxy, "order-1003", AMOUNT);
         let send_at_once = |count| {
             (0..count)
                 .map(|_| payment.send())
                 .collect::<FuturesUnordered<_>>()
         };
+
         self.api.set_behavior(Behavior::Stall);
         let mut requests = send_at_once(CONCURRENT_REQUESTS);
         let rejected: Vec<_> = requests.by_ref().take(DUPLICATES).try_collect().await?;
-        self.api.set_behavior(Behavior::Respond);
-        let winner = requests
-            .try_next()
-            .await?
-            .unwrap_or_else(PaymentResponse::none);
         let conflicts = rejected
             .iter()
             .filter(|response| response.is_in_progress())
             .count();
-        let responses = format!("1 x {}, {conflicts} x 409 in-progress", winner.summary);
-        let is_expected = winner.summary == "201 executed" && conflicts == DUPLICATES;
-        self.step(
-            "Send a new payment 50 times at once",
-            responses,
-            is_expected,
-            1,
-            "charged once",
-        );
+
+        self.api.set_behavior(Behavior::Respond);
+        let last_response = requests.try_next().await?;
+        let executed = last_response.unwrap_or_else(PaymentResponse::none);
+        self.check(&Step {
+            action: "Send a new payment 50 times at once",
+            response: format!("1 x {}, {conflicts} x 409 in-progress", executed.summary),
+            is_expected_response: executed.summary == "201 executed" && conflicts == DUPLICATES,
+            expected_charges: 1,
+            note: "charged once",
+        });
 
         let retries: Vec<_> = send_at_once(DUPLICATES).try_collect().await?;
         let replays = retries
             .iter()
-            .filter(|retry| retry.is_replay() && retry.body == winner.body)
+            .filter(|retry| retry.is_replay() && retry.body == executed.body)
             .count();
-        let responses = format!("{replays} x 201 replayed, identical bodies");
-        self.step(
-            "Retry the 49 duplicates",
-            responses,
-            replays == DUPLICATES,
-            1,
-            "charged once",
-        );
+        self.check(&Step {
+            action: "Retry the 49 duplicates",
+            response: format!("{replays} x 201 replayed, identical bodies"),
+            is_expected_response: replays == DUPLICATES,
+            expected_charges: 1,
+            note: "charged once",
+        });
         Ok(())
     }
 
     /// The API crashes after charging but before responding. The outcome is unknown, so oncegate
     /// blocks the retry.
     async fn api_crash(&mut self, proxy: &str) -> Result<(), BoxError> {
-        let payment = self.begin(proxy, "order-1004", 4200);
+        let payment = self.begin(proxy, "order-1004", AMOUNT);
+
         self.api.set_behavior(Behavior::Crash);
         let first = payment.send().await?;
         self.api.set_behavior(Behavior::Respond);
-        let is_expected = first.summary == "502 outcome-unknown";
-        self.step(
-            "Pay, API crashes before responding",
-            first,
-            is_expected,
-            1,
-            "held for review",
-        );
+        self.check(&Step {
+            action: "Pay, API crashes before responding",
+            response: first.to_string(),
+            is_expected_response: first.summary == "502 outcome-unknown",
+            expected_charges: 1,
+            note: "held for review",
+        });
+
         let retry = payment.send().await?;
-        let is_expected = retry.summary == "409 outcome-unknown";
-        self.step(
-            "Retry after the API recovers",
-            retry,
-            is_expected,
-            1,
-            "not charged again",
-        );
+        self.check(&Step {
+            action: "Retry after the API recovers",
+            response: retry.to_string(),
+            is_expected_response: retry.summary == "409 outcome-unknown",
+            expected_charges: 1,
+            note: "not charged again",
+        });
         Ok(())
     }
 
@@ -197,40 +218,33 @@ impl Demo<'_> {
     /// Sends `payment`, and closes the connection while the API withholds its response.
     async fn lose_response(&mut self, payment: &PaymentRequest) -> Result<(), BoxError> {
         self.api.set_behavior(Behavior::Stall);
-        // Also wait for the charge. Otherwise a slow machine could cancel the request before it
-        // reaches the API.
-        let timeout = join(
-            sleep(CLIENT_TIMEOUT),
-            self.api.wait_for_charges(self.charges_before + 1),
-        );
+
+        // The timeout also waits for the charge. Otherwise a slow machine could cancel the request
+        // before it reaches the API.
+        let charged = self.api.wait_for_charges(self.charges_before + 1);
+        let timeout = join(sleep(CLIENT_TIMEOUT), charged);
         let response = tokio::select! {
             response = payment.send() => response?,
             _ = timeout => PaymentResponse::none(),
         };
-        self.step(
-            "Pay 42.00, response is lost",
-            &response,
-            response.summary == NO_RESPONSE,
-            1,
-            "",
-        );
+
+        self.check(&Step {
+            action: "Pay 42.00, response is lost",
+            response: response.to_string(),
+            is_expected_response: response.summary == NO_RESPONSE,
+            expected_charges: 1,
+            note: "",
+        });
         Ok(())
     }
 
-    /// Prints a step. It passes if the response `is_expected` and the scenario has caused
-    /// `expected_charges` so far.
-    fn step(
-        &mut self,
-        action: &str,
-        response: impl Display,
-        is_expected: bool,
-        expected_charges: usize,
-        note: &str,
-    ) {
+    /// Prints `step`. It passes if both the response and the number of charges are as expected.
+    fn check(&mut self, step: &Step<'_>) {
         let charges = self.api.charge_count() - self.charges_before;
-        let row = format!("{action:<38} {:<44} {charges:>6}", response.to_string());
-        self.printer
-            .step(&row, is_expected && charges == expected_charges, note);
+        let has_passed = step.is_expected_response && charges == step.expected_charges;
+
+        let row = format!("{:<38} {:<44} {charges:>6}", step.action, step.response);
+        self.printer.step(&row, has_passed, step.note);
     }
 }
 
@@ -243,15 +257,15 @@ pub(super) async fn leave_unknown_payments(api: &PaymentApi, proxy: &str) -> Res
         ("order-1008", Behavior::CrashBeforeCharge),
         ("order-1009", Behavior::CrashBeforeCharge),
     ] {
-        api.set_behavior(behavior);
-        PaymentRequest {
+        let payment = PaymentRequest {
             address: proxy.to_owned(),
             key,
-            amount: 4200,
-        }
-        .send()
-        .await?;
+            amount: AMOUNT,
+        };
+        api.set_behavior(behavior);
+        payment.send().await?;
     }
+
     api.set_behavior(Behavior::Respond);
     Ok(())
 }
@@ -267,7 +281,7 @@ struct PaymentRequest {
     address: String,
     /// The `Idempotency-Key` header, which is also the order ID.
     key: &'static str,
-    /// In cents.
+    /// The amount in cents.
     amount: u64,
 }
 
@@ -285,12 +299,13 @@ struct PaymentResponse {
 impl PaymentRequest {
     /// Sends the request on a new connection. A timeout or a closed connection is not an error.
     async fn send(&self) -> Result<PaymentResponse, BoxError> {
+        let body = serde_json::json!({ "order_id": self.key, "amount": self.amount });
         let request = Request::post(format!("http://{}/payments", self.address))
             .header(header::AUTHORIZATION, "Bearer the-shop")
             .header(header::CONTENT_TYPE, "application/json")
-            .header("Idempotency-Key", self.key);
-        let body = serde_json::json!({ "order_id": self.key, "amount": self.amount });
-        let request = request.body(Bytes::from(body.to_string()))?;
+            .header("Idempotency-Key", self.key)
+            .body(Bytes::from(body.to_string()))?;
+
         match HttpClient::new(None, LIMITS).send(request).await {
             Ok(response) => Ok(PaymentResponse::new(&response)),
             Err(RequestError::Timeout(_) | RequestError::Response(_)) => {
@@ -303,29 +318,32 @@ impl PaymentRequest {
 
 impl PaymentResponse {
     fn new(response: &Response<Bytes>) -> Self {
-        let text = |name: &str| {
+        let header_text = |name: &str| {
             response
                 .headers()
                 .get(name)
                 .and_then(|value| value.to_str().ok())
                 .unwrap_or_default()
         };
+
         let problem: serde_json::Value =
             serde_json::from_slice(response.body()).unwrap_or_default();
-        let problem_type = problem["type"]
-            .as_str()
-            .and_then(|uri| uri.rsplit([':', '/']).next());
-        let label = problem_type.unwrap_or(text("idempotency-status"));
+        let label = match problem["type"].as_str() {
+            // The last segment of the URI names the problem.
+            Some(uri) => uri.rsplit([':', '/']).next().unwrap_or(uri),
+            None => header_text("idempotency-status"),
+        };
+        let summary = format!("{} {label}", response.status().as_u16());
+
         Self {
-            summary: format!("{} {label}", response.status().as_u16())
-                .trim_end()
-                .to_owned(),
-            replayed: text("idempotent-replayed") == "true",
-            retry_after: text("retry-after").parse().ok(),
+            summary: summary.trim_end().to_owned(),
+            replayed: header_text("idempotent-replayed") == "true",
+            retry_after: header_text("retry-after").parse().ok(),
             body: response.body().clone(),
         }
     }
 
+    /// Stands for a response that never arrived.
     fn none() -> Self {
         Self {
             summary: NO_RESPONSE.to_owned(),
@@ -347,7 +365,9 @@ impl PaymentResponse {
 impl Display for PaymentResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.summary)?;
-        self.retry_after
-            .map_or(Ok(()), |seconds| write!(f, ", retry after {seconds} s"))
+        if let Some(seconds) = self.retry_after {
+            write!(f, ", retry after {seconds} s")?;
+        }
+        Ok(())
     }
 }

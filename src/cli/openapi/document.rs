@@ -15,6 +15,7 @@ use crate::cli::input;
 pub(super) struct Document {
     pub(super) name: String,
     pub(super) root: Value,
+    /// Whether the source was JSON rather than YAML.
     pub(super) is_json: bool,
 }
 
@@ -27,14 +28,31 @@ pub(super) struct Server {
     pub(super) base: String,
 }
 
-/// An operation of any method. `item` is its Path Item Object, and `pointer` the JSON Pointer of
-/// `value`.
+/// An operation, which is one method of one path.
 pub(super) struct OperationNode<'a> {
+    /// The path template, such as `/payments/{id}`.
     pub(super) path: &'a str,
+    /// The Path Item Object that contains the operation.
     pub(super) item: &'a Value,
     pub(super) method: http::Method,
+    /// The Operation Object.
     pub(super) value: &'a Value,
+    /// The JSON Pointer of `value`.
     pub(super) pointer: String,
+}
+
+/// The value at the end of a chain of `$ref`s.
+pub(super) struct Resolved<'a> {
+    pub(super) value: &'a Value,
+    /// The JSON Pointer of `value`, or `None` if there was no `$ref` to follow.
+    pointer: Option<&'a str>,
+}
+
+/// A parameter that the document declares.
+pub(super) struct Parameter<'a> {
+    pub(super) name: &'a str,
+    /// `None` for a `$ref` that cannot be resolved, of which only the name is known.
+    pub(super) required: Option<bool>,
 }
 
 /// A longer chain of `$ref`s is assumed to be circular.
@@ -53,16 +71,15 @@ impl Server {
             Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
             None => ("", url.trim_start_matches("./").trim_start_matches('/')),
         };
-        let path = path
-            .split(['?', '#'])
-            .next()
-            .unwrap_or_default()
-            .trim_end_matches('/');
+
+        let without_query = path.split(['?', '#']).next().unwrap_or_default();
+        let path = without_query.trim_end_matches('/');
         let base = if path.is_empty() || path == "." {
             String::new()
         } else {
             format!("/{path}")
         };
+
         Self {
             authority: authority.to_owned(),
             base,
@@ -94,24 +111,29 @@ impl Document {
             root,
             is_json,
         };
-        if document.root.get("swagger").is_some() {
-            let hint = "convert it to OpenAPI 3 first, for example with `npx swagger2openapi`";
-            return Err(document.message("/swagger", "Swagger 2.0 is not supported", hint));
-        }
-        // The added dot lets `3.1` match as well as `3.1.0`, but not `3.10`.
-        let version = format!("{}.", text(&document.root["openapi"]).unwrap_or_default());
-        if !["3.0.", "3.1.", "3.2."]
-            .iter()
-            .any(|known| version.starts_with(known))
-        {
-            let hint = "use version 3.0, 3.1 or 3.2, such as `openapi: 3.1.0`";
-            return Err(document.message(
-                "/openapi",
-                "the OpenAPI version is missing or not supported",
-                hint,
-            ));
-        }
+
+        document.check_version()?;
         Ok(document)
+    }
+
+    fn check_version(&self) -> Result<(), String> {
+        if self.root.get("swagger").is_some() {
+            let hint = "convert it to OpenAPI 3 first, for example with `npx swagger2openapi`";
+            return Err(self.message("/swagger", "Swagger 2.0 is not supported", hint));
+        }
+
+        // The added dot lets `3.1` match as well as `3.1.0`, but not `3.10`.
+        let version = format!("{}.", text(&self.root["openapi"]).unwrap_or_default());
+        let is_supported = ["3.0.", "3.1.", "3.2."]
+            .iter()
+            .any(|prefix| version.starts_with(prefix));
+        if !is_supported {
+            let message = "the OpenAPI version is missing or not supported";
+            let hint = "use version 3.0, 3.1 or 3.2, such as `openapi: 3.1.0`";
+            return Err(self.message("/openapi", message, hint));
+        }
+
+        Ok(())
     }
 
     /// Formats an error or note about the value at the JSON Pointer `pointer`.
@@ -119,108 +141,145 @@ impl Document {
         format!("{}#{pointer}: {message}\n  hint: {hint}", self.name)
     }
 
-    /// Follows local `$ref`s from `value`. Returns the target, and its JSON Pointer unless it is
-    /// `value` itself. Returns `None` for an external, dangling or circular reference.
-    pub(super) fn resolve<'a>(
-        &'a self,
-        mut value: &'a Value,
-    ) -> Option<(&'a Value, Option<&'a str>)> {
-        let mut pointer = None;
+    /// Follows local `$ref`s from `value`. Returns `None` for an external, dangling or circular
+    /// reference.
+    pub(super) fn resolve<'a>(&'a self, value: &'a Value) -> Option<Resolved<'a>> {
+        let mut current = Resolved {
+            value,
+            pointer: None,
+        };
+
         for _ in 0..MAX_REF_DEPTH {
-            let Some(reference) = text(&value["$ref"]) else {
-                return Some((value, pointer));
+            let Some(reference) = text(&current.value["$ref"]) else {
+                return Some(current);
             };
-            pointer = reference.strip_prefix('#');
-            value = self.root.pointer(pointer?)?;
+            let pointer = reference.strip_prefix('#')?;
+            current = Resolved {
+                value: self.root.pointer(pointer)?,
+                pointer: Some(pointer),
+            };
         }
         None
     }
 
     /// Returns every operation under `paths`, regardless of method.
     pub(super) fn operation_nodes(&self) -> Result<Vec<OperationNode<'_>>, String> {
-        let mut found = Vec::new();
-        let paths = self.root["paths"].as_object().into_iter().flatten();
-        for (path, item) in paths.filter(|(path, _)| path.starts_with('/')) {
-            let item_pointer = format!("/paths/{}", path.replace('~', "~0").replace('/', "~1"));
-            let (item, target) = self.resolve(item).ok_or_else(|| {
-                let hint =
-                    "bundle the document into one file first, for example with `npx @redocly/cli \
-                     bundle`";
-                self.message(&item_pointer, "cannot resolve this `$ref`", hint)
-            })?;
-            for name in METHODS.into_iter().filter(|name| item[name].is_object()) {
-                let method = name.to_uppercase().parse().expect("the names are methods");
-                let pointer = format!("{}/{name}", target.unwrap_or(&item_pointer));
-                found.push(OperationNode {
-                    path,
-                    item,
-                    method,
-                    value: &item[name],
-                    pointer,
-                });
+        let mut operations = Vec::new();
+        for (path, entry) in members(&self.root["paths"]) {
+            // The other members are extensions, such as `x-internal`.
+            if !path.starts_with('/') {
+                continue;
+            }
+
+            let entry_pointer = format!("/paths/{}", escape_for_pointer(path));
+            let Some(item) = self.resolve(entry) else {
+                let hint = "bundle the document into one file first, for example with \
+                            `npx @redocly/cli bundle`";
+                return Err(self.message(&entry_pointer, "cannot resolve this `$ref`", hint));
+            };
+            let item_pointer = item.pointer.unwrap_or(&entry_pointer);
+
+            for name in METHODS {
+                let value = &item.value[name];
+                if value.is_object() {
+                    operations.push(OperationNode {
+                        path,
+                        item: item.value,
+                        method: name.to_uppercase().parse().expect("the names are methods"),
+                        value,
+                        pointer: format!("{item_pointer}/{name}"),
+                    });
+                }
             }
         }
-        Ok(found)
+        Ok(operations)
     }
 
     /// Returns the operation's servers, falling back to those of its path and then of the document.
     pub(super) fn servers(&self, operation: &OperationNode<'_>) -> Vec<Server> {
-        let mut lists = [operation.value, operation.item, &self.root]
+        let declared = [operation.value, operation.item, &self.root]
             .into_iter()
-            .filter_map(|at| at["servers"].as_array());
-        let mut servers: Vec<Server> = Vec::new();
-        for server in lists.find(|list| !list.is_empty()).into_iter().flatten() {
-            let Some(mut url) = text(&server["url"]).map(str::to_owned) else {
-                continue;
-            };
-            for (name, variable) in server["variables"].as_object().into_iter().flatten() {
-                if let Some(default) = text(&variable["default"]) {
-                    url = url.replace(&format!("{{{name}}}"), default);
-                }
-            }
+            .map(|level| elements(&level["servers"]))
+            .find(|list| !list.is_empty())
+            .unwrap_or_default();
+
+        let mut servers = Vec::new();
+        for url in declared.iter().filter_map(server_url) {
             let server = Server::parse(&url);
             if !servers.contains(&server) {
                 servers.push(server);
             }
         }
+
         if servers.is_empty() {
             servers.push(Server::parse("/"));
         }
         servers
     }
 
-    /// Finds a parameter of the operation or its path whose `in` is `location`. Returns its name
-    /// and its `required` flag, which is `None` for an external `$ref`.
-    pub(super) fn find_parameter(
-        &self,
+    /// Finds the first parameter of the operation or its path whose `in` is `location`, and whose
+    /// name matches.
+    pub(super) fn find_parameter<'a>(
+        &'a self,
         location: &str,
-        operation: &OperationNode<'_>,
+        operation: &OperationNode<'a>,
         matches_name: impl Fn(&str) -> bool,
-    ) -> Option<(String, Option<bool>)> {
-        let lists = [operation.value, operation.item]
+    ) -> Option<Parameter<'a>> {
+        [operation.value, operation.item]
             .into_iter()
-            .filter_map(|at| at["parameters"].as_array());
-        lists.flatten().find_map(|parameter| {
-            let (name, required) = match self.resolve(parameter) {
-                Some((parameter, _)) if parameter["in"] != location => return None,
-                Some((parameter, _)) => (
-                    text(&parameter["name"])?,
-                    Some(text(&parameter["required"]) == Some("true")),
-                ),
-                // External files are not loaded, so use the name in the reference: `key` for
-                // `parameters/key.yaml`.
-                None => (
-                    text(&parameter["$ref"])?
-                        .rsplit(['/', '#'])
-                        .next()?
-                        .split('.')
-                        .next()?,
-                    None,
-                ),
-            };
-            matches_name(name).then(|| (name.to_owned(), required))
+            .flat_map(|level| elements(&level["parameters"]))
+            .filter_map(|entry| self.read_parameter(entry, location))
+            .find(|parameter| matches_name(parameter.name))
+    }
+
+    /// Reads an entry of `parameters`. Returns `None` if it has no name, or if its `in` is known
+    /// and is not `location`.
+    fn read_parameter<'a>(&'a self, entry: &'a Value, location: &str) -> Option<Parameter<'a>> {
+        let Some(Resolved { value, .. }) = self.resolve(entry) else {
+            // External files are not loaded, so use the name in the reference: `key` for
+            // `parameters/key.yaml`.
+            let reference = text(&entry["$ref"])?;
+            let last_segment = reference.rsplit(['/', '#']).next()?;
+            return Some(Parameter {
+                name: last_segment.split('.').next()?,
+                required: None,
+            });
+        };
+
+        if value["in"] != location {
+            return None;
+        }
+        Some(Parameter {
+            name: text(&value["name"])?,
+            required: Some(text(&value["required"]) == Some("true")),
         })
     }
+}
+
+/// Returns the URL of a Server Object, with each variable replaced by its default.
+fn server_url(server: &Value) -> Option<String> {
+    let mut url = text(&server["url"])?.to_owned();
+    for (name, variable) in members(&server["variables"]) {
+        if let Some(default) = text(&variable["default"]) {
+            url = url.replace(&format!("{{{name}}}"), default);
+        }
+    }
+    Some(url)
+}
+
+/// Returns the members of an object, or none for any other value.
+fn members(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    value.as_object().into_iter().flatten()
+}
+
+/// Returns the elements of an array, or none for any other value.
+fn elements(value: &Value) -> &[Value] {
+    value.as_array().map(Vec::as_slice).unwrap_or_default()
+}
+
+/// Escapes the name of a member for use in a JSON Pointer (RFC 6901 §3).
+fn escape_for_pointer(name: &str) -> String {
+    name.replace('~', "~0").replace('/', "~1")
 }
 
 /// Compares two names, ignoring case and punctuation.

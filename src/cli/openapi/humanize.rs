@@ -9,36 +9,39 @@ use crate::cli::output::pluralize;
 
 /// Formats a duration in its largest exact unit, such as `7 days` or `90 seconds`.
 pub(super) fn duration(duration: Duration) -> String {
-    let millis = duration.as_millis();
-    let units = [
+    const MILLIS_PER_UNIT: [(&str, u128); 4] = [
         ("day", 86_400_000),
         ("hour", 3_600_000),
         ("minute", 60_000),
         ("second", 1000),
-        ("millisecond", 1),
     ];
-    let (name, unit) = units
-        .into_iter()
-        .find(|(_, unit)| millis.is_multiple_of(*unit))
-        .unwrap_or(("millisecond", 1));
-    pluralize(millis / unit, name)
+
+    let millis = duration.as_millis();
+    for (unit, unit_millis) in MILLIS_PER_UNIT {
+        if millis.is_multiple_of(unit_millis) {
+            return pluralize(millis / unit_millis, unit);
+        }
+    }
+    pluralize(millis, "millisecond")
 }
 
 /// Capitalizes a header name in the conventional way, such as `X-API-Key`.
 pub(super) fn header(name: &HeaderName) -> String {
-    let capitalize = |word: &str| match word {
-        "api" | "id" | "jwt" | "uuid" => word.to_uppercase(),
-        // Header names are ASCII.
-        _ => word
-            .split_at_checked(1)
-            .map(|(first, rest)| first.to_uppercase() + rest)
-            .unwrap_or_default(),
-    };
-    name.as_str()
-        .split('-')
-        .map(capitalize)
-        .collect::<Vec<_>>()
-        .join("-")
+    let words: Vec<String> = name.as_str().split('-').map(capitalize).collect();
+    words.join("-")
+}
+
+/// Capitalizes one word of a header name, which is always ASCII.
+fn capitalize(word: &str) -> String {
+    const ACRONYMS: [&str; 4] = ["api", "id", "jwt", "uuid"];
+
+    if ACRONYMS.contains(&word) {
+        return word.to_uppercase();
+    }
+    match word.split_at_checked(1) {
+        Some((initial, rest)) => initial.to_uppercase() + rest,
+        None => String::new(),
+    }
 }
 
 /// Lists where a client can send the key, such as "`Idempotency-Key` or the form field `token`".

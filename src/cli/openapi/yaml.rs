@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, sync::LazyLock};
 
-use granit_parser::{Event, Parser, ScalarStyle};
+use granit_parser::{Event, Marker, Parser, ScalarStyle};
 use regex::Regex;
 use serde_json::{Map, Value};
 
@@ -30,144 +30,200 @@ pub(super) fn text(value: &Value) -> Option<&str> {
 /// Errs towards `true`.
 fn is_ambiguous(text: &str) -> bool {
     const WORDS: [&str; 9] = ["null", "true", "false", "yes", "no", "on", "off", "y", "n"];
-    !text.starts_with(|c: char| c.is_alphabetic() || "/$_(".contains(c))
-        || WORDS.iter().any(|word| word.eq_ignore_ascii_case(text))
+
+    let starts_like_a_string =
+        text.starts_with(|first: char| first.is_alphabetic() || "/$_(".contains(first));
+    let is_special_word = WORDS.iter().any(|word| word.eq_ignore_ascii_case(text));
+    !starts_like_a_string || is_special_word
 }
 
 /// Parses one YAML or JSON document, expanding aliases and merge keys. An error starts with
 /// `LINE:COLUMN: `.
 pub(super) fn parse(source: &str) -> Result<Value, String> {
-    // The anchor and children of each unfinished collection. The first entry collects the
-    // documents.
-    let mut open = vec![(NO_ANCHOR, Vec::new())];
-    let mut anchors: HashMap<usize, Value> = HashMap::new();
-    let mut alias_bytes = 0;
-    for next in Parser::new_from_str(source) {
-        let (event, span) = next.map_err(|error| {
-            format!(
-                "{}:{}: invalid YAML or JSON: {}",
-                error.marker().line(),
-                error.marker().col() + 1,
-                error.info()
-            )
+    let mut builder = Builder::default();
+    for parsed in Parser::new_from_str(source) {
+        let (event, span) = parsed.map_err(|error| {
+            let message = format!("invalid YAML or JSON: {}", error.info());
+            with_position(error.marker(), &message)
         })?;
-        let error =
-            |message: &str| format!("{}:{}: {message}", span.start.line(), span.start.col() + 1);
+        builder
+            .add_event(event)
+            .map_err(|message| with_position(&span.start, &message))?;
+    }
+
+    let Ok([root]) = <[Value; 1]>::try_from(builder.documents) else {
+        return Err("1:1: the file must contain exactly one document".to_owned());
+    };
+    Ok(root)
+}
+
+fn with_position(marker: &Marker, message: &str) -> String {
+    format!("{}:{}: {message}", marker.line(), marker.col() + 1)
+}
+
+/// Builds values from the events of the parser.
+#[derive(Default)]
+struct Builder {
+    /// The root of each finished document.
+    documents: Vec<Value>,
+    /// The sequences and mappings that have started but not ended, with the innermost last.
+    open: Vec<OpenCollection>,
+    /// The value of each finished node that has an anchor (`&name`), by the parser's anchor ID.
+    anchors: HashMap<usize, Value>,
+    /// The size of all aliases (`*name`) that were expanded so far.
+    alias_bytes: usize,
+}
+
+#[derive(Default)]
+struct OpenCollection {
+    anchor: usize,
+    /// The items of a sequence, or the alternating keys and values of a mapping.
+    children: Vec<Value>,
+}
+
+impl Builder {
+    fn add_event(&mut self, event: Event<'_>) -> Result<(), String> {
+        const UNSUPPORTED_TAG: &str =
+            "YAML tags other than `!!str` are not supported; remove this one";
+
         #[expect(
             clippy::wildcard_enum_match_arm,
             reason = "the remaining events create no values"
         )]
-        let (anchor, value) = match event {
-            Event::Scalar(text, style, anchor, tag)
-                if tag
-                    .as_ref()
-                    .is_none_or(|tag| tag.core_suffix() == Some("str")) =>
-            {
-                if text.starts_with(VERBATIM) {
-                    return Err(error("a string must not start with U+FFFF"));
+        match event {
+            Event::Scalar(text, style, anchor, tag) => {
+                if let Some(tag) = &tag
+                    && tag.core_suffix() != Some("str")
+                {
+                    return Err(UNSUPPORTED_TAG.to_owned());
                 }
-                let is_verbatim = style == ScalarStyle::Plain
-                    && tag.is_none()
-                    && is_ambiguous(&text)
-                    && !text.contains('\n');
-                (
+                let is_bare = style == ScalarStyle::Plain && tag.is_none();
+                self.add_value(anchor, scalar(&text, is_bare)?);
+            }
+            Event::SequenceStart(_, anchor, tag) | Event::MappingStart(_, anchor, tag) => {
+                if tag.is_some() {
+                    return Err(UNSUPPORTED_TAG.to_owned());
+                }
+                self.open.push(OpenCollection {
                     anchor,
-                    Value::String(if is_verbatim {
-                        format!("{VERBATIM}{text}")
-                    } else {
-                        text.into_owned()
-                    }),
-                )
+                    children: Vec::new(),
+                });
             }
-            Event::SequenceStart(_, anchor, None) | Event::MappingStart(_, anchor, None) => {
-                open.push((anchor, Vec::new()));
-                continue;
+            Event::SequenceEnd => {
+                let sequence = self.open.pop().unwrap_or_default();
+                self.add_value(sequence.anchor, Value::Array(sequence.children));
             }
-            Event::Scalar(..) | Event::SequenceStart(..) | Event::MappingStart(..) => {
-                return Err(error(
-                    "YAML tags other than `!!str` are not supported; remove this one",
-                ));
-            }
-            Event::SequenceEnd | Event::MappingEnd => {
-                let (anchor, children) = open.pop().unwrap_or_default();
-                let is_map = matches!(event, Event::MappingEnd);
-                (
-                    anchor,
-                    if is_map {
-                        to_map(children).map_err(|message| error(&message))?
-                    } else {
-                        children.into()
-                    },
-                )
+            Event::MappingEnd => {
+                let mapping = self.open.pop().unwrap_or_default();
+                self.add_value(mapping.anchor, to_map(mapping.children)?);
             }
             Event::Alias(anchor) => {
-                let value = anchors
-                    .get(&anchor)
-                    .ok_or_else(|| error("an alias must not be inside its own anchor"))?;
-                alias_bytes += value.to_string().len();
-                if alias_bytes > MAX_ALIAS_BYTES {
-                    return Err(error(
-                        "the aliases expand to more than 16 MiB; use `$ref` instead",
-                    ));
-                }
-                (NO_ANCHOR, value.clone())
+                let value = self.expand_alias(anchor)?;
+                self.add_value(NO_ANCHOR, value);
             }
-            _ => continue,
-        };
-        if anchor != NO_ANCHOR {
-            anchors.insert(anchor, value.clone());
+            _ => {}
         }
-        if let Some((_, children)) = open.last_mut() {
-            children.push(value);
+        Ok(())
+    }
+
+    /// Adds a finished value to the innermost open collection, or else as a document.
+    fn add_value(&mut self, anchor: usize, value: Value) {
+        if anchor != NO_ANCHOR {
+            self.anchors.insert(anchor, value.clone());
+        }
+
+        match self.open.last_mut() {
+            Some(parent) => parent.children.push(value),
+            None => self.documents.push(value),
         }
     }
-    let documents = open.pop().unwrap_or_default().1;
-    let [root] = documents
-        .try_into()
-        .map_err(|_| "1:1: the file must contain exactly one document")?;
-    Ok(root)
+
+    fn expand_alias(&mut self, anchor: usize) -> Result<Value, &'static str> {
+        let Some(value) = self.anchors.get(&anchor) else {
+            return Err("an alias must not be inside its own anchor");
+        };
+
+        self.alias_bytes += value.to_string().len();
+        if self.alias_bytes > MAX_ALIAS_BYTES {
+            return Err("the aliases expand to more than 16 MiB; use `$ref` instead");
+        }
+        Ok(value.clone())
+    }
+}
+
+/// Converts a scalar to a string. `is_bare` says that it has neither quotes nor a tag.
+fn scalar(text: &str, is_bare: bool) -> Result<Value, &'static str> {
+    if text.starts_with(VERBATIM) {
+        return Err("a string must not start with U+FFFF");
+    }
+
+    if is_bare && is_ambiguous(text) && !text.contains('\n') {
+        Ok(Value::String(format!("{VERBATIM}{text}")))
+    } else {
+        Ok(Value::String(text.to_owned()))
+    }
 }
 
 /// Builds a map from alternating keys and values. OpenAPI treats every key as a string.
 fn to_map(children: Vec<Value>) -> Result<Value, String> {
-    let (mut map, mut merged) = (Map::new(), Vec::new());
+    let mut map = Map::new();
+    // The mapping's own keys override these without being duplicates.
+    let mut merged_names = Vec::new();
+
     let mut children = children.into_iter();
     while let (Some(key), Some(value)) = (children.next(), children.next()) {
+        if is_merge_key(&key) {
+            merged_names.extend(merge(&mut map, &value));
+            continue;
+        }
+
         let name = text(&key).ok_or("the mapping that ends here has a key that is not a string")?;
-        // Only an unquoted `<<` is a merge key. Other keys override merged ones without being
-        // duplicates.
-        if name == "<<" && key.as_str().is_some_and(|key| key.starts_with(VERBATIM)) {
-            let sources = value
-                .as_array()
-                .map_or(std::slice::from_ref(&value), Vec::as_slice);
-            for (name, value) in sources.iter().filter_map(Value::as_object).flatten() {
-                if !map.contains_key(name) {
-                    map.insert(name.clone(), value.clone());
-                    merged.push(name.clone());
-                }
-            }
-        } else if map.insert(name.to_owned(), value).is_some()
-            && !merged.iter().any(|other| other == name)
-        {
+        let was_merged = merged_names.iter().any(|merged| merged == name);
+        if map.contains_key(name) && !was_merged {
             return Err(format!(
                 "the mapping that ends here has the key `{name}` twice"
             ));
         }
+        map.insert(name.to_owned(), value);
     }
     Ok(Value::Object(map))
+}
+
+/// Returns whether `key` is an unquoted `<<`. See <https://yaml.org/type/merge.html>.
+fn is_merge_key(key: &Value) -> bool {
+    let is_unquoted = key.as_str().is_some_and(|key| key.starts_with(VERBATIM));
+    is_unquoted && text(key) == Some("<<")
+}
+
+/// Copies the members that `map` lacks from `source`, which is a mapping or a sequence of mappings.
+/// Returns their names.
+fn merge(map: &mut Map<String, Value>, source: &Value) -> Vec<String> {
+    let mappings = match source.as_array() {
+        Some(sequence) => sequence.as_slice(),
+        None => std::slice::from_ref(source),
+    };
+
+    let mut added_names = Vec::new();
+    for (name, value) in mappings.iter().filter_map(Value::as_object).flatten() {
+        if !map.contains_key(name) {
+            map.insert(name.clone(), value.clone());
+            added_names.push(name.clone());
+        }
+    }
+    added_names
 }
 
 /// Formats a document that was read from JSON, turning [`VERBATIM`] strings back into numbers,
 /// booleans and `null`.
 pub(super) fn to_json(root: &Value) -> String {
-    // Matches a quoted `VERBATIM` string that starts a line (an array item) or follows `: ` (an
-    // object value).
+    // The pattern matches a quoted `VERBATIM` string that starts a line (an array item) or follows
+    // `: ` (an object value).
     static QUOTED: LazyLock<Regex> = LazyLock::new(|| {
         Regex::new(r#"(?m)(^ *|: )"\u{FFFF}([\w.+-]+)""#).expect("the pattern is valid")
     });
-    QUOTED
-        .replace_all(&format!("{root:#}\n"), "$1$2")
-        .into_owned()
+
+    let json = format!("{root:#}\n");
+    QUOTED.replace_all(&json, "$1$2").into_owned()
 }
 
 /// Formats a document as YAML in block style.
@@ -179,6 +235,7 @@ pub(super) fn to_yaml(root: &Value) -> String {
 /// lines.
 fn block(value: &Value, newline: &str) -> String {
     let nested = |value| block(value, &format!("{newline}  "));
+
     match value {
         Value::Object(map) if !map.is_empty() => map
             .iter()
@@ -191,20 +248,7 @@ fn block(value: &Value, newline: &str) -> String {
         Value::String(text) if text.starts_with(VERBATIM) => {
             format!(" {}", text.trim_start_matches(VERBATIM))
         }
-        Value::String(text) if is_paragraph(text) => {
-            let lines = text.lines().map(|line| {
-                if line.is_empty() {
-                    "\n".to_owned()
-                } else {
-                    format!("{newline}{line}")
-                }
-            });
-            format!(
-                " |{}{}",
-                if text.ends_with('\n') { "" } else { "-" },
-                lines.collect::<String>()
-            )
-        }
+        Value::String(text) if is_paragraph(text) => literal_block(text, newline),
         Value::String(text) => format!(" {}", string(text)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::Array(_) | Value::Object(_) => {
             format!(" {value}")
@@ -212,39 +256,57 @@ fn block(value: &Value, newline: &str) -> String {
     }
 }
 
+/// Formats `text` as a literal block, in which each line break is kept.
+fn literal_block(text: &str, newline: &str) -> String {
+    // The indicator `-` removes the line break at the end of the block.
+    let header = if text.ends_with('\n') { " |" } else { " |-" };
+
+    let mut block = header.to_owned();
+    for line in text.lines() {
+        // An empty line gets no indentation, which would be trailing whitespace.
+        block += if line.is_empty() { "\n" } else { newline };
+        block += line;
+    }
+    block
+}
+
 /// Returns whether `text` has several lines, and a literal block (`|`) without further indicators
 /// preserves it.
 fn is_paragraph(text: &str) -> bool {
     let lines = text.strip_suffix('\n').unwrap_or(text);
-    lines.contains('\n')
-        && lines.trim() == lines
-        && !lines.contains(|c| c != '\n' && needs_escape(c))
+    let has_outer_whitespace = lines.trim() != lines;
+    let has_escapes = lines.contains(|character| character != '\n' && needs_escape(character));
+
+    lines.contains('\n') && !has_outer_whitespace && !has_escapes
 }
 
-fn needs_escape(c: char) -> bool {
-    c.is_control()
-        || matches!(
-            c,
-            '\u{2028}' | '\u{2029}' | '\u{FEFF}' | '\u{FFFE}' | '\u{FFFF}'
-        )
+fn needs_escape(character: char) -> bool {
+    // These are the line and paragraph separators, the byte order mark and two noncharacters.
+    const SPECIAL: [char; 5] = ['\u{2028}', '\u{2029}', '\u{FEFF}', '\u{FFFE}', '\u{FFFF}'];
+
+    character.is_control() || SPECIAL.contains(&character)
 }
 
 /// Formats a string on one line, with quotes if it needs them.
 fn string(text: &str) -> String {
     let has_syntax = text.contains(": ")
         || text.contains(" #")
-        || text.ends_with(|c: char| c == ':' || c.is_whitespace());
+        || text.ends_with(|last: char| last == ':' || last.is_whitespace());
     if !has_syntax && !is_ambiguous(text) && !text.contains(needs_escape) {
         return text.to_owned();
     }
-    let escape = |c| {
-        if needs_escape(c) {
-            format!("\\u{:04x}", u32::from(c))
+
+    // A JSON string is a double-quoted YAML string, except that YAML needs more escapes.
+    let json = Value::from(text).to_string();
+    let mut quoted = String::new();
+    for character in json.chars() {
+        if needs_escape(character) {
+            quoted += &format!("\\u{:04x}", u32::from(character));
         } else {
-            c.to_string()
+            quoted.push(character);
         }
-    };
-    Value::from(text).to_string().chars().map(escape).collect()
+    }
+    quoted
 }
 
 #[cfg(test)]
@@ -274,31 +336,41 @@ mod tests {
 
     #[test]
     fn json_keeps_numbers_and_key_order() {
-        let source = "{\n  \"z\": 12345678901234567890123.000,\n  \"a\\\"\": [\n    1e999,\n    \
-             \"1\",\n    null\n  ],\n  \"b\\\\\": true\n}\n";
+        let source = r#"{
+  "z": 12345678901234567890123.000,
+  "a\"": [
+    1e999,
+    "1",
+    null
+  ],
+  "b\\": true
+}
+"#;
+
         assert_eq!(to_json(&parse(source).unwrap()), source);
     }
 
     #[test]
     fn own_keys_override_merged_ones() {
-        let root =
-            parse("x: &x {a: p, b: q}\nz: {a: r, <<: *x, b: s}\nw: {<<: [*x, {c: t, a: u}]}")
-                .unwrap();
-        assert_eq!(
-            (&root["z"], &root["w"]),
-            (
-                &json!({"a": "r", "b": "s"}),
-                &json!({"a": "p", "b": "q", "c": "t"})
-            )
-        );
+        let source = "x: &x {a: p, b: q}\n\
+                      z: {a: r, <<: *x, b: s}\n\
+                      w: {<<: [*x, {c: t, a: u}]}";
+
+        let root = parse(source).unwrap();
+
+        assert_eq!(root["z"], json!({"a": "r", "b": "s"}));
+        assert_eq!(root["w"], json!({"a": "p", "b": "q", "c": "t"}));
     }
 
     #[test]
     fn unrepresentable_documents_are_rejected() {
-        let bomb: String = (1..40)
-            .map(|n| format!("a{n}: &a{n} [*a{0}, *a{0}]\n", n - 1))
-            .collect();
-        let bomb = format!("a0: &a0 {}\n{bomb}", "x".repeat(100_000));
+        // Each line refers to the previous one twice, and so doubles the size.
+        let mut exponential = format!("a0: &a0 {}\n", "x".repeat(100_000));
+        for level in 1..40 {
+            let previous = level - 1;
+            exponential += &format!("a{level}: &a{level} [*a{previous}, *a{previous}]\n");
+        }
+
         for source in [
             "",
             "a: b\n---\nc: d",
@@ -307,7 +379,7 @@ mod tests {
             "[a]: b",
             "&a [*a]",
             "a: \"\\uFFFF1\"",
-            &bomb,
+            &exponential,
         ] {
             assert!(parse(source).is_err(), "{source}");
         }
@@ -317,6 +389,7 @@ mod tests {
         #[test]
         fn strings_survive(text in "[a1 \n\r\t:#'\"\\\\|>&*~é\u{85}\u{a0}\u{2028}-]{0,8}") {
             let root = json!({ &text: [&text, [&text], { "a": &text }], "end": &text });
+
             prop_assert_eq!(&parse(&to_yaml(&root)).unwrap(), &root);
             prop_assert_eq!(&serde_saphyr::from_str::<Value>(&to_yaml(&root)).unwrap(), &root);
             prop_assert_eq!(&serde_json::from_str::<Value>(&to_json(&root)).unwrap(), &root);

@@ -1,0 +1,236 @@
+//! The objects that `oncegate openapi` adds to a document: parameters, the descriptions of errors
+//! and shared components. They depend only on a route's policy.
+
+use std::collections::BTreeMap;
+
+use http::StatusCode;
+use oncegate_core::idempotency::{Policy, policy::InFlight, protocol::cancel};
+use serde_json::{Value, json};
+
+use super::humanize;
+
+pub(super) const CANCEL_HEADER: &str = "Idempotency-Cancel";
+
+/// Returns the Parameter Object for the key source `name`, whose `in` is `location`.
+pub(super) fn key_parameter(location: &str, name: &str, policy: &Policy) -> Value {
+    let rules = &policy.key;
+
+    let mut schema = json!({ "type": "string", "minLength": 1, "maxLength": rules.max_length });
+    if let Some(pattern) = &rules.pattern
+        && is_portable(pattern.source())
+    {
+        schema["pattern"] = json!(format!("^(?:{})$", pattern.source()));
+    }
+
+    let mut description = format!(
+        "Use a new random value for each operation and the same value for its retries. The \
+         operation is executed at most once, and retries receive the original response. Retained \
+         for {}.",
+        humanize::duration(policy.retention),
+    );
+    let has_other_sources = rules.sources.len() > 1;
+    if !rules.required && !has_other_sources {
+        description += " Without it, every request is executed.";
+    }
+
+    json!({
+        "name": name,
+        "in": location,
+        "required": is_parameter_required(policy),
+        "description": description,
+        "schema": schema,
+    })
+}
+
+/// Returns whether the key's parameter is required. OpenAPI cannot require one of several
+/// alternatives, so it is required only if it is the only source.
+pub(super) fn is_parameter_required(policy: &Policy) -> bool {
+    policy.key.required && policy.key.sources.len() == 1
+}
+
+/// Returns whether the route has a `key.pattern` that [`key_parameter`] must omit.
+pub(super) fn omits_key_pattern(policy: &Policy) -> bool {
+    let pattern = policy.key.pattern.as_ref();
+    pattern.is_some_and(|pattern| !is_portable(pattern.source()))
+}
+
+/// Conservatively checks that `pattern` has the same meaning in ECMA-262, the regex dialect of
+/// OpenAPI.
+fn is_portable(pattern: &str) -> bool {
+    const NON_PORTABLE: [&str; 10] = [
+        "(?", "\\A", "\\z", "\\p", "\\P", "\\x", "\\u", "[[", "&&", "--",
+    ];
+
+    // A non-capturing group is portable, although it starts with `(?`.
+    let simplified = pattern.replace("(?:", "(");
+    !NON_PORTABLE
+        .iter()
+        .any(|syntax| simplified.contains(syntax))
+}
+
+/// Returns the Parameter Object for `Idempotency-Cancel`.
+pub(super) fn cancel_parameter() -> Value {
+    let description = "To give up on an operation, send its request again with this header. That \
+         request is never executed. Idempotency-Status: cancelled means that the operation did not \
+         run and will not run. Any other response is that of a retry, and nothing is undone.";
+
+    json!({
+        "name": CANCEL_HEADER,
+        "in": "header",
+        "required": false,
+        "description": description,
+        "schema": { "type": "string", "enum": ["true"] },
+    })
+}
+
+/// Returns the value of `x-idempotency-key` if parameters alone do not describe the key. Body
+/// schemas are not edited, because other operations may share them.
+pub(super) fn key_extension(policy: &Policy) -> Option<Value> {
+    let rules = &policy.key;
+    if rules.sources.len() == 1 && !rules.has_body_field() && !rules.has_request_hash() {
+        return None;
+    }
+
+    let mut sentences = Vec::new();
+    if rules.fields().next().is_some() {
+        sentences.push(format!(
+            "Send the idempotency key in {}.",
+            humanize::key_fields(policy)
+        ));
+    }
+    if rules.has_request_hash() {
+        sentences.push(humanize::request_hash(policy));
+    }
+
+    let sources: Vec<String> = rules.sources.iter().map(ToString::to_string).collect();
+    let required = rules.required && !rules.has_request_hash();
+    Some(json!({ "sources": sources, "required": required, "description": sentences.join(" ") }))
+}
+
+/// Returns the description of each of oncegate's errors by status.
+pub(super) fn error_descriptions(policy: &Policy) -> BTreeMap<u16, String> {
+    const TOO_LARGE: &str =
+        "The body is too large (request-too-large). This request was not executed.";
+    const BAD_GATEWAY: &str = "The API was unreachable or its response was lost. \
+                               Idempotency-Status says whether it was executed.";
+    const UNAVAILABLE: &str =
+        "This request was not executed; retry with the same key after Retry-After.";
+    const TIMEOUT: &str = "The API did not respond in time, and may still execute the request. \
+                           Retry with the same key.";
+
+    let mut descriptions = BTreeMap::from([
+        (400, describe_bad_request(policy)),
+        (413, TOO_LARGE.to_owned()),
+        (502, BAD_GATEWAY.to_owned()),
+        (503, UNAVAILABLE.to_owned()),
+        (504, TIMEOUT.to_owned()),
+    ]);
+
+    let conflict = describe_conflict(policy);
+    let reused = "key was used for a different request (key-reused)";
+    if policy.mismatch_status == StatusCode::CONFLICT {
+        descriptions.insert(409, format!("{conflict}; or the {reused}."));
+    } else {
+        descriptions.insert(409, format!("{conflict}."));
+        descriptions.insert(policy.mismatch_status.as_u16(), format!("The {reused}."));
+    }
+
+    if cancel::check_route(policy).is_ok() {
+        let refused = " Or Idempotency-Cancel cannot be honoured (cancel-unsupported).";
+        descriptions.entry(400).or_default().push_str(refused);
+
+        let cancelled = "The operation was cancelled, and was never executed (cancelled).";
+        descriptions.insert(410, cancelled.to_owned());
+    }
+    descriptions
+}
+
+fn describe_bad_request(policy: &Policy) -> String {
+    let unidentified = "the caller cannot be identified (caller-unknown)";
+
+    // Without key fields, the request's hash is the only key, so it cannot be missing.
+    let has_only_hash = policy.key.fields().next().is_none();
+    if has_only_hash && policy.fingerprint.body.names_a_format() {
+        return format!(
+            "The body is compressed, malformed or too large (key-invalid), or {unidentified}."
+        );
+    }
+    if has_only_hash {
+        return "The caller cannot be identified (caller-unknown).".to_owned();
+    }
+
+    let has_one_field = policy.key.fields().count() == 1;
+    let subject = match policy.key.headers().next() {
+        Some(header) if has_one_field => humanize::header(header),
+        Some(_) | None => format!("The key in {}", humanize::key_fields(policy)),
+    };
+    if policy.key.required && !policy.key.has_request_hash() {
+        format!("{subject} is missing (key-missing) or invalid (key-invalid), or {unidentified}.")
+    } else {
+        format!("{subject} is invalid (key-invalid), or {unidentified}.")
+    }
+}
+
+/// Lists the causes of a 409 other than a reused key, without a final full stop.
+fn describe_conflict(policy: &Policy) -> String {
+    let waits = match policy.in_flight {
+        InFlight::Reject => "",
+        InFlight::Wait { .. } => " after the wait timeout",
+    };
+    format!(
+        "The original request is still running{waits} (in-progress, with Retry-After); or its \
+         outcome is unknown (outcome-unknown); or it was executed but its response was not stored \
+         (response-not-stored); or it had a different credential or tenant header (caller-changed)"
+    )
+}
+
+/// Returns the Header Object for `Idempotency-Status`.
+pub(super) fn status_header() -> Value {
+    let description = "What happened to the operation: executed, replayed, in-progress, released, \
+         not-executed, mismatch, unknown, unrecorded, unprotected or cancelled.";
+    json!({ "description": description, "schema": { "type": "string" } })
+}
+
+/// Returns the schema of oncegate's problem responses (RFC 9457), valid in both OpenAPI 3.0 and
+/// JSON Schema.
+pub(super) fn problem_schema() -> Value {
+    json!({
+        "type": "object",
+        "description": "Problem details (RFC 9457). The Idempotency-Status header indicates \
+                        whether the operation was executed.",
+        "required": ["type", "title", "status", "detail", "error"],
+        "properties": {
+            "type": {
+                "type": "string",
+                "format": "uri",
+                "description": "Identifies the kind of error.",
+            },
+            "title": { "type": "string" },
+            "status": { "type": "integer" },
+            "detail": { "type": "string" },
+            "error": {
+                "type": "object",
+                "description": "The same error, in the shape that Stripe-style SDKs expect.",
+                "required": ["type", "code", "message"],
+                "properties": {
+                    "type": { "type": "string" },
+                    "code": { "type": "string" },
+                    "message": { "type": "string" },
+                },
+            },
+            "since": {
+                "type": "string",
+                "format": "date-time",
+                "description": "Start time of the operation whose outcome is unknown.",
+            },
+            "record_id": {
+                "type": "string",
+                "description": "Identifies the operation to the operator of the API.",
+            },
+            "original_status": {
+                "type": "integer",
+                "description": "Status of the original response, which was not stored.",
+            },
+        },
+    })
+}
