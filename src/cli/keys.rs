@@ -1,11 +1,13 @@
 //! `oncegate keys`: manages records through the admin API, which validates and audits each change.
 
 mod batch;
+mod export;
 mod list;
 mod purge;
 mod record_commands;
 mod record_selector;
 mod shared_reference;
+mod verdict_file;
 
 use clap::Subcommand;
 
@@ -55,13 +57,16 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
 }
 
 fn reindex(connection: &AdminArgs) -> Result<Exit, CliError> {
-    let reply: serde_json::Value = connection.client()?.post("/records/reindex", None)?;
-    Ok(output::print(if reply["rebuilding"] == true {
+    let client = connection.client()?;
+    let reply: serde_json::Value = client.post("/records/reindex", None)?;
+
+    let text = if reply["rebuilding"] == true {
         "the index is being rebuilt in the background; listings scan the store until it is \
          complete\n"
     } else {
         "the index of this store is always complete; nothing to rebuild\n"
-    }))
+    };
+    Ok(output::print(text))
 }
 
 #[cfg(test)]
@@ -70,69 +75,46 @@ mod tests {
 
     use crate::cli::Cli;
 
-    fn parses(arguments: &[&str]) -> bool {
-        Cli::try_parse_from([&["oncegate", "keys"], arguments].concat()).is_ok()
+    /// Returns whether clap accepts these space-separated arguments of `oncegate keys`. `ID` stands
+    /// for a record ID.
+    fn parses(arguments: &str) -> bool {
+        let record_id = "0".repeat(64);
+        let command_line = format!("oncegate keys {arguments}").replace("ID", &record_id);
+        Cli::try_parse_from(command_line.split(' ')).is_ok()
     }
 
     #[test]
     fn show_requires_either_record_id_or_key() {
-        let record_id = "0".repeat(64);
-        assert!(parses(&["show", &record_id]));
-        assert!(parses(&[
-            "show",
-            "--key",
-            "k",
-            "--caller",
-            "Authorization: Bearer a",
-            "--route",
-            "r"
-        ]));
-        assert!(!parses(&["show"]));
-        assert!(!parses(&["show", &record_id, "--key", "k"]));
+        assert!(parses("show ID"));
+        assert!(parses("show --key k --caller Authorization:a --route r"));
+
+        assert!(!parses("show"));
+        assert!(!parses("show ID --key k"));
     }
 
     #[test]
     fn resolve_requires_one_outcome_and_a_reason() {
-        let record_id = "0".repeat(64);
-        let resolve = |rest: &[&str]| parses(&[&["resolve", record_id.as_str()], rest].concat());
-        assert!(resolve(&["--executed", "--reason", "r"]));
-        assert!(resolve(&[
-            "--executed",
-            "--status",
-            "201",
-            "--body",
-            "x",
-            "--content-type",
-            "a/b",
-            "--reason",
-            "r"
-        ]));
-        assert!(resolve(&["--not-executed", "--reason", "r"]));
-        assert!(!resolve(&["--reason", "r"]));
-        assert!(!resolve(&["--executed"]));
-        assert!(!resolve(&["--executed", "--not-executed", "--reason", "r"]));
-        assert!(!resolve(&[
-            "--not-executed",
-            "--status",
-            "201",
-            "--reason",
-            "r"
-        ]));
-        assert!(!resolve(&[
-            "--executed",
-            "--content-type",
-            "a/b",
-            "--reason",
-            "r"
-        ]));
+        let resolve = |options: &str| parses(&format!("resolve ID {options}"));
+
+        assert!(resolve("--executed --reason r"));
+        assert!(resolve(
+            "--executed --status 201 --body x --content-type a/b --reason r"
+        ));
+        assert!(resolve("--not-executed --reason r"));
+
+        assert!(!resolve("--reason r"));
+        assert!(!resolve("--executed"));
+        assert!(!resolve("--executed --not-executed --reason r"));
+        assert!(!resolve("--not-executed --status 201 --reason r"));
+        assert!(!resolve("--executed --content-type a/b --reason r"));
     }
 
     #[test]
     fn resolve_from_file_excludes_the_options_for_one_record() {
-        let record_id = "0".repeat(64);
-        assert!(parses(&["resolve", "--from", "f", "--dry-run"]));
+        assert!(parses("resolve --from f --dry-run"));
+
         for other in [
-            record_id.as_str(),
+            "ID",
             "--executed",
             "--key=k",
             "--status=201",
@@ -140,15 +122,8 @@ mod tests {
             "--route=r",
             "--attempt=a",
         ] {
-            assert!(!parses(&["resolve", "--from", "f", other]), "{other}");
+            assert!(!parses(&format!("resolve --from f {other}")), "{other}");
         }
-        assert!(!parses(&[
-            "resolve",
-            &record_id,
-            "--not-executed",
-            "--reason",
-            "r",
-            "--dry-run"
-        ]));
+        assert!(!parses("resolve ID --not-executed --reason r --dry-run"));
     }
 }

@@ -1,6 +1,6 @@
 //! `oncegate keys purge`: repeats `POST /records/purge` until the whole store has been scanned.
 
-use std::{collections::BTreeMap, fmt::Write};
+use std::collections::BTreeMap;
 
 use serde_json::json;
 
@@ -58,16 +58,27 @@ pub(super) struct Args {
 }
 
 fn parse_seconds(text: &str) -> Result<u64, &'static str> {
-    let duration = humantime::parse_duration(text)
-        .ok()
-        .filter(|duration| duration.subsec_nanos() == 0);
-    duration
-        .map(|duration| duration.as_secs())
-        .ok_or("expected a duration in whole seconds, such as 90s, 30m or 12h")
+    match humantime::parse_duration(text) {
+        Ok(duration) if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
+        Ok(_) | Err(_) => Err("expected a duration in whole seconds, such as 90s, 30m or 12h"),
+    }
 }
 
 pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
     let client = args.connection.client()?;
+    let totals = purge_all_pages(&client, args)?;
+
+    if totals.purged_by_route.is_empty()
+        && let Some(route) = &args.route
+        && let Some(hint) = route_hint(&client, route)
+    {
+        output::print_stderr(&hint);
+    }
+    Ok(output::print(&totals.report()))
+}
+
+/// Purges one page of the store after another, and prints the progress.
+fn purge_all_pages(client: &AdminClient, args: &Args) -> Result<Totals, CliError> {
     let mut request = PurgeRequest {
         route: args.route.clone(),
         status: args.status.clone(),
@@ -77,85 +88,116 @@ pub(super) fn execute(args: &Args) -> Result<Exit, CliError> {
         reason: args.reason.clone(),
         cursor: None,
     };
-    let verb = if args.dry_run {
-        "would purge"
-    } else {
-        "purged"
+    let mut totals = Totals {
+        dry_run: args.dry_run,
+        ..Totals::default()
     };
-    let (mut scanned, mut by_route, mut sample) = (0, BTreeMap::<String, usize>::new(), Vec::new());
-    let mut report = loop {
+
+    loop {
         let page: PurgePage = client.post("/records/purge", Some(&json!(request)))?;
-        scanned += page.scanned;
-        sample.extend(page.records);
-        sample.truncate(MAX_PURGE_SAMPLE);
+        request.cursor = page.cursor.clone();
+        totals.add(page);
+
+        if request.cursor.is_none() {
+            return Ok(totals);
+        }
+        output::print_stderr(&format!("{} so far\n", totals.summary()));
+    }
+}
+
+/// The sum of the pages so far. In a dry run, records count as purged although they still exist.
+#[derive(Default)]
+struct Totals {
+    dry_run: bool,
+    scanned: usize,
+    purged_by_route: BTreeMap<String, usize>,
+    /// The first records that a dry run has selected.
+    sample: Vec<RecordInfo>,
+}
+
+impl Totals {
+    fn add(&mut self, page: PurgePage) {
+        self.scanned += page.scanned;
         for (route, count) in page.purged {
-            *by_route.entry(route).or_default() += count;
+            *self.purged_by_route.entry(route).or_default() += count;
         }
-        let total = format!(
-            "{verb} {} of {}",
-            by_route.values().sum::<usize>(),
-            pluralize(scanned, "record")
-        );
-        if page.cursor.is_none() {
-            break total + "\n";
+
+        self.sample.extend(page.records);
+        self.sample.truncate(MAX_PURGE_SAMPLE);
+    }
+
+    fn purged(&self) -> usize {
+        self.purged_by_route.values().sum()
+    }
+
+    /// Returns a text such as `purged 3 of 10 records`.
+    fn summary(&self) -> String {
+        let verb = if self.dry_run {
+            "would purge"
+        } else {
+            "purged"
+        };
+        let scanned = pluralize(self.scanned, "record");
+        format!("{verb} {} of {scanned}", self.purged())
+    }
+
+    fn report(&self) -> String {
+        let mut text = format!("{}\n", self.summary());
+        for (route, count) in &self.purged_by_route {
+            text += &format!("  {route}: {count}\n");
         }
-        output::print_stderr(&format!("{total} so far\n"));
-        request.cursor = page.cursor;
-    };
-    for (route, count) in &by_route {
-        let _ = writeln!(report, "  {route}: {count}");
+
+        if !self.sample.is_empty() {
+            text += &table(&self.sample, self.purged());
+        }
+        if !self.purged_by_route.is_empty() {
+            text += "Purged keys can execute again if a client retries them.\n";
+        }
+        text
     }
-    if !sample.is_empty() {
-        report.push_str(&table(&sample, by_route.values().sum()));
-    }
-    if !by_route.is_empty() {
-        report.push_str("Purged keys can execute again if a client retries them.\n");
-    } else if let Some(hint) = args
-        .route
-        .as_deref()
-        .and_then(|route| route_hint(&client, route))
-    {
-        output::print_stderr(&hint);
-    }
-    Ok(output::print(&report))
 }
 
 /// Formats a `sample` of the `total` records that a dry run has selected.
 fn table(sample: &[RecordInfo], total: usize) -> String {
-    let line = |[id, status, completed, route, references]: [&str; 5]| {
-        format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}")
-            .trim_end()
-            .to_owned()
-            + "\n"
-    };
-    let mut text = line(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
-    for info in sample {
-        let status = info
-            .status
-            .map_or("-".to_owned(), |status| status.to_string());
-        let [completed, route] =
-            [&info.changed_at, &info.route].map(|text| text.as_deref().unwrap_or("-"));
-        text += &line([&info.id, &status, completed, route, &describe_request(info)]);
+    let mut text = table_row(["RECORD_ID", "STATUS", "COMPLETED", "ROUTE", "REFERENCES"]);
+
+    for record in sample {
+        let status = match record.status {
+            Some(status) => status.to_string(),
+            None => "-".to_owned(),
+        };
+        let completed = record.changed_at.as_deref().unwrap_or("-");
+        let route = record.route.as_deref().unwrap_or("-");
+        let references = describe_request(record);
+        text += &table_row([&record.id, &status, completed, route, &references]);
     }
+
     if total > sample.len() {
-        let _ = writeln!(text, "and {} more", total - sample.len());
+        text += &format!("and {} more\n", total - sample.len());
     }
     text
+}
+
+fn table_row([id, status, completed, route, references]: [&str; 5]) -> String {
+    let row = format!("{id:<64}  {status:<6}  {completed:<24}  {route:<20}  {references}");
+    format!("{}\n", row.trim_end())
 }
 
 /// Returns a hint if the instance does not know `route`. That is no error, because records outlive
 /// a removed route.
 fn route_hint(client: &AdminClient, route: &str) -> Option<String> {
     let overview: serde_json::Value = client.get("/overview").ok()?;
-    let known: Vec<&str> = overview["routes"]
-        .as_object()?
-        .keys()
-        .map(String::as_str)
-        .collect();
-    let remedy = match closest_match(route, known.iter().copied()) {
+    let routes = overview["routes"].as_object()?;
+    if routes.is_empty() || routes.contains_key(route) {
+        return None;
+    }
+
+    let names: Vec<&str> = routes.keys().map(String::as_str).collect();
+    let remedy = match closest_match(route, names.iter().copied()) {
         Some(name) => format!("did you mean `{name}`?"),
-        None => format!("the routes are {}", quoted_list(&known)),
+        None => format!("the routes are {}", quoted_list(&names)),
     };
-    (!known.is_empty() && !known.contains(&route))
-        .then(|| format!("hint: no enforcing route is named `{route}`; {remedy}\n"))
+    Some(format!(
+        "hint: no enforcing route is named `{route}`; {remedy}\n"
+    ))
 }

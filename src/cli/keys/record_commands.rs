@@ -1,9 +1,9 @@
 //! The commands that operate on one record: `oncegate keys show`, `resolve` and `release`.
 
-use std::{fmt::Write, path::PathBuf};
+use std::path::PathBuf;
 
 use oncegate_core::idempotency::RecordId;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use super::{
     AdminArgs, CliError, Exit, Format, batch, record_selector::RecordSelector, shared_reference,
@@ -34,10 +34,11 @@ impl Show {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         let (client, record_id) = self.selector.resolve(&self.connection)?;
         let record: Value = client.get(&format!("/records/{record_id}"))?;
-        Ok(output::print(&match self.format {
-            Format::Json => format!("{record:#}\n"),
-            Format::Text => describe(&record),
-        }))
+
+        match self.format {
+            Format::Json => Ok(output::print_json(&record)),
+            Format::Text => Ok(output::print(&describe(&record))),
+        }
     }
 }
 
@@ -68,7 +69,9 @@ pub(super) struct Resolve {
 
     /// Apply the verdicts in this CSV or JSON file (- for standard input)
     #[arg(long, value_name = "FILE", groups = ["record", "outcome"])]
-    #[arg(conflicts_with_all = ["attempt", "status", "body", "content_type", "caller", "client_cert", "route"])]
+    #[arg(conflicts_with_all = [
+        "attempt", "status", "body", "content_type", "caller", "client_cert", "route",
+    ])]
     from: Option<PathBuf>,
 
     /// With --from, print the result of each row without changing any record
@@ -107,14 +110,14 @@ pub(super) struct Resolve {
 impl Resolve {
     pub(super) fn execute(&self) -> Result<Exit, CliError> {
         if let Some(file) = &self.from {
-            return batch::execute(
-                file,
-                self.reason.as_deref(),
-                self.dry_run,
-                self.force,
-                &self.connection,
-            );
+            let options = batch::Options {
+                default_reason: self.reason.as_deref(),
+                dry_run: self.dry_run,
+                force: self.force,
+            };
+            return batch::execute(file, &options, &self.connection);
         }
+
         let request = ResolveRequest {
             executed: self.executed,
             attempt: self.attempt.clone(),
@@ -124,20 +127,24 @@ impl Resolve {
             reason: self.reason.clone(),
         };
         let (client, record_id) = self.selector.resolve(&self.connection)?;
+
         // Clients choose references. If another caller's record has the same one, the response may
         // be that caller's.
-        if self.status.is_some()
-            && !self.force
-            && !shared_reference::find(&client, [record_id])?.is_empty()
-        {
-            return Err(CliError::failed(shared_reference::REFUSAL));
+        let attaches_response = self.status.is_some();
+        if attaches_response && !self.force {
+            let shared = shared_reference::find(&client, [record_id])?;
+            if !shared.is_empty() {
+                return Err(CliError::failed(shared_reference::REFUSAL));
+            }
         }
+
         post_action(&client, record_id, "resolve", json!(request))
     }
 }
 
 fn read_text_body(argument: &str) -> Result<String, CliError> {
-    String::from_utf8(input::read_body(argument)?).map_err(|_| {
+    let bytes = input::read_body(argument)?;
+    String::from_utf8(bytes).map_err(|_| {
         CliError::usage("the response given with --body is not UTF-8; only text can be stored")
     })
 }
@@ -175,38 +182,55 @@ impl Release {
     }
 }
 
+/// Sends `POST /records/{record_id}/{action}`, and prints how the record's state has changed.
 fn post_action(
     client: &AdminClient,
     record_id: RecordId,
-    verb: &str,
+    action: &str,
     body: Value,
 ) -> Result<Exit, CliError> {
-    let StateChange { id, before, after } =
-        client.post(&format!("/records/{record_id}/{verb}"), Some(&body))?;
+    let path = format!("/records/{record_id}/{action}");
+    let StateChange { id, before, after } = client.post(&path, Some(&body))?;
+
     Ok(output::print(&format!("{id}  {before} -> {after}\n")))
 }
 
 /// Formats a record as one line per JSON member.
 fn describe(record: &Value) -> String {
+    let Some(members) = record.as_object() else {
+        return String::new();
+    };
+
     let mut text = String::new();
-    for (name, value) in record.as_object().into_iter().flatten() {
-        let value = match value {
+    for (name, value) in members {
+        let label = name.replace('_', " ");
+        let description = match value {
             Value::String(text) => text.clone(),
             Value::Null => "-".to_owned(),
-            Value::Object(references) if name == "references" => references
-                .iter()
-                .map(|(source, value)| format!("{source}={value}"))
-                .collect::<Vec<_>>()
-                .join(" "),
-            Value::Object(parts) => {
-                let parts = parts.iter().filter(|(_, value)| !value.is_null());
-                let members = parts
-                    .map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')));
-                members.collect::<Vec<_>>().join(", ")
-            }
+            Value::Object(references) if name == "references" => describe_references(references),
+            Value::Object(object) => describe_object(object),
             Value::Bool(_) | Value::Number(_) | Value::Array(_) => value.to_string(),
         };
-        let _ = writeln!(text, "{:<22}{value}", name.replace('_', " "));
+        text += &format!("{label:<22}{description}\n");
     }
     text
+}
+
+/// Returns a text such as `json:/order="17" header:x-user="ann"`.
+fn describe_references(references: &Map<String, Value>) -> String {
+    let pairs: Vec<String> = references
+        .iter()
+        .map(|(source, value)| format!("{source}={value}"))
+        .collect();
+    pairs.join(" ")
+}
+
+/// Returns a text such as `stored true, status 201`, without the members that are null.
+fn describe_object(object: &Map<String, Value>) -> String {
+    let pairs: Vec<String> = object
+        .iter()
+        .filter(|(_, value)| !value.is_null())
+        .map(|(name, value)| format!("{name} {}", value.to_string().trim_matches('"')))
+        .collect();
+    pairs.join(", ")
 }

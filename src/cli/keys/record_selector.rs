@@ -6,8 +6,10 @@ use http::HeaderMap;
 use oncegate_core::{
     idempotency::{
         IdempotencyKey, RecordId,
-        identity::caller::{CallerError, UpstreamIdentity, VerifiedIdentity, bearer_token},
-        policy::{KeyRules, Mode, ScopeSource, Uniqueness},
+        identity::caller::{
+            CallerError, UpstreamIdentity, VerifiedIdentity, VerifiedToken, bearer_token,
+        },
+        policy::{KeyRules, Mode, ScopeRules, ScopeSource, Uniqueness},
     },
     routes::Route,
 };
@@ -65,6 +67,185 @@ pub(super) struct RecordSelector {
     route: Option<String>,
 }
 
+impl RecordSelector {
+    /// Returns an admin client and the ID of the selected record.
+    pub(super) fn resolve(
+        &self,
+        connection: &AdminArgs,
+    ) -> Result<(AdminClient, RecordId), CliError> {
+        match &self.record_id {
+            Some(digits) => self.resolve_by_id(digits, connection),
+            None => self.resolve_by_key(connection),
+        }
+    }
+
+    /// Selects the record whose ID is `digits`, or starts with them.
+    fn resolve_by_id(
+        &self,
+        digits: &str,
+        connection: &AdminArgs,
+    ) -> Result<(AdminClient, RecordId), CliError> {
+        // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
+        if self.has_option_that_requires_key() {
+            return Err(CliError::usage(
+                "--path, --query, --identity, --caller, --client-cert and --route require \
+                 --key and cannot be used with RECORD_ID",
+            ));
+        }
+
+        let is_lowercase_hex = digits
+            .bytes()
+            .all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+        if !is_lowercase_hex || !ID_DIGITS.contains(&digits.len()) {
+            return Err(CliError::usage(
+                "a record ID must be 64 lowercase hexadecimal digits, or the first 12 or more",
+            ));
+        }
+
+        let client = connection.client()?;
+        let record_id = match digits.parse() {
+            Ok(full_id) => full_id,
+            Err(_) => find_unresolved(&client, digits)?,
+        };
+        Ok((client, record_id))
+    }
+
+    fn has_option_that_requires_key(&self) -> bool {
+        !self.caller.is_empty()
+            || self.client_cert.is_some()
+            || self.identity.is_some()
+            || self.path.is_some()
+            || self.query.is_some()
+            || self.route.is_some()
+    }
+
+    /// Selects the record by computing its ID from `--key`, the caller and the configuration.
+    fn resolve_by_key(&self, connection: &AdminArgs) -> Result<(AdminClient, RecordId), CliError> {
+        let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
+        if source.is_empty() {
+            return Err(CliError::usage(
+                "--key needs the configuration to compute the record ID: pass --config FILE",
+            ));
+        }
+        let settings = source.load()?.settings;
+
+        let client = connection.client()?;
+        let record_id = self.derive_id(&settings)?;
+
+        let record = client.find_record::<serde_json::Value>(record_id)?;
+        if record.is_none() {
+            print_not_found_note(&settings);
+        }
+        Ok((client, record_id))
+    }
+
+    /// Derives the ID for each route that the request could have used, ignoring routes that the
+    /// arguments do not fit. Fails unless that gives exactly one ID.
+    fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
+        // An error reads "--caller number 2 is not of the form …".
+        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
+        let credentials = VerifiedIdentity {
+            token: decode_token(&headers),
+            certificate: derive_id::read_certificate_name(self.client_cert.as_deref())?,
+            upstream: self.identity.as_deref().map(UpstreamIdentity::new),
+        };
+
+        let mut record_ids = BTreeSet::new();
+        let mut last_error = None;
+        for route in settings
+            .routes
+            .all()
+            .filter(|route| self.may_have_used(route))
+        {
+            match self.id_for_route(settings, route, &headers, &credentials) {
+                Ok(record_id) => {
+                    record_ids.insert(record_id);
+                }
+                Err(reason) => last_error = Some(reason),
+            }
+        }
+
+        if record_ids.len() > 1 {
+            return Err(CliError::usage(
+                "the record ID depends on the route: select one with --route NAME",
+            ));
+        }
+        if let Some(record_id) = record_ids.first() {
+            return Ok(*record_id);
+        }
+        match last_error {
+            Some(reason) => Err(CliError::usage(reason)),
+            None => Err(CliError::usage("the configuration has no such route")),
+        }
+    }
+
+    /// Returns whether `route` creates records, and `--route` does not name another one.
+    fn may_have_used(&self, route: &Route) -> bool {
+        let is_selected = self
+            .route
+            .as_deref()
+            .is_none_or(|name| name == &*route.name.0);
+        is_selected && route.policy.mode != Mode::Off
+    }
+
+    /// Returns the ID of the record on `route`, or why the arguments do not fit that route.
+    fn id_for_route(
+        &self,
+        settings: &Settings,
+        route: &Route,
+        headers: &HeaderMap,
+        credentials: &VerifiedIdentity,
+    ) -> Result<RecordId, String> {
+        let policy = &route.policy;
+        let key = self.key_for_route(route)?;
+
+        if policy.scope.uniqueness == Uniqueness::Global {
+            let record_id = RecordId::global(&settings.proxy.namespace, &key);
+            return Ok(record_id.keyed(&settings.store.hash_key));
+        }
+
+        if policy.scope.forward_auth.is_some() && credentials.upstream.is_none() {
+            let message = "`scope` lists forward-auth; pass the ID that the upstream reports with \
+                           --identity ID";
+            return Err(message.to_owned());
+        }
+
+        let query = self.query.as_deref().unwrap_or_default();
+        match derive_id::caller_and_id(settings, policy, headers, query, credentials, &key) {
+            Ok((_caller, record_id)) => Ok(record_id),
+            Err(error) => Err(describe_caller_error(&error, &policy.scope)),
+        }
+    }
+
+    /// Combines the values of `--key` and, with `key.per_path`, the path, as `route` does.
+    fn key_for_route(&self, route: &Route) -> Result<IdempotencyKey, String> {
+        let rules = &route.policy.key;
+
+        let mut parts = Vec::new();
+        for text in &self.key {
+            parts.push(parse_key(text, rules)?);
+        }
+        let key = parts
+            .into_iter()
+            .reduce(IdempotencyKey::combine)
+            .ok_or("pass RECORD_ID or --key")?;
+        if !rules.per_path {
+            return Ok(key);
+        }
+
+        if let Some(path) = &self.path {
+            return Ok(route.key_on_path(key, path));
+        }
+        // A template without parameters matches only one path.
+        if let Some(template) = route.template()
+            && !template.contains('{')
+        {
+            return Ok(route.key_on_path(key, template));
+        }
+        Err("the route has `key.per_path`; pass the request path with --path PATH".to_owned())
+    }
+}
+
 /// Returns the ID of the only claimed or unknown record whose ID starts with `prefix`.
 fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliError> {
     let mut ids = BTreeSet::new();
@@ -75,133 +256,51 @@ fn find_unresolved(client: &AdminClient, prefix: &str) -> Result<RecordId, CliEr
             ..ListQuery::default()
         };
         for page in client.record_pages(filters) {
-            // A search also finds references, which clients choose.
-            ids.extend(
-                page?
-                    .records
-                    .into_iter()
-                    .map(|record| record.id)
-                    .filter(|id| id.starts_with(prefix)),
-            );
+            for record in page?.records {
+                // A search also finds references, which clients choose.
+                if record.id.starts_with(prefix) {
+                    ids.insert(record.id);
+                }
+            }
         }
     }
-    match ids.first() {
-        Some(id) if ids.len() == 1 => id.parse().map_err(CliError::failed),
-        _ => Err(CliError::failed(format!(
-            "the IDs of {} start with {prefix}\n  hint: use the full ID from `oncegate keys list \
-             --search {prefix}`",
-            output::pluralize(ids.len(), "unresolved record")
-        ))),
+
+    if let Some(id) = ids.first()
+        && ids.len() == 1
+    {
+        return id.parse().map_err(CliError::failed);
     }
+
+    let records = output::pluralize(ids.len(), "unresolved record");
+    Err(CliError::failed(format!(
+        "the IDs of {records} start with {prefix}\n  \
+         hint: use the full ID from `oncegate keys list --search {prefix}`"
+    )))
 }
 
-impl RecordSelector {
-    /// Returns an admin client and the ID of the selected record.
-    pub(super) fn resolve(
-        &self,
-        connection: &AdminArgs,
-    ) -> Result<(AdminClient, RecordId), CliError> {
-        if let Some(record_id) = &self.record_id {
-            // clap does not enforce `requires = "key"` when --key would conflict with RECORD_ID.
-            if !self.caller.is_empty()
-                || self.client_cert.is_some()
-                || [&self.identity, &self.path, &self.query, &self.route]
-                    .iter()
-                    .any(|text| text.is_some())
-            {
-                return Err(CliError::usage(
-                    "--path, --query, --identity, --caller, --client-cert and --route require \
-                     --key and cannot be used with RECORD_ID",
-                ));
-            }
-            if !ID_DIGITS.contains(&record_id.len())
-                || !record_id
-                    .bytes()
-                    .all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'))
-            {
-                return Err(CliError::usage(
-                    "a record ID must be 64 lowercase hexadecimal digits, or the first 12 or more",
-                ));
-            }
-            let client = connection.client()?;
-            let record_id = record_id
-                .parse()
-                .or_else(|_| find_unresolved(&client, record_id))?;
-            return Ok((client, record_id));
-        }
-        let source = config_lookup::locate(connection.config.as_deref(), Flags::default());
-        if source.is_empty() {
-            return Err(CliError::usage(
-                "--key needs the configuration to compute the record ID: pass --config FILE",
-            ));
-        }
-        let settings = &source.load()?.settings;
-        let client = connection.client()?;
-        let record_id = self.derive_id(settings)?;
-        if client
-            .find_record::<serde_json::Value>(record_id)?
-            .is_none()
-        {
-            // If this configuration differs from the running instance's, the computed ID is wrong.
-            // Print a note, so that the operator does not take "not found" as proof that the
-            // request never ran.
-            output::print_stderr(&format!(
-                "note: no record found with this configuration (namespace `{}`, {}). Check that \
-                 the running instance uses the same configuration and environment variables.\n",
-                settings.store.namespace,
-                if settings.store.hash_key.id().is_some() {
-                    "with a hash key"
-                } else {
-                    "no hash key"
-                }
-            ));
-        }
-        Ok((client, record_id))
-    }
+/// Warns that the computed ID is wrong if this configuration differs from the running instance's.
+/// The operator must not take "not found" as proof that the request never ran.
+fn print_not_found_note(settings: &Settings) {
+    let namespace = &settings.store.namespace;
+    let hash_key = if settings.store.hash_key.id().is_some() {
+        "with a hash key"
+    } else {
+        "no hash key"
+    };
 
-    /// Derives the ID for each route that the request could have used, ignoring routes that the
-    /// arguments do not fit. Fails unless that gives exactly one ID.
-    fn derive_id(&self, settings: &Settings) -> Result<RecordId, CliError> {
-        // An error reads "--caller number 2 is not of the form …".
-        let headers = derive_id::parse_headers(&self.caller, "--caller number")?;
-        let certificate = derive_id::read_certificate_name(self.client_cert.as_deref())?;
-        // Decode the token without verifying it. It has usually expired by the time an operator
-        // investigates.
-        let token = bearer_token(&headers)
-            .ok()
-            .flatten()
-            .and_then(|token| jwt::unverified_claims(token).ok());
-        let upstream = self.identity.as_deref().map(UpstreamIdentity::new);
-        let credentials = VerifiedIdentity {
-            token,
-            certificate,
-            upstream,
-        };
-        let is_named = |route: &Route| {
-            self.route
-                .as_deref()
-                .is_none_or(|name| name == &*route.name.0)
-        };
-        let routes = settings
-            .routes
-            .all()
-            .filter(|route| route.policy.mode != Mode::Off && is_named(route));
-        let record_ids: Vec<_> = routes
-            .map(|route| id_for_route(self, settings, route, &headers, &credentials))
-            .collect();
-        let distinct: BTreeSet<RecordId> = record_ids.iter().flatten().copied().collect();
-        if distinct.len() > 1 {
-            return Err(CliError::usage(
-                "the record ID depends on the route: select one with --route NAME",
-            ));
-        }
-        match (distinct.first(), record_ids.last()) {
-            (Some(record_id), _) => Ok(*record_id),
-            // The arguments fit none of the routes. Report the reason for the last one.
-            (None, Some(Err(reason))) => Err(CliError::usage(reason)),
-            (None, _) => Err(CliError::usage("the configuration has no such route")),
-        }
-    }
+    output::print_stderr(&format!(
+        "note: no record found with this configuration (namespace `{namespace}`, {hash_key}). \
+         Check that the running instance uses the same configuration and environment variables.\n"
+    ));
+}
+
+/// Decodes the Bearer token without verifying it, because it has usually expired by the time an
+/// operator investigates.
+fn decode_token(headers: &HeaderMap) -> Option<VerifiedToken> {
+    let Ok(Some(token)) = bearer_token(headers) else {
+        return None;
+    };
+    jwt::unverified_claims(token).ok()
 }
 
 /// Parses `--key`. Header quoting is removed only if the key cannot come from the query or body.
@@ -213,6 +312,7 @@ fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
                 .to_owned()
         });
     }
+
     let header = rules
         .headers()
         .next()
@@ -221,76 +321,31 @@ fn parse_key(text: &str, rules: &KeyRules) -> Result<IdempotencyKey, String> {
         .map_err(|_| format!("--key is not a valid {header} value"))
 }
 
-fn id_for_route(
-    selector: &RecordSelector,
-    settings: &Settings,
-    route: &Route,
-    headers: &HeaderMap,
-    credentials: &VerifiedIdentity,
-) -> Result<RecordId, String> {
-    let policy = &route.policy;
-    let parts = selector
-        .key
-        .iter()
-        .map(|part| parse_key(part, &policy.key))
-        .collect::<Result<Vec<_>, _>>()?;
-    let mut key = parts
-        .into_iter()
-        .reduce(IdempotencyKey::combine)
-        .ok_or("pass RECORD_ID or --key")?;
-    if policy.key.per_path {
-        let path = selector
-            .path
-            .as_deref()
-            .or(route.template().filter(|template| !template.contains('{')));
-        key = route.key_on_path(
-            key,
-            path.ok_or("the route has `key.per_path`; pass the request path with --path PATH")?,
-        );
-    }
-    let query = selector.query.as_deref().unwrap_or_default();
-    if policy.scope.uniqueness == Uniqueness::Global {
-        return Ok(
-            RecordId::global(&settings.proxy.namespace, &key).keyed(&settings.store.hash_key)
-        );
-    }
-    if policy.scope.forward_auth.is_some() && credentials.upstream.is_none() {
-        return Err(
-            "`scope` lists forward-auth; pass the ID that the upstream reports with --identity ID"
-                .to_owned(),
-        );
-    }
-    match derive_id::caller_and_id(settings, policy, headers, query, credentials, &key) {
-        Ok((_, record_id)) => Ok(record_id),
-        Err(CallerError::Unknown) => {
-            let sources: Vec<String> = policy
-                .scope
-                .sources
-                .iter()
-                .map(ToString::to_string)
-                .collect();
-            let more_flags = if policy.scope.sources.contains(&ScopeSource::ClientCert) {
-                " and --client-cert"
-            } else {
-                ""
-            };
-            let query_flag = if policy.scope.query_names().next().is_some() {
-                " or --query"
-            } else {
-                ""
-            };
-            Err(format!(
+/// Says which options are needed to identify the caller.
+fn describe_caller_error(error: &CallerError, scope: &ScopeRules) -> String {
+    match error {
+        CallerError::Unknown => {
+            let mut options = "--caller 'NAME: VALUE'".to_owned();
+            if scope.query_names().next().is_some() {
+                options += " or --query";
+            }
+            if scope.sources.contains(&ScopeSource::ClientCert) {
+                options += " and --client-cert";
+            }
+
+            let sources: Vec<String> = scope.sources.iter().map(ToString::to_string).collect();
+            format!(
                 "cannot identify the caller without the client's credential; pass it with \
-                 --caller 'NAME: VALUE'{query_flag}{more_flags} (`scope` lists {})",
+                 {options} (`scope` lists {})",
                 sources.join(", ")
-            ))
+            )
         }
-        Err(CallerError::Unverified) => Err(
+        CallerError::Unverified => {
             "--caller must include a Bearer token with the JWT claim that identifies the caller"
-                .to_owned(),
-        ),
-        Err(CallerError::DuplicateCredential) => {
-            Err("--caller contains the same credential twice".to_owned())
+                .to_owned()
+        }
+        CallerError::DuplicateCredential => {
+            "--caller contains the same credential twice".to_owned()
         }
     }
 }

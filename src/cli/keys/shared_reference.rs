@@ -23,36 +23,59 @@ pub(super) fn find(
     client: &AdminClient,
     ids: impl IntoIterator<Item = RecordId>,
 ) -> Result<HashSet<RecordId>, CliError> {
-    // The operator's database may ignore case and padding.
-    let normalize = |value: &String| value.trim().to_lowercase();
-    // For each reference value, the ID and caller of those of `ids` that have it.
-    let mut holders: HashMap<String, Vec<(RecordId, Option<String>)>> = HashMap::new();
-    for id in ids {
-        let record: RecordInfo = client.find_record(id)?.unwrap_or_default();
-        for value in record.references.values() {
-            holders
-                .entry(normalize(value))
-                .or_default()
-                .push((id, record.caller.clone()));
-        }
-    }
+    let holders_by_value = read_references(client, ids)?;
+
     let mut shared = HashSet::new();
-    if holders.is_empty() {
+    if holders_by_value.is_empty() {
         return Ok(shared);
     }
+
     for page in client.record_pages(ListQuery::default()) {
         for other in page?.records {
-            let same_value = other
+            let holders_of_same_value = other
                 .references
                 .values()
-                .filter_map(|value| holders.get(&normalize(value)))
+                .filter_map(|value| holders_by_value.get(&normalize(value)))
                 .flatten();
-            shared.extend(
-                same_value
-                    .filter(|(_, caller)| *caller != other.caller)
-                    .map(|(id, _)| *id),
-            );
+            for holder in holders_of_same_value {
+                if holder.caller != other.caller {
+                    shared.insert(holder.id);
+                }
+            }
         }
     }
     Ok(shared)
+}
+
+/// A record that has a certain reference value.
+struct Holder {
+    id: RecordId,
+    caller: Option<String>,
+}
+
+/// Reads the records with these `ids`, and groups them by each of their normalized references.
+fn read_references(
+    client: &AdminClient,
+    ids: impl IntoIterator<Item = RecordId>,
+) -> Result<HashMap<String, Vec<Holder>>, CliError> {
+    let mut holders_by_value: HashMap<String, Vec<Holder>> = HashMap::new();
+    for id in ids {
+        let Some(record) = client.find_record::<RecordInfo>(id)? else {
+            continue;
+        };
+
+        for value in record.references.values() {
+            let holders = holders_by_value.entry(normalize(value)).or_default();
+            holders.push(Holder {
+                id,
+                caller: record.caller.clone(),
+            });
+        }
+    }
+    Ok(holders_by_value)
+}
+
+/// Removes differences of case and padding, because the operator's database may ignore them.
+fn normalize(value: &str) -> String {
+    value.trim().to_lowercase()
 }
