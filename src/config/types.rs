@@ -1,25 +1,28 @@
 //! Types of configuration values: bounded numbers, enumerations, methods, header names and status
 //! codes. Submodules parse the values that have a syntax of their own.
 
+mod address;
 pub(super) mod encryption_key;
 pub(super) mod outcome;
+mod patterns;
+mod scope_source;
 pub(super) mod store_url;
 pub(super) mod strings;
 pub(super) mod units;
 
 use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
-use http::{HeaderName, Method};
+use http::{HeaderName, Method, StatusCode, uri::PathAndQuery};
 use oncegate_core::idempotency::policy::{
-    Anonymous, BodyFormat, KeySource, Mode, OnStoreDown, ParseStatusError, Preset, StatusPattern,
-    Uniqueness,
+    Anonymous, AuthorizeRequest, BodyFormat, KeySource, Mode, OnStoreDown, ParseStatusError,
+    Preset, StatusPattern, Uniqueness,
 };
 use schemars::{Schema, json_schema};
 use strum::{EnumString, VariantNames};
 
 use super::{
     suggest::{closest_match, quoted_list},
-    value::{FromText, ParseError},
+    value::{FromText, LIST_MARK, ParseError},
 };
 use crate::{
     telemetry::log::Format,
@@ -70,6 +73,19 @@ impl<const MIN: u64, const MAX: u64> FromText for BoundedInt<MIN, MAX> {
     }
 }
 
+fn parse_integer(text: &str, range: RangeInclusive<u64>) -> Result<u64, ParseError> {
+    if let Ok(number) = text.parse()
+        && range.contains(&number)
+    {
+        return Ok(number);
+    }
+
+    let hint = format!("use a value from {} to {}", range.start(), range.end());
+    Err(ParseError::new(format!("{text} is out of range")).hint(hint))
+}
+
+const MAX_REPLICAS: u64 = 100;
+
 /// The value of `store.wait_replicas`, or `None` for the empty string, which means that it is not
 /// set.
 #[derive(Clone, Copy)]
@@ -79,13 +95,18 @@ impl FromText for ReplicaCount {
     const EXPECTED: &'static str = "an integer";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let count = Option::<BoundedInt<0, 100>>::parse(text)?;
-        Ok(Self(count.and_then(|count| u32::try_from(count.0).ok())))
+        if text.is_empty() {
+            return Ok(Self(None));
+        }
+
+        let count = parse_integer(text, 0..=MAX_REPLICAS)?;
+        Ok(Self(u32::try_from(count).ok()))
     }
 
     fn schema() -> Schema {
-        let count = BoundedInt::<0, 100>::schema();
-        json_schema!({ "anyOf": [count, { "type": "string", "maxLength": 0 }] })
+        let count = BoundedInt::<0, MAX_REPLICAS>::schema();
+        let empty_string = json_schema!({ "type": "string", "maxLength": 0 });
+        json_schema!({ "anyOf": [count, empty_string] })
     }
 }
 
@@ -100,24 +121,14 @@ impl<T: FromText> FromText for Auto<T> {
         if text == "auto" {
             return Ok(Self(None));
         }
-        T::parse(text)
-            .map(|value| Self(Some(value)))
-            .map_err(|error| error.hint("the default is \"auto\""))
+
+        let value = T::parse(text).map_err(|error| error.hint("the default is \"auto\""))?;
+        Ok(Self(Some(value)))
     }
 
     fn schema() -> Schema {
         json_schema!({ "anyOf": [T::schema(), { "type": "string", "enum": ["auto"] }] })
     }
-}
-
-fn parse_integer(text: &str, range: RangeInclusive<u64>) -> Result<u64, ParseError> {
-    text.parse()
-        .ok()
-        .filter(|number| range.contains(number))
-        .ok_or_else(|| {
-            let hint = format!("use a value from {} to {}", range.start(), range.end());
-            ParseError::new(format!("{text} is out of range")).hint(hint)
-        })
 }
 
 /// A duration from `MIN` milliseconds to ten years.
@@ -129,17 +140,24 @@ impl<const MIN: u64> FromText for BoundedDuration<MIN> {
     const PATTERN: &'static str = "^[0-9]+(ms|s|m|h|d)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let (duration, minimum) = (units::parse_duration(text)?, Duration::from_millis(MIN));
+        let duration = units::parse_duration(text)?;
+
+        let minimum = Duration::from_millis(MIN);
         if duration < minimum {
-            let minimum = units::format_duration(minimum);
-            return Err(ParseError::new(format!("`{text}` is too short"))
-                .hint(format!("use at least {minimum}")));
+            let hint = format!("use at least {}", units::format_duration(minimum));
+            return Err(ParseError::new(format!("`{text}` is too short")).hint(hint));
         }
+
         Ok(Self(duration))
     }
 
     fn schema() -> Schema {
-        json_schema!({ "type": "string", "x-type": if MIN == 0 { "duration, may be 0" } else { "duration" } })
+        let type_name = if MIN == 0 {
+            "duration, may be 0"
+        } else {
+            "duration"
+        };
+        json_schema!({ "type": "string", "x-type": type_name })
     }
 }
 
@@ -156,25 +174,29 @@ impl<const MIN: u64, const MAX: u64> FromText for BoundedSize<MIN, MAX> {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         let bytes = units::parse_size(text)?;
-        if (MIN..=MAX).contains(&bytes) {
-            return Ok(Self(bytes));
+
+        if !(MIN..=MAX).contains(&bytes) {
+            let min = units::format_size(MIN);
+            let max = units::format_size(MAX);
+            let hint = format!("use a size from {min} to {max}");
+            return Err(ParseError::new(format!("`{text}` is out of range")).hint(hint));
         }
-        let range = format!(
-            "use a size from {} to {}",
-            units::format_size(MIN),
-            units::format_size(MAX)
-        );
-        Err(ParseError::new(format!("`{text}` is out of range")).hint(range))
+
+        Ok(Self(bytes))
     }
 
     fn schema() -> Schema {
-        let (min, max) = (units::format_size(MIN), units::format_size(MAX));
-        let name = match (MIN, MAX) {
-            (_, UNLIMITED_SIZE) => format!("size, at least {min}"),
-            (0, _) => format!("size, up to {max}"),
-            _ => format!("size, {min} to {max}"),
+        let min = units::format_size(MIN);
+        let max = units::format_size(MAX);
+
+        let type_name = if MAX == UNLIMITED_SIZE {
+            format!("size, at least {min}")
+        } else if MIN == 0 {
+            format!("size, up to {max}")
+        } else {
+            format!("size, {min} to {max}")
         };
-        json_schema!({ "type": "string", "x-type": name })
+        json_schema!({ "type": "string", "x-type": type_name })
     }
 }
 
@@ -210,10 +232,12 @@ impl FromText for tracing::Level {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         // `Level::from_str` also accepts numbers and uppercase names.
+        if !Self::CHOICES.contains(&text) {
+            return Err(unknown_choice(text, Self::CHOICES));
+        }
+
         text.parse()
-            .ok()
-            .filter(|_| Self::CHOICES.contains(&text))
-            .ok_or_else(|| unknown_choice(text, Self::CHOICES))
+            .map_err(|_| unknown_choice(text, Self::CHOICES))
     }
 }
 
@@ -250,21 +274,53 @@ impl FromText for Method {
     const PATTERN: &'static str = "^[A-Z][A-Z0-9-]*$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let method = Self::from_bytes(text.as_bytes()).map_err(|_| {
-            ParseError::new(format!("`{text}` is not a method"))
-                .hint("use an HTTP method such as `POST`")
-        })?;
-        let upper = text.to_ascii_uppercase();
-        if upper != text {
-            let error = ParseError::new(format!("method `{text}` must be uppercase"));
-            return Err(error.hint(format!("did you mean `{upper}`?")));
+        let Ok(method) = Self::from_bytes(text.as_bytes()) else {
+            let hint = "use an HTTP method such as `POST`";
+            return Err(ParseError::new(format!("`{text}` is not a method")).hint(hint));
+        };
+
+        let uppercase = text.to_ascii_uppercase();
+        if uppercase != text {
+            let hint = format!("did you mean `{uppercase}`?");
+            return Err(ParseError::new(format!("method `{text}` must be uppercase")).hint(hint));
         }
+
         if matches!(method, Self::CONNECT | Self::TRACE) {
-            return Err(ParseError::new(format!(
-                "`{text}` cannot be protected: oncegate never forwards this method"
-            )));
+            let message =
+                format!("`{text}` cannot be protected: oncegate never forwards this method");
+            return Err(ParseError::new(message));
         }
+
         Ok(method)
+    }
+}
+
+impl FromText for AuthorizeRequest {
+    const EXPECTED: &'static str = "a request like \"GET /me\"";
+    const PATTERN: &'static str = "^$|^(GET|HEAD) /";
+
+    fn parse(text: &str) -> Result<Self, ParseError> {
+        let invalid = |message: &str| ParseError::new(message).hint("for example `GET /me`");
+
+        let Some((method_name, path)) = text.split_once(' ') else {
+            return Err(invalid("expected a method and a path"));
+        };
+        let method = match method_name {
+            "GET" => Method::GET,
+            "HEAD" => Method::HEAD,
+            _ => return Err(invalid("the authorization request must use GET or HEAD")),
+        };
+
+        // The parser silently drops a fragment, which the comparison with `path` detects.
+        if let Ok(target) = path.parse::<PathAndQuery>()
+            && path.starts_with('/')
+            && target.as_str() == path
+        {
+            return Ok(Self { method, target });
+        }
+
+        let message = "the request target must be a percent-encoded path starting with `/`";
+        Err(invalid(message))
     }
 }
 
@@ -291,11 +347,13 @@ impl FromText for HeaderName {
     fn parse(text: &str) -> Result<Self, ParseError> {
         let name = Self::from_bytes(text.as_bytes())
             .map_err(|_| ParseError::new(format!("`{text}` is not a valid header name")))?;
+
         if FRAMING_HEADERS.contains(&name.as_str()) {
             let hint =
                 "framing, routing and hop-by-hop headers can change in transit; use another header";
             return Err(ParseError::new(format!("`{text}` cannot be used here")).hint(hint));
         }
+
         Ok(name)
     }
 }
@@ -305,52 +363,71 @@ impl FromText for KeySource {
     const PATTERN: &'static str = "^(request-hash|(header|json|xml|form|query):.+)$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if let Some(list) = text.strip_prefix(super::value::LIST_MARK) {
-            // A nested list is a combined key. It arrives as text, with `LIST_MARK` before each
-            // element. The error omits that text, because an element may be a secret from `${…}`.
-            let error = ParseError::new("a combined key must list two or more fields").hint(
-                "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` \
-                     for each",
-            );
-            let field = |text| Self::parse(text).ok()?.fields().first().cloned();
-            let fields: Option<Vec<_>> = list.split(super::value::LIST_MARK).map(field).collect();
-            return fields
-                .filter(|fields| fields.len() > 1)
-                .map(Self::Combined)
-                .ok_or(error);
+        if let Some(list) = text.strip_prefix(LIST_MARK) {
+            return parse_combined_key(list);
         }
+
         let source = text.parse::<Self>().map_err(|error| {
-            let alternative = if text.contains(':') {
-                ""
-            } else {
-                ", or `request-hash`"
-            };
-            ParseError::new(format!("`{text}` is not a key source"))
-                .hint(format!("{error}{alternative}"))
+            let mut hint = error.to_string();
+            if !text.contains(':') {
+                hint.push_str(", or `request-hash`");
+            }
+            ParseError::new(format!("`{text}` is not a key source")).hint(hint)
         })?;
+
+        // The source's own parser accepts framing headers.
         if let Some(name) = source.as_header() {
             HeaderName::parse(name.as_str())?;
         }
+
         Ok(source)
     }
 
     fn schema() -> Schema {
-        let combined = json_schema!({ "type": "array", "items": { "type": "string", "title": Self::EXPECTED } });
-        json_schema!({ "anyOf": [{ "type": "string" }, combined], "x-type": "source" })
+        let single = json_schema!({ "type": "string" });
+        let combined = json_schema!({
+            "type": "array",
+            "items": { "type": "string", "title": Self::EXPECTED },
+        });
+        json_schema!({ "anyOf": [single, combined], "x-type": "source" })
     }
+}
+
+/// Parses a key that combines several fields. It is written as a nested list in `key.sources`, and
+/// arrives here as text with [`LIST_MARK`] between the elements.
+fn parse_combined_key(list: &str) -> Result<KeySource, ParseError> {
+    // The error quotes no element, because one may be a secret from `${…}`.
+    let invalid = || {
+        let hint = "use `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME` or `query:NAME` \
+                    for each";
+        ParseError::new("a combined key must list two or more fields").hint(hint)
+    };
+
+    let mut fields = Vec::new();
+    for element in list.split(LIST_MARK) {
+        let Ok(KeySource::Field(field)) = KeySource::parse(element) else {
+            return Err(invalid());
+        };
+        fields.push(field);
+    }
+
+    if fields.len() < 2 {
+        return Err(invalid());
+    }
+    Ok(KeySource::Combined(fields))
 }
 
 /// The status returned when a key is reused for a different request: 422 or 409.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct MismatchStatus(pub(super) http::StatusCode);
+pub(super) struct MismatchStatus(pub(super) StatusCode);
 
 impl FromText for MismatchStatus {
     const EXPECTED: &'static str = "422 or 409";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text {
-            "422" => Ok(Self(http::StatusCode::UNPROCESSABLE_ENTITY)),
-            "409" => Ok(Self(http::StatusCode::CONFLICT)),
+            "422" => Ok(Self(StatusCode::UNPROCESSABLE_ENTITY)),
+            "409" => Ok(Self(StatusCode::CONFLICT)),
             _ => Err(ParseError::new("`mismatch_status` must be 422 or 409")),
         }
     }
@@ -360,21 +437,28 @@ impl FromText for MismatchStatus {
     }
 }
 
+/// The status of a final response, which excludes 1xx.
+type StatusNumber = BoundedInt<200, 999>;
+
 impl FromText for StatusPattern {
     const EXPECTED: &'static str = "a status like 404, \"4xx\" or \"411-415\"";
-
-    fn schema() -> Schema {
-        let text = json_schema!({ "type": "string", "pattern": "^([2-9]xx|[2-9][0-9]{2}-[2-9][0-9]{2})$" });
-        json_schema!({ "anyOf": [BoundedInt::<200, 999>::schema(), text], "x-type": "status" })
-    }
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         // For any number, the valid range is a better hint than the syntax.
         if text.parse::<i128>().is_ok() {
-            parse_integer(text, 200..=999)?;
+            StatusNumber::parse(text)?;
         }
+
         text.parse()
             .map_err(|error: ParseStatusError| ParseError::new(error.message).hint(error.hint))
+    }
+
+    fn schema() -> Schema {
+        let class_or_range = json_schema!({
+            "type": "string",
+            "pattern": "^([2-9]xx|[2-9][0-9]{2}-[2-9][0-9]{2})$",
+        });
+        json_schema!({ "anyOf": [StatusNumber::schema(), class_or_range], "x-type": "status" })
     }
 }
 
@@ -383,99 +467,90 @@ mod tests {
     use super::*;
     use crate::config::value::parse_value;
 
-    fn parse<T: FromText>(text: &str) -> Result<T, (String, Option<String>)> {
-        <T as FromText>::parse(text).map_err(|error| (error.message, error.hint))
+    fn parse<T: FromText>(text: &str) -> Result<T, ParseError> {
+        T::parse(text)
+    }
+
+    fn error_for<T: FromText>(text: &str) -> ParseError {
+        T::parse(text).err().unwrap()
+    }
+
+    fn hint_for<T: FromText>(text: &str) -> String {
+        error_for::<T>(text).hint.unwrap()
     }
 
     #[test]
     fn unknown_choice_suggests_closest_or_lists_all() {
         assert_eq!(parse::<Mode>("off"), Ok(Mode::Off));
+
+        let suggestion =
+            ParseError::new("unknown value `enforced`").hint("did you mean `enforce`?");
+        assert_eq!(error_for::<Mode>("enforced"), suggestion);
         assert_eq!(
-            parse::<Mode>("enforced"),
-            Err((
-                "unknown value `enforced`".into(),
-                Some("did you mean `enforce`?".into())
-            ))
-        );
-        let hint = Some("use one of `enforce`, `shadow`, `off`".into());
-        assert_eq!(parse::<Mode>("x"), Err(("unknown value `x`".into(), hint)));
-        assert_eq!(
-            parse::<tracing::Level>("warning").unwrap_err().1.unwrap(),
+            hint_for::<tracing::Level>("warning"),
             "did you mean `warn`?"
         );
-        assert_eq!(
-            parse::<BodyFormat>("JSON").unwrap_err().1.unwrap(),
-            "did you mean `json`?"
-        );
+        assert_eq!(hint_for::<BodyFormat>("JSON"), "did you mean `json`?");
+
+        let list =
+            ParseError::new("unknown value `x`").hint("use one of `enforce`, `shadow`, `off`");
+        assert_eq!(error_for::<Mode>("x"), list);
     }
 
     #[test]
     fn every_choice_parses() {
-        fn all<T: FromText>() {
+        /// Asserts that each choice parses, and that a redacted error still lists it.
+        fn check_choices<T: FromText>() {
+            let error = parse_value::<T>("?", None).err().unwrap();
+            let redacted = error.redacted.unwrap();
+
             for choice in T::CHOICES {
-                assert!(<T as FromText>::parse(choice).is_ok(), "{choice}");
-                assert!(
-                    parse_value::<T>("?", None)
-                        .err()
-                        .unwrap()
-                        .redacted
-                        .unwrap()
-                        .contains(choice)
-                );
+                assert!(T::parse(choice).is_ok(), "{choice}");
+                assert!(redacted.contains(choice));
             }
         }
-        all::<Mode>();
-        all::<Anonymous>();
-        all::<BodyFormat>();
-        all::<WhenUnknown>();
-        all::<OnStoreDown>();
-        all::<HostPolicy>();
-        all::<ForwardedStyle>();
-        all::<HttpVersion>();
-        all::<ClientAuth>();
-        all::<Format>();
-        all::<tracing::Level>();
-        all::<WhenInFlight>();
-        all::<Preset>();
+
+        check_choices::<Mode>();
+        check_choices::<Anonymous>();
+        check_choices::<BodyFormat>();
+        check_choices::<WhenUnknown>();
+        check_choices::<OnStoreDown>();
+        check_choices::<HostPolicy>();
+        check_choices::<ForwardedStyle>();
+        check_choices::<HttpVersion>();
+        check_choices::<ClientAuth>();
+        check_choices::<Format>();
+        check_choices::<tracing::Level>();
+        check_choices::<WhenInFlight>();
+        check_choices::<Preset>();
     }
 
     #[test]
     fn enforces_duration_and_size_bounds() {
-        assert_eq!(
-            parse::<BoundedDuration<1000>>("1s").unwrap().0,
-            Duration::from_secs(1)
-        );
-        assert_eq!(
-            parse::<BoundedDuration<1000>>("999ms").map(|_| ()),
-            Err((
-                "`999ms` is too short".into(),
-                Some("use at least 1s".into())
-            ))
-        );
-        assert_eq!(parse::<BoundedSize<1024, 2048>>("2KiB").unwrap().0, 2048);
+        type AtLeastOneSecond = BoundedDuration<1000>;
+        type OneToTwoKib = BoundedSize<1024, 2048>;
+
+        let shortest = parse::<AtLeastOneSecond>("1s").unwrap();
+        assert_eq!(shortest.0, Duration::from_secs(1));
+        let too_short = ParseError::new("`999ms` is too short").hint("use at least 1s");
+        assert_eq!(error_for::<AtLeastOneSecond>("999ms"), too_short);
+
+        let largest = parse::<OneToTwoKib>("2KiB").unwrap();
+        assert_eq!(largest.0, 2048);
         for text in ["1023B", "2049B"] {
-            let expected = (
-                format!("`{text}` is out of range"),
-                Some("use a size from 1KiB to 2KiB".to_owned()),
-            );
-            assert_eq!(
-                parse::<BoundedSize<1024, 2048>>(text).map(|_| ()),
-                Err(expected)
-            );
+            let message = format!("`{text}` is out of range");
+            let expected = ParseError::new(message).hint("use a size from 1KiB to 2KiB");
+            assert_eq!(error_for::<OneToTwoKib>(text), expected);
         }
     }
 
     #[test]
     fn methods_must_be_uppercase_and_forwardable() {
+        let propfind = Method::from_bytes(b"PROPFIND").unwrap();
         assert_eq!(parse("POST"), Ok(Method::POST));
-        assert_eq!(
-            parse("PROPFIND"),
-            Ok(Method::from_bytes(b"PROPFIND").unwrap())
-        );
-        assert_eq!(
-            parse::<Method>("Post").unwrap_err().1.unwrap(),
-            "did you mean `POST`?"
-        );
+        assert_eq!(parse("PROPFIND"), Ok(propfind));
+
+        assert_eq!(hint_for::<Method>("Post"), "did you mean `POST`?");
         for text in ["", "A B", "é", "CONNECT", "TRACE"] {
             assert!(parse::<Method>(text).is_err(), "{text}");
         }
@@ -494,6 +569,7 @@ mod tests {
         ] {
             assert_eq!(parse::<StatusPattern>(text).unwrap(), pattern, "{text}");
         }
+
         for text in [
             "",
             "4",
@@ -519,6 +595,7 @@ mod tests {
     #[test]
     fn rejects_framing_and_invalid_header_names() {
         assert_eq!(HeaderName::parse("X-Custom").unwrap().as_str(), "x-custom");
+
         for name in [
             "",
             "a b",

@@ -27,26 +27,33 @@ impl FromText for SecretKey {
     /// Accepts standard and URL-safe base64, with or without padding. Ignores surrounding
     /// whitespace.
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let text = text.trim().trim_end_matches('=');
-        if text.is_empty() {
+        let unpadded = text.trim().trim_end_matches('=');
+        if unpadded.is_empty() {
             return Ok(Self(None));
         }
-        let standard = text.replace('-', "+").replace('_', "/");
-        let bytes = BASE64_STANDARD_NO_PAD
-            .decode(standard)
-            .map_err(|_| ParseError::new("the key is not valid base64").hint(GENERATE_KEY_HINT))?;
+
+        let in_standard_alphabet = unpadded.replace('-', "+").replace('_', "/");
+        let Ok(bytes) = BASE64_STANDARD_NO_PAD.decode(in_standard_alphabet) else {
+            return Err(ParseError::new("the key is not valid base64").hint(GENERATE_KEY_HINT));
+        };
+
         let length = bytes.len();
-        let secret = bytes.try_into().map_err(|_| {
-            ParseError::new(format!("the key must be 32 bytes, found {length}"))
-                .hint(GENERATE_KEY_HINT)
-        })?;
+        let Ok(secret) = bytes.try_into() else {
+            let message = format!("the key must be 32 bytes, found {length}");
+            return Err(ParseError::new(message).hint(GENERATE_KEY_HINT));
+        };
+
         Ok(Self(Some(StoreKey::new(secret))))
     }
 }
 
 /// The keys in configured order. The first one encrypts new responses.
 #[derive(JsonSchema)]
-#[schemars(untagged, title = "a base64-encoded 32-byte key, or a list of keys", extend("x-type" = "string or list"))]
+#[schemars(
+    untagged,
+    title = "a base64-encoded 32-byte key, or a list of keys",
+    extend("x-type" = "string or list")
+)]
 pub(in crate::config) enum EncryptionKeys {
     One(#[schemars(with = "Located<SecretKey>")] SecretKey),
     Many(Vec<Located<SecretKey>>),
@@ -90,36 +97,34 @@ impl<'de> Visitor<'de> for EncryptionKeysVisitor {
 
 #[cfg(test)]
 mod tests {
-    //! Tests for parsing `store.encryption_key`.
-
     use std::path::Path;
 
     use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 
     use super::*;
-    use crate::config::{parse, render};
+    use crate::config::{Diagnostics, Env, LoadedConfig, parse};
 
     /// A key whose base64 encoding contains `+`, `/` and padding.
     const BYTES: [u8; 32] = [0xFB; 32];
 
-    fn keyring(value: &str) -> Keyring {
+    /// Loads a file in which line 4 sets `encryption_key` to the TOML `value`.
+    fn load(value: &str, env: Env<'_>) -> Result<LoadedConfig, Diagnostics> {
+        let hash_key = "E".repeat(43);
         let text = format!(
-            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n\
-             hash_key = \"{}\"\n",
-            "E".repeat(43)
+            "[upstream]\nurl = 'http://127.0.0.1:9000'\n\
+             [store]\nencryption_key = {value}\nhash_key = '{hash_key}'\n"
         );
-        let loaded = parse(&text, "a", Path::new(""), &|_| None)
-            .unwrap_or_else(|diagnostics| panic!("{diagnostics}"));
+        parse(&text, "a", Path::new(""), env)
+    }
+
+    fn keyring(value: &str) -> Keyring {
+        let loaded = load(value, &|_| None).unwrap();
         loaded.settings.store.keys
     }
 
-    fn rendered_error(value: &str, env: &dyn Fn(&str) -> Option<String>) -> String {
-        let text = format!(
-            "[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\nencryption_key = {value}\n\
-             hash_key = \"{}\"\n",
-            "E".repeat(43)
-        );
-        render(&parse(&text, "a", Path::new(""), env).unwrap_err().0, false)
+    fn rendered_error(value: &str, env: Env<'_>) -> String {
+        let diagnostics = load(value, env).unwrap_err();
+        diagnostics.render(false)
     }
 
     #[test]
@@ -127,6 +132,7 @@ mod tests {
         let expected = Keyring::new([Some(StoreKey::new(BYTES))]);
         let standard = BASE64_STANDARD.encode(BYTES);
         assert!(standard.contains(['+', '/']) && standard.ends_with('='));
+
         for text in [
             standard.clone(),
             standard.trim_end_matches('=').to_owned(),
@@ -141,42 +147,45 @@ mod tests {
     fn list_preserves_order_and_empty_entries() {
         assert_eq!(keyring("\"\""), Keyring::none());
         assert_eq!(keyring("[]"), Keyring::none());
-        let (one, other) = ([1; 32], [2; 32]);
+
+        let first = [1; 32];
+        let second = [2; 32];
         let list = format!(
-            "[\"{}\", \"{}\", \"\"]",
-            BASE64_STANDARD.encode(one),
-            BASE64_STANDARD.encode(other)
+            "['{}', '{}', '']",
+            BASE64_STANDARD.encode(first),
+            BASE64_STANDARD.encode(second)
         );
-        assert_eq!(
-            keyring(&list),
-            Keyring::new([Some(StoreKey::new(one)), Some(StoreKey::new(other)), None])
-        );
+
+        let expected = [
+            Some(StoreKey::new(first)),
+            Some(StoreKey::new(second)),
+            None,
+        ];
+        assert_eq!(keyring(&list), Keyring::new(expected));
     }
 
     #[test]
     fn invalid_key_is_reported_without_its_value() {
         let short = BASE64_STANDARD.encode([0xFB; 31]);
         let output = rendered_error(&format!("\"{short}\""), &|_| None);
+        assert!(output.contains("a:4:18"), "{output}");
         assert!(
-            output.contains("a:4:18") && output.contains("the key must be 32 bytes, found 31"),
+            output.contains("the key must be 32 bytes, found 31"),
             "{output}"
         );
         assert!(!output.contains(&short), "{output}");
+
         let output = rendered_error("[\"\", \"hunter2 is no base64\"]", &|_| None);
-        assert!(
-            output.contains("a:4:23") && output.contains("the key is not valid base64"),
-            "{output}"
-        );
+        assert!(output.contains("a:4:23"), "{output}");
+        assert!(output.contains("the key is not valid base64"), "{output}");
         assert!(!output.contains("hunter2"), "{output}");
+
         let output = rendered_error("[\"${KEY}\"]", &|_| Some("hunter2".to_owned()));
-        assert!(
-            output.contains("invalid value from `${KEY}`") && !output.contains("hunter2"),
-            "{output}"
-        );
+        assert!(output.contains("invalid value from `${KEY}`"), "{output}");
+        assert!(!output.contains("hunter2"), "{output}");
+
         let output = rendered_error("32", &|_| None);
-        assert!(
-            output.contains("expected a base64-encoded 32-byte key, or a list of keys"),
-            "{output}"
-        );
+        let expected = "expected a base64-encoded 32-byte key, or a list of keys";
+        assert!(output.contains(expected), "{output}");
     }
 }

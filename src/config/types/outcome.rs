@@ -43,7 +43,7 @@ pub(in crate::config) struct StatusLists {
     unknown_if: List<Condition>,
 }
 
-/// The hint for a preset and conditions that are written in another way.
+/// The hint for a file that tries to combine a preset with conditions by setting `outcome` twice.
 pub(in crate::config) const COMBINATION_HINT: &str = "set `outcome` once; to combine a preset with \
      conditions, write `outcome = [\"webhook\", { release_if = [\"body=fail\"] }]`";
 
@@ -73,7 +73,10 @@ fn preset_with_conditions_schema(generator: &mut SchemaGenerator) -> Schema {
 
 /// The value of the `outcome` key.
 #[derive(Clone, JsonSchema)]
-#[schemars(untagged, title = format!("a table of statuses, or one of {}", quoted_list(Preset::CHOICES)))]
+#[schemars(
+    untagged,
+    title = format!("a table of statuses, or one of {}", quoted_list(Preset::CHOICES))
+)]
 pub(in crate::config) enum OutcomeSetting {
     /// A named preset, such as `outcome = "stripe"`.
     Preset(#[schemars(with = "Located<Preset>")] Preset),
@@ -134,18 +137,41 @@ impl<'de> Visitor<'de> for OutcomeVisitor {
     }
 }
 
+/// The conditions of an `outcome` setting, in whichever form it is written.
+#[derive(Default)]
+pub(in crate::config) struct OutcomeConditions<'s> {
+    pub(in crate::config) release_if: &'s [Located<Condition>],
+    pub(in crate::config) unknown_if: &'s [Located<Condition>],
+}
+
+impl<'s> OutcomeConditions<'s> {
+    /// Returns the conditions of both lists.
+    pub(in crate::config) fn all(&self) -> impl Iterator<Item = &'s Located<Condition>> {
+        self.release_if.iter().chain(self.unknown_if)
+    }
+}
+
 impl OutcomeSetting {
-    /// Returns `release_if` and `unknown_if`.
-    pub(in crate::config) fn conditions(&self) -> [&[Located<Condition>]; 2] {
-        let lists = match self {
-            Self::Preset(_) => [None, None],
-            Self::Lists(lists) => [Some(&lists.release_if), Some(&lists.unknown_if)],
-            Self::PresetWithConditions(_, conditions) => [
-                conditions.release_if.as_ref(),
-                conditions.unknown_if.as_ref(),
-            ],
-        };
-        lists.map(|list| list.map(|list| list.value.as_slice()).unwrap_or_default())
+    /// Returns `release_if` and `unknown_if`. A list that is not set is empty.
+    pub(in crate::config) fn conditions(&self) -> OutcomeConditions<'_> {
+        fn or_empty(list: &Option<List<Condition>>) -> &[Located<Condition>] {
+            match list {
+                Some(list) => &list.value,
+                None => &[],
+            }
+        }
+
+        match self {
+            Self::Preset(_) => OutcomeConditions::default(),
+            Self::Lists(lists) => OutcomeConditions {
+                release_if: &lists.release_if.value,
+                unknown_if: &lists.unknown_if.value,
+            },
+            Self::PresetWithConditions(_, conditions) => OutcomeConditions {
+                release_if: or_empty(&conditions.release_if),
+                unknown_if: or_empty(&conditions.unknown_if),
+            },
+        }
     }
 
     /// Returns where the list `release` is set.
@@ -165,69 +191,93 @@ impl OutcomeSetting {
     }
 }
 
+/// One pattern in the list `store`, `release` or `unknown`.
+struct StatusEntry {
+    pattern: StatusPattern,
+    class: StatusClass,
+    span: Option<Span>,
+}
+
 impl StatusLists {
-    /// `StatusClasses::new` stops at the first conflict, so each one is reported and removed until
-    /// none is left.
+    /// Builds the status classification. `StatusClasses::new` stops at the first conflict, so each
+    /// conflicting entry is reported and removed until none is left.
     fn classes(&self, report: &mut Report) -> StatusClasses {
-        let lists = [
-            (&self.store, StatusClass::Store),
-            (&self.release, StatusClass::Release),
-            (&self.unknown, StatusClass::Unknown),
-        ];
-        let mut entries: Vec<(StatusPattern, StatusClass, Option<Span>)> = Vec::new();
-        for (list, class) in lists {
-            entries.extend(
-                list.value
-                    .iter()
-                    .map(|pattern| (pattern.value, class, pattern.span.clone())),
-            );
-        }
-        // Sort by position so that a conflict is reported at the later entry.
-        entries.sort_by_key(|(_, _, span)| span.as_ref().map(|span| span.start));
+        let mut entries = self.entries_in_file_order();
+
         loop {
             let patterns: Vec<_> = entries
                 .iter()
-                .map(|&(pattern, class, _)| (pattern, class))
+                .map(|entry| (entry.pattern, entry.class))
                 .collect();
             let conflict = match StatusClasses::new(&patterns) {
                 Ok(classes) => return classes,
                 Err(conflict) => conflict,
             };
-            let is_conflicting =
-                |(pattern, class, _): &(StatusPattern, StatusClass, Option<Span>)| {
-                    (*class == conflict.first || *class == conflict.second)
-                        && pattern.covers(conflict.status)
-                };
-            // Only the most specific patterns for a status can conflict. `max_by_key` returns the
-            // last of them.
-            let conflicting = entries
-                .iter()
-                .enumerate()
-                .filter(|(_, entry)| is_conflicting(entry));
-            let Some((last, _)) =
-                conflicting.max_by_key(|(_, (pattern, ..))| pattern.specificity())
-            else {
-                // Unreachable: a conflict always involves at least one entry.
+
+            let classes = [conflict.first, conflict.second];
+            let Some(index) = last_conflicting_entry(&entries, conflict.status, classes) else {
+                // This cannot happen, because the conflict was found among these entries.
                 return StatusClasses::default();
             };
-            let (_, class, span) = entries.remove(last);
-            let other = if class == conflict.first {
+            let entry = entries.remove(index);
+
+            let other_class = if entry.class == conflict.first {
                 conflict.second
             } else {
                 conflict.first
             };
-            let message = format!(
-                "{} is in both `{}` and `{}`",
-                conflict.status,
-                other.as_ref(),
-                class.as_ref()
-            );
-            // Report each conflict once, although lists in `[defaults]` are checked for every route
-            // that inherits them.
-            if !report.has_error_at(&span) {
-                let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
-                report.error(span, message).hint(hint);
-            }
+            report_conflict(entry, conflict.status, other_class, report);
         }
     }
+
+    fn entries_in_file_order(&self) -> Vec<StatusEntry> {
+        let mut entries = Vec::new();
+        for (list, class) in [
+            (&self.store, StatusClass::Store),
+            (&self.release, StatusClass::Release),
+            (&self.unknown, StatusClass::Unknown),
+        ] {
+            for pattern in &list.value {
+                entries.push(StatusEntry {
+                    pattern: pattern.value,
+                    class,
+                    span: pattern.span.clone(),
+                });
+            }
+        }
+
+        entries.sort_by_key(|entry| entry.span.as_ref().map(|span| span.start));
+        entries
+    }
+}
+
+/// Returns the index of the last entry that puts `status` into one of the conflicting `classes`.
+fn last_conflicting_entry(
+    entries: &[StatusEntry],
+    status: u16,
+    classes: [StatusClass; 2],
+) -> Option<usize> {
+    // Only the most specific patterns for a status can conflict. `max_by_key` returns the last of
+    // them.
+    let (index, _) = entries
+        .iter()
+        .enumerate()
+        .filter(|(_, entry)| classes.contains(&entry.class) && entry.pattern.covers(status))
+        .max_by_key(|(_, entry)| entry.pattern.specificity())?;
+    Some(index)
+}
+
+fn report_conflict(entry: StatusEntry, status: u16, other_class: StatusClass, report: &mut Report) {
+    // The lists in `[defaults]` are checked again for every route that inherits them.
+    if report.has_error_at(&entry.span) {
+        return;
+    }
+
+    let message = format!(
+        "{status} is in both `{}` and `{}`",
+        other_class.as_ref(),
+        entry.class.as_ref()
+    );
+    let hint = "remove it from one list; routes also inherit the lists in `[defaults]`";
+    report.error(entry.span, message).hint(hint);
 }

@@ -13,129 +13,171 @@ use bytesize::ByteSize;
 use crate::config::{suggest::quoted_list, value::ParseError};
 
 /// Ten years. A longer duration is probably a typo and could overflow time arithmetic.
-pub(in crate::config) const MAX_DURATION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
+const MAX_DURATION: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 
-/// Each unit's name and factor, from smallest to largest. Durations count milliseconds, and sizes
-/// count bytes.
-const DURATION_UNITS: [(&str, u64); 5] = [
-    ("ms", 1),
-    ("s", 1_000),
-    ("m", 60_000),
-    ("h", 60 * 60_000),
-    ("d", 24 * 60 * 60_000),
-];
-const SIZE_UNITS: [(&str, u64); 4] = [
-    ("B", 1),
-    ("KiB", 1 << 10),
-    ("MiB", 1 << 20),
-    ("GiB", 1 << 30),
-];
+const DURATION: Quantity = Quantity {
+    units: &[
+        Unit::new("ms", 1),
+        Unit::new("s", 1_000),
+        Unit::new("m", 60_000),
+        Unit::new("h", 60 * 60_000),
+        Unit::new("d", 24 * 60 * 60_000),
+    ],
+    zero: "0s",
+    suggested_unit: "s",
+    guess_factor: guess_duration_factor,
+};
+
+const SIZE: Quantity = Quantity {
+    units: &[
+        Unit::new("B", 1),
+        Unit::new("KiB", 1 << 10),
+        Unit::new("MiB", 1 << 20),
+        Unit::new("GiB", 1 << 30),
+    ],
+    zero: "0B",
+    suggested_unit: "MiB",
+    guess_factor: guess_size_factor,
+};
 
 /// Parses a duration of at most [`MAX_DURATION`].
-pub(in crate::config) fn parse_duration(text: &str) -> Result<Duration, ParseError> {
-    check_syntax(text, &DURATION_UNITS, "s", |unit| {
-        u64::try_from(
-            humantime::parse_duration(&format!("1{unit}"))
-                .ok()?
-                .as_millis(),
-        )
-        .ok()
-    })?;
-    let duration = humantime::parse_duration(text)
-        .ok()
-        .filter(|duration| *duration <= MAX_DURATION);
-    duration.ok_or_else(|| {
-        ParseError::new(format!(
-            "`{text}` is too long: at most {}",
-            format_duration(MAX_DURATION)
-        ))
-    })
+pub(super) fn parse_duration(text: &str) -> Result<Duration, ParseError> {
+    DURATION.check_syntax(text)?;
+
+    if let Ok(duration) = humantime::parse_duration(text)
+        && duration <= MAX_DURATION
+    {
+        return Ok(duration);
+    }
+
+    let max = format_duration(MAX_DURATION);
+    Err(ParseError::new(format!(
+        "`{text}` is too long: at most {max}"
+    )))
 }
 
 /// Parses a size and returns it in bytes.
-pub(in crate::config) fn parse_size(text: &str) -> Result<u64, ParseError> {
-    // Rounding the factor up to a power of two makes the hint suggest `KiB` (1024) for `KB` (1000).
-    check_syntax(text, &SIZE_UNITS, "MiB", |unit| {
-        format!("1{unit}")
-            .parse::<ByteSize>()
-            .ok()?
-            .0
-            .checked_next_power_of_two()
-    })?;
+pub(super) fn parse_size(text: &str) -> Result<u64, ParseError> {
+    SIZE.check_syntax(text)?;
+
     // bytesize saturates on overflow.
-    let bytes = text
-        .parse()
-        .ok()
-        .map(|ByteSize(bytes)| bytes)
-        .filter(|bytes| *bytes < u64::MAX);
-    bytes.ok_or_else(|| ParseError::new(format!("`{text}` is too large")))
+    if let Ok(ByteSize(bytes)) = text.parse()
+        && bytes < u64::MAX
+    {
+        return Ok(bytes);
+    }
+
+    Err(ParseError::new(format!("`{text}` is too large")))
 }
 
 /// Formats a duration in configuration syntax, using the largest exact unit.
 pub(crate) fn format_duration(duration: Duration) -> String {
-    format_amount(
-        u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
-        &DURATION_UNITS,
-        "s",
-    )
+    let millis = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    DURATION.format(millis)
 }
 
 /// Formats a size in configuration syntax, using the largest exact unit.
 pub(crate) fn format_size(bytes: u64) -> String {
-    format_amount(bytes, &SIZE_UNITS, "B")
+    SIZE.format(bytes)
 }
 
-fn format_amount(amount: u64, units: &[(&str, u64)], zero_unit: &str) -> String {
-    let largest_unit = units
-        .iter()
-        .rev()
-        .find(|(_, factor)| amount != 0 && amount.is_multiple_of(*factor));
-    largest_unit.map_or_else(
-        || format!("0{zero_unit}"),
-        |(unit, factor)| format!("{}{unit}", amount / factor),
-    )
+/// How durations or sizes are written.
+struct Quantity {
+    /// The accepted units, from the smallest to the largest.
+    units: &'static [Unit],
+    /// The text for an amount of zero, which every unit would divide.
+    zero: &'static str,
+    /// The unit that a hint suggests for a number without one.
+    suggested_unit: &'static str,
+    /// Returns the factor of a unit in a spelling that is not accepted, such as `sec`.
+    guess_factor: fn(&str) -> Option<u64>,
 }
 
-/// Checks that `text` is an integer followed by one of `units`. The other arguments are for hints:
-/// `suggested_unit` completes a bare number, and `factor_of` returns the factor of another spelling
-/// of a unit, such as `sec`.
-fn check_syntax(
-    text: &str,
-    units: &[(&str, u64)],
-    suggested_unit: &str,
-    factor_of: fn(&str) -> Option<u64>,
-) -> Result<(), ParseError> {
-    let (number, unit) = text.split_at(
-        text.find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len()),
-    );
-    let names: Vec<_> = units.iter().map(|(name, _)| *name).collect();
-    let syntax = || format!("use an integer followed by one of {}", quoted_list(&names));
-    let (message, hint) = match (number, unit) {
-        ("", "") => ("the value is empty".to_owned(), syntax()),
-        ("", _) => (format!("`{text}` does not begin with a number"), syntax()),
-        (_, "") => (
-            format!("`{text}` has no unit"),
-            format!("did you mean `{text}{suggested_unit}`?"),
-        ),
-        _ if names.contains(&unit) => return Ok(()),
-        _ if unit.starts_with(['.', ',']) => (
-            format!("`{text}` is not a whole number"),
-            "use a smaller unit".into(),
-        ),
-        _ if unit.contains(|c: char| c.is_ascii_digit()) => {
-            (format!("`{unit}` is not a unit"), syntax())
+impl Quantity {
+    /// Formats an `amount` of milliseconds or bytes.
+    fn format(&self, amount: u64) -> String {
+        for unit in self.units.iter().rev() {
+            if amount != 0 && amount.is_multiple_of(unit.factor) {
+                return format!("{}{}", amount / unit.factor, unit.name);
+            }
         }
-        _ => {
-            let factor = factor_of(&unit.trim().to_ascii_lowercase());
-            let hint = match units.iter().find(|(_, known)| Some(*known) == factor) {
-                Some((name, _)) => format!("did you mean `{number}{name}`?"),
-                None => format!("the units are {}", quoted_list(&names)),
-            };
-            (format!("`{unit}` is not a unit"), hint)
+        self.zero.to_owned()
+    }
+
+    /// Checks that `text` is an integer followed by one of the units.
+    fn check_syntax(&self, text: &str) -> Result<(), ParseError> {
+        if text.is_empty() {
+            return Err(ParseError::new("the value is empty").hint(self.syntax_hint()));
         }
-    };
-    Err(ParseError::new(message).hint(hint))
+
+        let digit_count = text.bytes().take_while(u8::is_ascii_digit).count();
+        let (number, unit) = text.split_at(digit_count);
+
+        if number.is_empty() {
+            let message = format!("`{text}` does not begin with a number");
+            return Err(ParseError::new(message).hint(self.syntax_hint()));
+        }
+        if unit.is_empty() {
+            let hint = format!("did you mean `{text}{}`?", self.suggested_unit);
+            return Err(ParseError::new(format!("`{text}` has no unit")).hint(hint));
+        }
+        if unit.starts_with(['.', ',']) {
+            let message = format!("`{text}` is not a whole number");
+            return Err(ParseError::new(message).hint("use a smaller unit"));
+        }
+        if !self.units.iter().any(|known| known.name == unit) {
+            let hint = self.unknown_unit_hint(number, unit);
+            return Err(ParseError::new(format!("`{unit}` is not a unit")).hint(hint));
+        }
+
+        Ok(())
+    }
+
+    fn unknown_unit_hint(&self, number: &str, unit: &str) -> String {
+        // The value has several parts, as in `1h30m`.
+        if unit.bytes().any(|byte| byte.is_ascii_digit()) {
+            return self.syntax_hint();
+        }
+
+        let spelling = unit.trim().to_ascii_lowercase();
+        let factor = (self.guess_factor)(&spelling);
+        match self.units.iter().find(|known| Some(known.factor) == factor) {
+            Some(known) => format!("did you mean `{number}{}`?", known.name),
+            None => format!("the units are {}", self.unit_list()),
+        }
+    }
+
+    fn syntax_hint(&self) -> String {
+        format!("use an integer followed by one of {}", self.unit_list())
+    }
+
+    fn unit_list(&self) -> String {
+        let names: Vec<_> = self.units.iter().map(|unit| unit.name).collect();
+        quoted_list(&names)
+    }
+}
+
+struct Unit {
+    name: &'static str,
+    /// The unit's value in milliseconds or bytes.
+    factor: u64,
+}
+
+impl Unit {
+    const fn new(name: &'static str, factor: u64) -> Self {
+        Self { name, factor }
+    }
+}
+
+fn guess_duration_factor(unit: &str) -> Option<u64> {
+    let one_unit = humantime::parse_duration(&format!("1{unit}")).ok()?;
+    u64::try_from(one_unit.as_millis()).ok()
+}
+
+fn guess_size_factor(unit: &str) -> Option<u64> {
+    let ByteSize(bytes) = format!("1{unit}").parse().ok()?;
+    // Rounding up to a power of two makes the hint suggest `KiB` (1024) for `KB` (1000).
+    bytes.checked_next_power_of_two()
 }
 
 #[cfg(test)]
@@ -143,13 +185,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-
-    fn message_and_hint<T: std::fmt::Debug>(
-        result: Result<T, ParseError>,
-    ) -> (String, Option<String>) {
-        let error = result.unwrap_err();
-        (error.message, error.hint)
-    }
 
     #[test]
     fn parses_durations() {
@@ -187,53 +222,32 @@ mod tests {
 
     #[test]
     fn invalid_duration_has_message_and_hint() {
+        let syntax = "use an integer followed by one of `ms`, `s`, `m`, `h`, `d`";
+        let units = "the units are `ms`, `s`, `m`, `h`, `d`";
+
         for (text, message, hint) in [
-            (
-                "",
-                "the value is empty",
-                "use an integer followed by one of `ms`, `s`, `m`, `h`, `d`",
-            ),
+            ("", "the value is empty", syntax),
             ("30", "`30` has no unit", "did you mean `30s`?"),
-            (
-                "s",
-                "`s` does not begin with a number",
-                "use an integer followed by one of `ms`, `s`, `m`, `h`, `d`",
-            ),
-            (
-                "-1s",
-                "`-1s` does not begin with a number",
-                "use an integer followed by one of `ms`, `s`, `m`, `h`, `d`",
-            ),
+            ("s", "`s` does not begin with a number", syntax),
+            ("-1s", "`-1s` does not begin with a number", syntax),
             ("1.5s", "`1.5s` is not a whole number", "use a smaller unit"),
             ("30 sec", "` sec` is not a unit", "did you mean `30s`?"),
             ("2hours", "`hours` is not a unit", "did you mean `2h`?"),
-            (
-                "1h30m",
-                "`h30m` is not a unit",
-                "use an integer followed by one of `ms`, `s`, `m`, `h`, `d`",
-            ),
-            (
-                "1w",
-                "`w` is not a unit",
-                "the units are `ms`, `s`, `m`, `h`, `d`",
-            ),
-            (
-                "3é",
-                "`é` is not a unit",
-                "the units are `ms`, `s`, `m`, `h`, `d`",
-            ),
+            ("1h30m", "`h30m` is not a unit", syntax),
+            ("1w", "`w` is not a unit", units),
+            ("3é", "`é` is not a unit", units),
         ] {
-            assert_eq!(
-                message_and_hint(parse_duration(text)),
-                (message.to_owned(), Some(hint.to_owned())),
-                "{text}"
-            );
+            let expected = ParseError::new(message).hint(hint);
+            assert_eq!(parse_duration(text), Err(expected), "{text}");
         }
+
         // The sum overflows inside humantime, so the syntax check has to come first.
         assert!(parse_duration("18446744073709551615s 1000ms").is_err());
+
         for text in ["3651d", "99999999999999999999s", "18446744073709551615d"] {
+            let error = parse_duration(text).unwrap_err();
             assert_eq!(
-                message_and_hint(parse_duration(text)).0,
+                error.message,
                 format!("`{text}` is too long: at most 3650d")
             );
         }
@@ -241,62 +255,54 @@ mod tests {
 
     #[test]
     fn invalid_size_has_message_and_hint() {
-        assert_eq!(
-            message_and_hint(parse_size("64KB")),
-            (
-                "`KB` is not a unit".to_owned(),
-                Some("did you mean `64KiB`?".to_owned())
-            )
-        );
-        assert_eq!(
-            message_and_hint(parse_size("1M")).1.unwrap(),
-            "did you mean `1MiB`?"
-        );
-        assert_eq!(
-            message_and_hint(parse_size("1024")).1.unwrap(),
-            "did you mean `1024MiB`?"
-        );
-        assert_eq!(
-            message_and_hint(parse_size("1TiB")).1.unwrap(),
-            "the units are `B`, `KiB`, `MiB`, `GiB`"
-        );
-        assert_eq!(
-            message_and_hint(parse_size("99999999999999GiB")).0,
-            "`99999999999999GiB` is too large"
-        );
+        let decimal_unit = ParseError::new("`KB` is not a unit").hint("did you mean `64KiB`?");
+        assert_eq!(parse_size("64KB"), Err(decimal_unit));
+
+        for (text, hint) in [
+            ("1M", "did you mean `1MiB`?"),
+            ("1024", "did you mean `1024MiB`?"),
+            ("1TiB", "the units are `B`, `KiB`, `MiB`, `GiB`"),
+        ] {
+            let error = parse_size(text).unwrap_err();
+            assert_eq!(error.hint.unwrap(), hint);
+        }
+
+        let overflow = parse_size("99999999999999GiB").unwrap_err();
+        assert_eq!(overflow.message, "`99999999999999GiB` is too large");
     }
 
     #[test]
     fn formats_with_largest_exact_unit() {
-        let duration = |millis| format_duration(Duration::from_millis(millis));
-        assert_eq!(
-            [
-                duration(0),
-                duration(250),
-                duration(1_500),
-                duration(90_000),
-                duration(5_400_000),
-                duration(172_800_000)
-            ],
-            ["0s", "250ms", "1500ms", "90s", "90m", "2d"].map(str::to_owned)
-        );
-        assert_eq!(
-            [
-                format_size(0),
-                format_size(1),
-                format_size(1024),
-                format_size(1_572_864),
-                format_size(1 << 40)
-            ],
-            ["0B", "1B", "1KiB", "1536KiB", "1024GiB"].map(str::to_owned)
-        );
+        for (millis, text) in [
+            (0, "0s"),
+            (250, "250ms"),
+            (1_500, "1500ms"),
+            (90_000, "90s"),
+            (5_400_000, "90m"),
+            (172_800_000, "2d"),
+        ] {
+            assert_eq!(format_duration(Duration::from_millis(millis)), text);
+        }
+
+        for (bytes, text) in [
+            (0, "0B"),
+            (1, "1B"),
+            (1024, "1KiB"),
+            (1_572_864, "1536KiB"),
+            (1 << 40, "1024GiB"),
+        ] {
+            assert_eq!(format_size(bytes), text);
+        }
     }
 
     proptest! {
         #[test]
-        fn format_and_parse_round_trip(millis in 0..=MAX_DURATION.as_millis() as u64, bytes in 0..u64::MAX) {
-            let original = Duration::from_millis(millis);
-            prop_assert_eq!(parse_duration(&format_duration(original)).unwrap(), original);
+        fn format_and_parse_round_trip(
+            millis in 0..=MAX_DURATION.as_millis() as u64,
+            bytes in 0..u64::MAX,
+        ) {
+            let duration = Duration::from_millis(millis);
+            prop_assert_eq!(parse_duration(&format_duration(duration)).unwrap(), duration);
             prop_assert_eq!(parse_size(&format_size(bytes)).unwrap(), bytes);
         }
 
@@ -319,6 +325,7 @@ mod tests {
         ] {
             assert_eq!(format_duration(Duration::from_millis(millis)), text);
         }
+
         for (bytes, text) in [
             (0, "0B"),
             (1500, "1500B"),
