@@ -1,11 +1,12 @@
 //! Checks the conditions in `when`, `outcome.release_if` and `outcome.unknown_if`.
 
-use oncegate_core::idempotency::{FieldSource, policy::condition::Condition};
+use oncegate_core::idempotency::FieldSource;
 
 use super::probe::is_fingerprinted;
 use crate::config::{
     report::Report,
     route_section::{Route, Rules},
+    types::outcome::OutcomeConditions,
     value::Located,
 };
 
@@ -26,11 +27,10 @@ pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
                 span: span.clone(),
             });
         } else if *field == FieldSource::Body {
+            let message = "`body` is not a field of a request";
             let hint = "use `json:/POINTER`, `xml:/PATH` or `form:NAME`; `body` is only for \
                  `outcome.release_if` and `outcome.unknown_if`";
-            report
-                .error(span.clone(), "`body` is not a field of a request")
-                .hint(hint);
+            report.error(span.clone(), message).hint(hint);
         } else if !is_fingerprinted(field, &rules) {
             let message = format!("`{field}` in `when` is not covered by the fingerprint");
             let hint = "a retry could change it and get another route; change `fingerprint.body` \
@@ -51,40 +51,24 @@ pub(super) fn apply_when(route: &Route, report: &mut Report) -> Rules {
     rules
 }
 
-/// Checks and returns `outcome.release_if` and `outcome.unknown_if`.
-pub(super) fn resolve_outcome(rules: &Rules, report: &mut Report) -> [Vec<Condition>; 2] {
-    let lists @ [release_if, unknown_if] = rules.outcome.conditions();
-    for Located {
-        value: Condition { field, .. },
-        span,
-    } in release_if.iter().chain(unknown_if)
-    {
+/// Checks `outcome.release_if` and `outcome.unknown_if`.
+pub(super) fn check_outcome(conditions: &OutcomeConditions<'_>, report: &mut Report) {
+    for condition in conditions.all() {
+        let field = &condition.value.field;
         if matches!(field, FieldSource::Form(_) | FieldSource::Query(_)) {
+            let message = format!("`{field}` is not a field of a response");
             let hint = "use `json:/POINTER`, `xml:/PATH`, `header:NAME` or `body`";
-            report
-                .error(
-                    span.clone(),
-                    format!("`{field}` is not a field of a response"),
-                )
-                .hint(hint);
+            report.error(condition.span.clone(), message).hint(hint);
         }
     }
-    for condition in release_if
-        .iter()
-        .filter(|condition| condition.value.value.is_none())
-    {
-        let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move this \
-             to `unknown_if`";
-        report
-            .error(
-                condition.span.clone(),
-                "a condition in `release_if` requires a value",
-            )
-            .hint(hint);
+
+    for condition in conditions.release_if {
+        let tests_only_presence = condition.value.value.is_none();
+        if tests_only_presence {
+            let message = "a condition in `release_if` requires a value";
+            let hint = "any error can follow a commit; name a harmless one with `=VALUE`, or move \
+                        this to `unknown_if`";
+            report.error(condition.span.clone(), message).hint(hint);
+        }
     }
-    lists.map(|list| {
-        list.iter()
-            .map(|condition| condition.value.clone())
-            .collect()
-    })
 }

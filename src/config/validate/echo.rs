@@ -52,16 +52,17 @@ pub(super) fn check_when(
     report: &mut Report,
 ) {
     for (route, section) in routes.iter().zip(&file.routes) {
-        let others = routes
-            .iter()
-            .chain([defaults])
-            .filter(|other| route.takes_requests_from(other));
-        let affected: Vec<&Route> = [route].into_iter().chain(others).collect();
+        let mut affected = vec![route];
+        for other in routes.iter().chain([defaults]) {
+            if route.takes_requests_from(other) {
+                affected.push(other);
+            }
+        }
 
         for condition in &section.selector.when.value {
             let field = &condition.value.field;
-            let echoing = affected.iter().find(|affected| {
-                echo_in_use(&affected.policy).is_some_and(|echo| may_read(field, echo))
+            let echoing = affected.iter().find(|candidate| {
+                echo_in_use(&candidate.policy).is_some_and(|echo| may_read(field, echo))
             });
             let Some(echoing) = echoing else {
                 continue;

@@ -7,7 +7,7 @@ use oncegate_core::idempotency::{
     policy::{BodyFormat, KeyRules, KeySource, Uniqueness},
 };
 
-use super::reads_field;
+use super::{is_within, reads_field};
 use crate::config::{
     file::ConfigFile,
     report::Report,
@@ -27,20 +27,25 @@ enum SetIn {
 /// Returns where `value` is set. A built-in default has no span, and an inherited value has that of
 /// `in_defaults`.
 fn set_in<T>(value: &Located<T>, in_defaults: &Located<T>) -> SetIn {
-    match (&value.span, value.span_if_overridden(in_defaults)) {
-        (None, _) => SetIn::BuiltIn,
-        (Some(_), None) => SetIn::Defaults,
-        (Some(_), Some(_)) => SetIn::Route,
+    if value.span.is_none() {
+        SetIn::BuiltIn
+    } else if value.span == in_defaults.span {
+        SetIn::Defaults
+    } else {
+        SetIn::Route
     }
 }
 
 /// Returns the sources that apply. Either setting on a route replaces both settings of
 /// `[defaults]`.
 pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
-    let (key, defaults) = (&rules.key, &file.defaults.key);
-    if set_in(&key.sources, &defaults.sources) > set_in(&key.header, &defaults.header) {
+    let key = &rules.key;
+    let sources_set_in = set_in(&key.sources, &file.defaults.key.sources);
+    let header_set_in = set_in(&key.header, &file.defaults.key.header);
+    if sources_set_in > header_set_in {
         return key.sources.clone();
     }
+
     let source = Located {
         value: KeySource::header(key.header.value.clone()),
         span: key.header.span.clone(),
@@ -53,216 +58,226 @@ pub(super) fn effective(rules: &Rules, file: &ConfigFile) -> List<KeySource> {
 
 /// Reports each conflict that involves the key sources of `rules`.
 pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    let (key, defaults) = (&rules.key, &file.defaults.key);
-    if report.is_invalid(&key.sources) || report.is_invalid(&key.header) {
+    if report.is_invalid(&rules.key.sources) || report.is_invalid(&rules.key.header) {
         return;
     }
-    let are_equivalent = matches!(&key.sources.value[..], [only] if only.value.as_header() == Some(&key.header.value));
-    if !are_equivalent
-        && set_in(&key.sources, &defaults.sources) == set_in(&key.header, &defaults.header)
-    {
-        let hint = "remove `header`, and list the header in `sources` as `header:NAME`";
-        let span = later_span(key.header.span.as_ref(), key.sources.span.as_ref());
-        report
-            .error(span, "`key.header` and `key.sources` are both set")
-            .hint(hint);
-    }
+
+    check_only_one_setting(rules, file, report);
+
     let sources = effective(rules, file);
     if sources.value.is_empty() {
+        let message = "`key.sources` is empty";
         let hint = "list a source such as `header:Idempotency-Key`, or set `mode = \"off\"`";
-        report
-            .error(sources.span.clone(), "`key.sources` is empty")
-            .hint(hint);
+        report.error(sources.span.clone(), message).hint(hint);
     }
+
+    let is_set_on_route = set_in(&rules.key.sources, &file.defaults.key.sources) == SetIn::Route;
     for (index, source) in sources.value.iter().enumerate() {
+        let span = source.span.as_ref();
+        let is_last = index + 1 == sources.value.len();
+
         match source.value {
             KeySource::Field(_) | KeySource::Combined(_) => {
-                source
-                    .value
-                    .fields()
-                    .iter()
-                    .for_each(|field| check_field(field, source.span.as_ref(), rules, report));
+                for field in source.value.fields() {
+                    check_field(field, span, rules, report);
+                }
             }
-            KeySource::RequestHash if set_in(&key.sources, &defaults.sources) != SetIn::Route => {
+            KeySource::RequestHash if !is_set_on_route => {
+                let message = "`request-hash` is not allowed in `[defaults]`";
                 let hint = "it merges intentional repeats, so list it on each `[[route]]` where \
-                     that is harmless";
-                report
-                    .error(
-                        source.span.clone(),
-                        "`request-hash` is not allowed in `[defaults]`",
-                    )
-                    .hint(hint);
+                            that is harmless";
+                report.error(span.cloned(), message).hint(hint);
             }
-            KeySource::RequestHash if index + 1 < sources.value.len() => {
+            KeySource::RequestHash if !is_last => {
+                let message = "`request-hash` must be the last key source";
                 let hint = "move it to the end: every request has a hash, so later sources would \
-                     never be used";
-                report
-                    .error(
-                        source.span.clone(),
-                        "`request-hash` must be the last key source",
-                    )
-                    .hint(hint);
+                            never be used";
+                report.error(span.cloned(), message).hint(hint);
             }
-            KeySource::RequestHash => check_request_hash(source.span.as_ref(), rules, report),
+            KeySource::RequestHash => check_request_hash(span, rules, report),
         }
     }
+
     check_window_is_used(rules, file, report);
 }
 
-/// A credential cannot be the key, and the key cannot be in `scope`: it is not secret and does not
-/// identify a caller.
-fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
-    if let Some(entry) = rules
-        .scope
-        .value
-        .iter()
-        .find(|entry| reads_field(&entry.value, field))
+/// Reports a section that sets both `key.header` and `key.sources`, unless they mean the same.
+fn check_only_one_setting(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let key = &rules.key;
+    if let [only_source] = key.sources.value.as_slice()
+        && only_source.value.as_header() == Some(&key.header.value)
     {
-        let place = if matches!(field, FieldSource::Header(_)) {
+        return;
+    }
+
+    let sources_set_in = set_in(&key.sources, &file.defaults.key.sources);
+    let header_set_in = set_in(&key.header, &file.defaults.key.header);
+    if sources_set_in == header_set_in {
+        let span = later_span(key.header.span.as_ref(), key.sources.span.as_ref());
+        let message = "`key.header` and `key.sources` are both set";
+        let hint = "remove `header`, and list the header in `sources` as `header:NAME`";
+        report.error(span, message).hint(hint);
+    }
+}
+
+/// Checks one field of a key. A credential cannot be the key, and the key cannot be in `scope`,
+/// because a key is not secret and does not identify a caller.
+fn check_field(field: &FieldSource, span: Option<&Span>, rules: &Rules, report: &mut Report) {
+    let scope = &rules.scope.value;
+    if let Some(entry) = scope.iter().find(|entry| reads_field(&entry.value, field)) {
+        let name = entry.value.name();
+        let role = if matches!(field, FieldSource::Header(_)) {
             "key header"
         } else {
             "key"
         };
-        let message = format!(
-            "`{}` cannot be both the {place} and an entry in `scope`",
-            entry.value.name()
-        );
+
+        let conflict_span = later_span(entry.span.as_ref(), span);
+        let message = format!("`{name}` cannot be both the {role} and an entry in `scope`");
         let hint = "in `scope`, list a credential that identifies the caller";
-        report
-            .error(later_span(entry.span.as_ref(), span), message)
-            .hint(hint);
+        report.error(conflict_span, message).hint(hint);
     }
-    if is_in_ignored_array(field, rules) {
+
+    if is_in_ignored_array(field, &rules.fingerprint) {
         let message = format!("`{field}` is inside an array that the fingerprint ignores");
         let hint = "a later batch with the same element gets a replay, and its other events are \
-             lost; use `request-hash`, or an ID of the whole delivery";
+                    lost; use `request-hash`, or an ID of the whole delivery";
         report.warning(span.cloned(), message).hint(hint);
     }
-    let FieldSource::Header(header) = field else {
-        return;
-    };
-    if matches!(header.as_str(), "authorization" | "cookie" | "set-cookie") {
+
+    if let FieldSource::Header(header) = field
+        && matches!(header.as_str(), "authorization" | "cookie" | "set-cookie")
+    {
         let message = format!("`{header}` cannot be the key header");
-        report
-            .error(span.cloned(), message)
-            .hint("use a dedicated header such as `Idempotency-Key`");
+        let hint = "use a dedicated header such as `Idempotency-Key`";
+        report.error(span.cloned(), message).hint(hint);
     }
 }
 
 /// Returns whether `field` selects one element of an array whose other elements the fingerprint
 /// does not cover.
-fn is_in_ignored_array(field: &FieldSource, rules: &Rules) -> bool {
-    let Fingerprint { body, ignore, .. } = &rules.fingerprint;
-    // The pointer to the outermost array, or the name of a form's array in PHP's syntax.
+fn is_in_ignored_array(field: &FieldSource, fingerprint: &Fingerprint) -> bool {
     let array = match field {
-        FieldSource::Json(pointer) => {
-            let is_index = |(at, _): &(usize, &str)| {
-                pointer.as_str()[at + 1..]
-                    .split('/')
-                    .next()
-                    .is_some_and(|segment| segment.parse::<usize>().is_ok())
-            };
-            pointer
-                .as_str()
-                .match_indices('/')
-                .find(is_index)
-                .map(|(at, _)| &pointer.as_str()[..at])
-        }
+        FieldSource::Json(pointer) => outermost_array(pointer.as_str()),
+        // A form has arrays only in PHP's syntax, as in `events[0][id]`.
         FieldSource::Form(name) => name.split_once("[0]").map(|(array, _)| array),
         FieldSource::Header(_)
         | FieldSource::Xml(_)
         | FieldSource::Query(_)
         | FieldSource::Body => None,
     };
-    let Some(array) = array else { return false };
-    let contains_array =
-        |ignored: &Located<String>| format!("{array}/").starts_with(&format!("{}/", ignored.value));
-    body.value == BodyFormat::None || ignore.value.iter().any(contains_array)
+    let Some(array) = array else {
+        return false;
+    };
+
+    let ignores_body = fingerprint.body.value == BodyFormat::None;
+    let ignored = &fingerprint.ignore.value;
+    ignores_body || ignored.iter().any(|entry| is_within(array, &entry.value))
 }
 
-fn check_request_hash(span: Option<&Span>, rules: &Rules, report: &mut Report) {
-    let (body, window, retention) = (&rules.fingerprint.body, &rules.key.window, &rules.retention);
+/// Returns the part of a JSON Pointer before its first index: `/events` for `/events/0/id`.
+fn outermost_array(pointer: &str) -> Option<&str> {
+    for (offset, _) in pointer.match_indices('/') {
+        let after_slash = &pointer[offset + 1..];
+        let segment = after_slash.split('/').next().unwrap_or(after_slash);
+        if segment.parse::<usize>().is_ok() {
+            return Some(&pointer[..offset]);
+        }
+    }
+    None
+}
+
+/// Checks the other rules of a route that lists `request-hash` at `hash_span`.
+fn check_request_hash(hash_span: Option<&Span>, rules: &Rules, report: &mut Report) {
+    let body = &rules.fingerprint.body;
     if body.value == BodyFormat::None {
+        let span = later_span(hash_span, body.span.as_ref());
         let message = "`request-hash` cannot be combined with `fingerprint.body = \"none\"`";
         let hint =
             "requests with different bodies would be duplicates; choose another `fingerprint.body`";
-        report
-            .error(later_span(span, body.span.as_ref()), message)
-            .hint(hint);
+        report.error(span, message).hint(hint);
     }
-    if rules.key.uniqueness.value == Uniqueness::Global {
+
+    let uniqueness = &rules.key.uniqueness;
+    if uniqueness.value == Uniqueness::Global {
+        let span = later_span(hash_span, uniqueness.span.as_ref());
         let message = "`key.uniqueness = \"global\"` cannot be combined with `request-hash`";
-        let hint = "identical requests from different callers would conflict; use `uniqueness = \
-             \"caller\"`";
-        report
-            .error(
-                later_span(span, rules.key.uniqueness.span.as_ref()),
-                message,
-            )
-            .hint(hint);
+        let hint = "identical requests from different callers would conflict; use \
+                    `uniqueness = \"caller\"`";
+        report.error(span, message).hint(hint);
     }
-    if let Some(method) = rules
-        .methods
-        .value
-        .iter()
-        .find(|method| matches!(method.value, Method::PATCH | Method::PUT))
-    {
-        let message = format!(
-            "`request-hash` covers {}, where an identical request is often intended",
-            method.value
-        );
+
+    let mut methods = rules.methods.value.iter().map(|method| &method.value);
+    let update_method = methods.find(|method| matches!(**method, Method::PATCH | Method::PUT));
+    if let Some(method) = update_method {
+        let message =
+            format!("`request-hash` covers {method}, where an identical request is often intended");
         let hint = "after setting A, B and A again within `key.window`, the third request is \
-             replayed and B stays; set `methods = [\"POST\"]`";
-        report.warning(span.cloned(), message).hint(hint);
+                    replayed and B stays; set `methods = [\"POST\"]`";
+        report.warning(hash_span.cloned(), message).hint(hint);
     }
+
+    let window = &rules.key.window;
+    let retention = &rules.retention;
     if window.value.0 > retention.value.0 {
         let span = later_span(window.span.as_ref(), retention.span.as_ref());
-        let (window, retention) = (
+        let message = format!(
+            "`key.window` ({}) is longer than `retention` ({})",
             format_duration(window.value.0),
-            format_duration(retention.value.0),
+            format_duration(retention.value.0)
         );
-        let message = format!("`key.window` ({window}) is longer than `retention` ({retention})");
-        report
-            .error(span, message)
-            .hint("shorten `key.window` or increase `retention`");
+        let hint = "shorten `key.window` or increase `retention`";
+        report.error(span, message).hint(hint);
     }
 }
 
 /// Warns about a changed `key.window` if no route that has or inherits it lists `request-hash`.
 fn check_window_is_used(rules: &Rules, file: &ConfigFile, report: &mut Report) {
     let window = &rules.key.window;
+    if window.value.0 == KeyRules::default().window {
+        return;
+    }
+
     // Equal spans mean that `other` has this very setting, written there or inherited.
-    let uses_window = |other: &Rules| {
-        other.key.window.span == window.span
-            && effective(other, file)
-                .value
-                .iter()
-                .any(|source| source.value == KeySource::RequestHash)
-    };
-    if window.value.0 != KeyRules::default().window && !file.all_rules().any(uses_window) {
+    let is_used = file
+        .all_rules()
+        .any(|other| other.key.window.span == window.span && lists_request_hash(other, file));
+    if !is_used {
+        let message = "`key.window` has no effect without `request-hash`";
         let hint =
             "add `request-hash` to `key.sources`, or use `retention` for keys that clients send";
-        report
-            .warning(
-                window.span.clone(),
-                "`key.window` has no effect without `request-hash`",
-            )
-            .hint(hint);
+        report.warning(window.span.clone(), message).hint(hint);
     }
+}
+
+fn lists_request_hash(rules: &Rules, file: &ConfigFile) -> bool {
+    let sources = effective(rules, file).value;
+    sources
+        .iter()
+        .any(|source| source.value == KeySource::RequestHash)
 }
 
 #[cfg(test)]
 mod tests {
     use std::path::Path;
 
+    use super::*;
     use crate::config::{Diagnostics, LoadedConfig, parse};
 
+    /// Loads a file with these lines in `[defaults]` and in its only route.
     fn load(defaults: &str, route: &str) -> Result<LoadedConfig, Diagnostics> {
         let text = format!(
             "upstream.url = 'http://api:1'\n[defaults]\n{defaults}\n[[route]]\nname = 'r'\n\
              path = '/'\n{route}"
         );
         parse(&text, "test.toml", Path::new(""), &|_| None)
+    }
+
+    fn has_warning(loaded: &LoadedConfig, text: &str) -> bool {
+        loaded
+            .warnings
+            .iter()
+            .any(|warning| warning.message.contains(text))
     }
 
     #[test]
@@ -282,10 +297,9 @@ mod tests {
             ("key.header = 'A'", "", "header:a"),
         ] {
             let settings = load(defaults, route).unwrap().settings;
-            assert_eq!(
-                settings.routes.routes[0].policy.key.sources,
-                [expected.parse::<super::KeySource>().unwrap()]
-            );
+
+            let sources = &settings.routes.routes[0].policy.key.sources;
+            assert_eq!(sources, &[expected.parse::<KeySource>().unwrap()]);
         }
     }
 
@@ -345,29 +359,26 @@ mod tests {
             let Err(errors) = load("methods = ['POST']", route) else {
                 panic!("accepted: {route}")
             };
-            assert!(
-                errors.0.len() == 1 && errors.0[0].message.contains(message),
-                "{errors}"
-            );
+
+            assert_eq!(errors.0.len(), 1, "{errors}");
+            assert!(errors.0[0].message.contains(message), "{errors}");
         }
     }
 
     #[test]
     fn unused_window_is_a_warning() {
-        let warns = |route: &str| {
-            load("key.window = '1m'", route)
-                .unwrap()
-                .warnings
-                .iter()
-                .any(|warning| warning.message.contains("key.window"))
-        };
-        assert!(warns(""));
-        assert!(!warns("key.sources = ['request-hash']"));
+        let defaults = "key.window = '1m'";
+
+        let unused = load(defaults, "").unwrap();
+        assert!(has_warning(&unused, "key.window"));
+
+        let used = load(defaults, "key.sources = ['request-hash']").unwrap();
+        assert!(!has_warning(&used, "key.window"));
     }
 
     #[test]
     fn key_inside_an_ignored_array_is_a_warning() {
-        for (source, fingerprint, expected) in [
+        for (source, fingerprint, should_warn) in [
             ("'json:/events/0/id'", "body = 'none'", true),
             ("'json:/0'", "body = 'none'", true),
             (
@@ -384,24 +395,24 @@ mod tests {
             ("'json:/events/0/id'", "body = 'raw'", false),
             ("'json:/v2/id'", "body = 'none'", false),
         ] {
-            let loaded = load(
-                "",
-                &format!("key.sources = [{source}]\nfingerprint = {{ {fingerprint} }}"),
-            )
-            .unwrap();
-            let warns = loaded
-                .warnings
-                .iter()
-                .any(|warning| warning.message.contains("inside an array"));
-            assert_eq!(warns, expected, "{source} {fingerprint}");
+            let route = format!("key.sources = [{source}]\nfingerprint = {{ {fingerprint} }}");
+            let loaded = load("", &route).unwrap();
+
+            let warns = has_warning(&loaded, "inside an array");
+            assert_eq!(warns, should_warn, "{source} {fingerprint}");
         }
     }
 
     #[test]
     fn probe_may_use_the_fields_of_a_combined_key_although_the_body_is_ignored() {
-        let route = "fingerprint.body = 'none'\nunknown = 'probe'\n\
-             probe.path = '/{form:a}/{form:b}'\nkey.sources";
-        assert!(load("", &format!("{route} = [['form:a', 'form:b']]")).is_ok());
-        assert!(load("", &format!("{route} = [['form:a', 'form:b'], 'form:c']")).is_err());
+        let probe = "fingerprint.body = 'none'\n\
+                     unknown = 'probe'\n\
+                     probe.path = '/{form:a}/{form:b}'";
+
+        let only_source = format!("{probe}\nkey.sources = [['form:a', 'form:b']]");
+        assert!(load("", &only_source).is_ok());
+
+        let one_of_two = format!("{probe}\nkey.sources = [['form:a', 'form:b'], 'form:c']");
+        assert!(load("", &one_of_two).is_err());
     }
 }

@@ -1,8 +1,12 @@
 //! Parses and checks the `probe` settings, and builds a route's `unknown` policy. A probe that can
 //! give a wrong answer loses or repeats an operation, so the checks report errors rather than
 //! warnings.
+//!
+//! A probe's path is a template whose placeholders, such as `{key}` or `{json:/order_id}`, are
+//! filled in from the retry. Without `probe.match`, the response's status is the answer. With it,
+//! the probe is a *search*: the operation must be found in the response's body.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, ops::RangeInclusive, path::Path};
 
 use http::StatusCode;
 use oncegate_core::{
@@ -18,18 +22,21 @@ use oncegate_core::{
     routes::PathTemplate,
 };
 
-use super::{distinct_values, is_listener, key_sources, resolve_socket_path};
+use super::{distinct_values, is_listener, is_within, key_sources, resolve_socket_path};
 use crate::{
     config::{
         file::ConfigFile,
         report::Report,
         route_section::{Probe, Rules},
         types::WhenUnknown,
-        value::{FromText, List, ParseError, Span, later_span},
+        value::{FromText, List, Located, ParseError, Span, later_span},
     },
     proxy::ListenAddress,
     upstream::{self, HttpVersion},
 };
+
+/// Every status that `executed` and `not_executed` can list.
+pub(super) const LISTABLE_STATUSES: RangeInclusive<u16> = 200..=999;
 
 impl FromText for ProbePath {
     const EXPECTED: &'static str = "a path like \"/payments/{key}\"";
@@ -54,100 +61,138 @@ impl FromText for JsonPointer {
     const EXPECTED: &'static str = "a location like \"json:/items\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let pointer = text
-            .strip_prefix("json:")
-            .and_then(|pointer| Self::parse(pointer).ok());
-        pointer.ok_or_else(|| {
-            ParseError::new("expected `json:/POINTER`, or `json:` for the whole body")
-        })
+        if let Some(location) = text.strip_prefix("json:")
+            && let Ok(pointer) = Self::parse(location)
+        {
+            return Ok(pointer);
+        }
+
+        let message = "expected `json:/POINTER`, or `json:` for the whole body";
+        Err(ParseError::new(message))
     }
 }
 
-/// Builds the `unknown` policy of a route with the given `path`, or of `[defaults]`. Problems are
-/// added to `report`.
+/// Builds the `unknown` policy of the route with `route_path`, or of `[defaults]` if that is
+/// `None`.
 pub(super) fn resolve(
     rules: &Rules,
-    path: Option<&PathTemplate>,
+    route_path: Option<&PathTemplate>,
     file: &ConfigFile,
     report: &mut Report,
 ) -> OnUnknown {
-    let Probe {
-        executed,
-        not_executed,
-        status,
-        ..
-    } = &rules.probe;
-    let lists_span = later_span(executed.span.as_ref(), not_executed.span.as_ref());
-    let in_list = |list: &List<StatusPattern>, status| {
-        list.value
-            .iter()
-            .any(|pattern| pattern.value.covers(status))
-    };
-    if let Some(status) =
-        (200..=999).find(|&status| in_list(executed, status) && in_list(not_executed, status))
-    {
-        let message = format!("{status} is in both `executed` and `not_executed`");
-        report
-            .error(lists_span.clone(), message)
-            .hint("remove it from one list");
-    }
+    check_lists_are_disjoint(&rules.probe, report);
+
     match rules.unknown.value {
-        WhenUnknown::Hold => return OnUnknown::Hold,
-        WhenUnknown::Retry => return OnUnknown::Retry,
-        WhenUnknown::Probe => {}
+        WhenUnknown::Hold => OnUnknown::Hold,
+        WhenUnknown::Retry => OnUnknown::Retry,
+        WhenUnknown::Probe => match resolve_plan(rules, route_path, file, report) {
+            Some(plan) => OnUnknown::Probe(plan),
+            None => OnUnknown::Hold,
+        },
     }
-    let Some(target) = rules.probe.path.value.clone() else {
-        if !report.is_invalid(&rules.probe.path) {
-            let span = later_span(rules.unknown.span.as_ref(), rules.probe.path.span.as_ref());
+}
+
+/// Returns `None`, after an error has been reported, if there is no valid `probe.path`.
+fn resolve_plan(
+    rules: &Rules,
+    route_path: Option<&PathTemplate>,
+    file: &ConfigFile,
+    report: &mut Report,
+) -> Option<ProbePlan> {
+    let probe = &rules.probe;
+    let Some(probe_path) = &probe.path.value else {
+        if !report.is_invalid(&probe.path) {
+            let span = later_span(rules.unknown.span.as_ref(), probe.path.span.as_ref());
+            let message = "`unknown = \"probe\"` requires `probe.path`";
             let hint = "set the lookup path, for example `probe = { path = \"/payments/{key}\" }`";
-            report
-                .error(span, "`unknown = \"probe\"` requires `probe.path`")
-                .hint(hint);
+            report.error(span, message).hint(hint);
         }
-        return OnUnknown::Hold;
+        return None;
     };
-    let search = resolve_search(&rules.probe, &target, report);
+
+    check_search_keys(probe, report);
+    let search = if probe.conditions.is_empty() {
+        check_needs_no_match(probe, probe_path, report);
+        None
+    } else {
+        Some(resolve_search(probe, report))
+    };
+
+    let executed = distinct_values(&probe.executed);
     // A search reports "not executed" in its body. A 404 could come from a router whose application
     // is down.
-    let not_executed = if search.is_some() {
-        Vec::new()
-    } else {
-        distinct_values(not_executed)
+    let not_executed = match search {
+        Some(_) => Vec::new(),
+        None => distinct_values(&probe.not_executed),
     };
-    if executed.value.is_empty() && not_executed.is_empty() {
+    if executed.is_empty() && not_executed.is_empty() {
+        let message = "`executed` and `not_executed` are both empty";
         let hint = "list at least one status, or use `unknown = \"hold\"`";
-        report
-            .error(lists_span, "`executed` and `not_executed` are both empty")
-            .hint(hint);
+        report.error(status_lists_span(probe), message).hint(hint);
     }
-    let code = u16::try_from(status.value.as_usize())
-        .ok()
-        .filter(|code| matches!(code, 200..=203));
-    if code.is_none() && status.value.as_usize() != 0 {
-        let hint = "the replay has a body, so use 200 to 203, or 0 to keep the probe's status";
-        report
-            .error(status.span.clone(), "invalid `probe.status`")
-            .hint(hint);
+
+    let status = resolve_replay_status(probe, report);
+
+    match rules.mode.value {
+        Mode::Enforce | Mode::Shadow => {
+            let key_sources = key_sources::effective(rules, file).value;
+            check_placeholders(rules, route_path, &key_sources, report);
+            check_identifies_attempt(probe, probe_path, &key_sources, report);
+        }
+        Mode::Off => {}
     }
-    if rules.mode.value != Mode::Off {
-        check_placeholders(rules, path, file, report);
-        check_identifies_attempt(rules, &target, file, report);
-    }
-    OnUnknown::Probe(ProbePlan {
-        upstream: rules
-            .probe
-            .upstream
-            .value
-            .as_ref()
-            .map(|service| service.0.to_string()),
-        path: target,
-        executed: distinct_values(executed),
+
+    let lookup_service = probe.upstream.value.as_ref();
+    Some(ProbePlan {
+        upstream: lookup_service.map(|service| service.0.to_string()),
+        path: probe_path.clone(),
+        executed,
         not_executed,
-        search,
-        status: code.and_then(|code| StatusCode::from_u16(code).ok()),
-        settle: rules.probe.settle.value.map(|settle| settle.0),
-        verify: rules.probe.verify.value,
+        search: search.map(Box::new),
+        status,
+        settle: probe.settle.value.map(|settle| settle.0),
+        verify: probe.verify.value,
     })
+}
+
+fn check_lists_are_disjoint(probe: &Probe, report: &mut Report) {
+    for status in LISTABLE_STATUSES {
+        if lists_status(&probe.executed, status) && lists_status(&probe.not_executed, status) {
+            let message = format!("{status} is in both `executed` and `not_executed`");
+            let hint = "remove it from one list";
+            report.error(status_lists_span(probe), message).hint(hint);
+            return;
+        }
+    }
+}
+
+/// Returns whether a pattern in `list` covers `status`.
+pub(super) fn lists_status(list: &List<StatusPattern>, status: u16) -> bool {
+    list.value
+        .iter()
+        .any(|pattern| pattern.value.covers(status))
+}
+
+/// Returns where to report a problem that involves both `executed` and `not_executed`.
+fn status_lists_span(probe: &Probe) -> Option<Span> {
+    later_span(
+        probe.executed.span.as_ref(),
+        probe.not_executed.span.as_ref(),
+    )
+}
+
+/// Returns the status with which a probe's result is replayed, or `None` to keep the probe's own.
+fn resolve_replay_status(probe: &Probe, report: &mut Report) -> Option<StatusCode> {
+    match u16::try_from(probe.status.value.0) {
+        Ok(0) => None,
+        Ok(code @ 200..=203) => StatusCode::from_u16(code).ok(),
+        Ok(_) | Err(_) => {
+            let message = "invalid `probe.status`";
+            let hint = "the replay has a body, so use 200 to 203, or 0 to keep the probe's status";
+            report.error(probe.status.span.clone(), message).hint(hint);
+            None
+        }
+    }
 }
 
 /// Returns the client settings of each `probe.upstream` that is in use, by its URL. They have the
@@ -160,23 +205,23 @@ pub(super) fn resolve_lookup_services(
     report: &mut Report,
 ) -> BTreeMap<String, upstream::Settings> {
     let mut services = BTreeMap::new();
-    for Rules { probe, .. } in file
-        .all_rules()
-        .filter(|rules| rules.unknown.value == WhenUnknown::Probe)
-    {
-        let Some(service) = &probe.upstream.value else {
+
+    for rules in file.all_rules() {
+        if rules.unknown.value != WhenUnknown::Probe {
+            continue;
+        }
+        let setting = &rules.probe.upstream;
+        let Some(service) = &setting.value else {
             continue;
         };
+
         let target = resolve_socket_path(&service.0, base_dir);
         if is_listener(listen, &target) {
+            let message = "`probe.upstream` equals `server.listen`";
             let hint = "name the lookup service, or remove `probe.upstream` to ask your API";
-            report
-                .error(
-                    probe.upstream.span.clone(),
-                    "`probe.upstream` equals `server.listen`",
-                )
-                .hint(hint);
+            report.error(setting.span.clone(), message).hint(hint);
         }
+
         let settings = upstream::Settings {
             targets: vec![target],
             http: HttpVersion::Http1,
@@ -185,301 +230,346 @@ pub(super) fn resolve_lookup_services(
         };
         services.insert(service.0.to_string(), settings);
     }
+
     services
 }
 
-/// Returns how to find the operation in the response's body, or `None` if `probe.match` is not set.
-/// `target` is the value of `probe.path`.
-fn resolve_search(probe: &Probe, target: &ProbePath, report: &mut Report) -> Option<Box<Search>> {
-    let Probe {
-        path,
-        results,
-        conditions,
-        timestamp,
-        total,
-        fetch,
-        ..
-    } = probe;
-    if total.value.is_some() && results.value.is_none() && !report.is_invalid(results) {
-        let hint = "set `results` to the array in the response, such as \"json:/items\"";
-        report
-            .error(total.span.clone(), "`probe.total` requires `probe.results`")
-            .hint(hint);
+/// Checks `probe.total` and `probe.fetch`.
+fn check_search_keys(probe: &Probe, report: &mut Report) {
+    if let Some(total) = &probe.total.value {
+        let span = &probe.total.span;
+
+        if probe.results.value.is_none() && !report.is_invalid(&probe.results) {
+            let message = "`probe.total` requires `probe.results`";
+            let hint = "set `results` to the array in the response, such as \"json:/items\"";
+            report.error(span.clone(), message).hint(hint);
+        }
+
+        if matches!(total.0, FieldSource::Xml(_)) {
+            let message = "a probe cannot read XML";
+            let hint = "use `json:/POINTER` or `header:NAME`";
+            report.error(span.clone(), message).hint(hint);
+        }
     }
-    if total
-        .value
-        .as_ref()
-        .is_some_and(|total| matches!(total.0, FieldSource::Xml(_)))
+
+    if let Some(ProbePath(template)) = &probe.fetch.value
+        && template.placeholders().count() == 0
     {
-        report
-            .error(total.span.clone(), "a probe cannot read XML")
-            .hint("use `json:/POINTER` or `header:NAME`");
-    }
-    if fetch
-        .value
-        .as_ref()
-        .is_some_and(|fetch| fetch.0.placeholders().next().is_none())
-    {
+        let message = "`probe.fetch` needs a placeholder";
         let hint = "select the operation's result, as in \"/payments/{result:/id}\"";
-        report
-            .error(fetch.span.clone(), "`probe.fetch` needs a placeholder")
-            .hint(hint);
+        report.error(probe.fetch.span.clone(), message).hint(hint);
     }
-    if conditions.is_empty() {
-        let needs_match = [
-            ("`probe.results`", results.value.is_some(), &results.span),
-            (
-                "`probe.timestamp`",
-                timestamp.value.is_some(),
-                &timestamp.span,
-            ),
-            ("`probe.fetch`", fetch.value.is_some(), &fetch.span),
-            // A lookup service is written for this probe, and its path identifies the operation.
-            (
-                "a placeholder in the query",
-                target.has_query_placeholder() && probe.upstream.value.is_none(),
-                &path.span,
-            ),
-        ];
-        // An invalid `match` entry has been dropped, so an earlier error could be the cause.
-        if let Some((cause, _, span)) = needs_match
-            .into_iter()
-            .find(|(_, is_set, _)| *is_set && !report.has_errors())
-        {
-            let hint = "an API may ignore a filter and still return 200, so name the members that \
-                 identify the operation, for example `match = { \"/reference\" = \"{stamp}\" }`";
-            report
-                .error(span.clone(), format!("{cause} requires `probe.match`"))
-                .hint(hint);
-        }
-        return None;
+}
+
+/// Reports the first setting that requires `probe.match`, in a probe that has none.
+fn check_needs_no_match(probe: &Probe, probe_path: &ProbePath, report: &mut Report) {
+    // An invalid `match` entry has been dropped, so an earlier error could be the cause.
+    if report.has_errors() {
+        return;
     }
-    let mut parsed = Vec::new();
-    for (member, template) in conditions {
-        if let Ok(member_pointer) = JsonPointer::parse(member) {
-            parsed.push(MatchCondition {
-                pointer: member_pointer,
-                value: template.value.clone(),
-            });
-        } else {
+
+    // A lookup service is written for this probe, and its path identifies the operation.
+    let asks_api = probe.upstream.value.is_none();
+    let (cause, span) = if probe.results.value.is_some() {
+        ("`probe.results`", &probe.results.span)
+    } else if probe.timestamp.value.is_some() {
+        ("`probe.timestamp`", &probe.timestamp.span)
+    } else if probe.fetch.value.is_some() {
+        ("`probe.fetch`", &probe.fetch.span)
+    } else if asks_api && probe_path.has_query_placeholder() {
+        ("a placeholder in the query", &probe.path.span)
+    } else {
+        return;
+    };
+
+    let message = format!("{cause} requires `probe.match`");
+    let hint = "an API may ignore a filter and still return 200, so name the members that \
+                identify the operation, for example `match = { \"/reference\" = \"{stamp}\" }`";
+    report.error(span.clone(), message).hint(hint);
+}
+
+/// Returns how to find the operation in the response's body.
+fn resolve_search(probe: &Probe, report: &mut Report) -> Search {
+    let mut conditions = Vec::new();
+    for (member, template) in &probe.conditions {
+        let Ok(pointer) = JsonPointer::parse(member) else {
             let message = format!("`{member}` in `probe.match` is not a JSON Pointer");
-            report
-                .error(template.span.clone(), message)
-                .hint("start with `/`, as in \"/order_id\"");
-        }
+            let hint = "start with `/`, as in \"/order_id\"";
+            report.error(template.span.clone(), message).hint(hint);
+            continue;
+        };
+
+        conditions.push(MatchCondition {
+            pointer,
+            value: template.value.clone(),
+        });
     }
-    Some(Box::new(Search {
-        results: results.value.clone(),
-        conditions: parsed,
-        timestamp: timestamp.value.clone().map(|pointer| pointer.0),
-        total: total.value.clone().map(|field| field.0),
-        fetch: fetch.value.clone(),
-    }))
+
+    Search {
+        results: probe.results.value.clone(),
+        conditions,
+        timestamp: probe.timestamp.value.clone().map(|pointer| pointer.0),
+        total: probe.total.value.clone().map(|field| field.0),
+        fetch: probe.fetch.value.clone(),
+    }
 }
 
 /// Checks that the probe can tell the attempt from an earlier operation with the same business
 /// values.
 fn check_identifies_attempt(
-    rules: &Rules,
-    target: &ProbePath,
-    file: &ConfigFile,
+    probe: &Probe,
+    probe_path: &ProbePath,
+    key_sources: &[Located<KeySource>],
     report: &mut Report,
 ) {
-    let Probe {
-        path,
-        conditions,
-        timestamp,
-        ..
-    } = &rules.probe;
-
-    // The upstream may ignore a filter. The query therefore never counts, and with `match`, neither
-    // does the path.
-    let compared: Vec<&Placeholder> = if conditions.is_empty() {
-        target.placeholders_before_query().collect()
-    } else {
-        conditions
-            .values()
-            .flat_map(|template| template.value.placeholders())
-            .collect()
-    };
-    let has = |wanted: Placeholder| compared.contains(&&wanted);
-
-    let has_key_fields = match &key_sources::effective(rules, file).value[..] {
-        [only] if only.value != KeySource::RequestHash => only
-            .value
-            .fields()
-            .iter()
-            .all(|field| has(Placeholder::Field(field.clone()))),
-        _ => false,
-    };
-    let is_unique = [Placeholder::Stamp, Placeholder::RecordId, Placeholder::Key]
-        .into_iter()
-        .any(has);
+    if identifies_attempt(probe, probe_path, key_sources) {
+        return;
+    }
     // An invalid setting has been dropped, so an earlier error could be the cause.
-    if is_unique || has_key_fields || timestamp.value.is_some() || report.has_errors() {
+    if report.has_errors() {
         return;
     }
 
-    let place = if !conditions.is_empty() {
+    let place = if !probe.conditions.is_empty() {
         "in `probe.match`"
-    } else if target.has_query_placeholder() {
+    } else if probe_path.has_query_placeholder() {
         "before the `?` in `probe.path`"
     } else {
         "in `probe.path`"
     };
     let hint = format!(
         "an older operation with the same values would be reported as a success. Do one of \
-         these:\n- put `{{stamp}}`, `{{record_id}}` or `{{key}}` {place}; `stamp = \
-         \"json:/reference\"` adds a stamp\n- put all fields of the route's only key source \
-         (`key.sources`) {place}\n- set `probe.timestamp` to the time of a result, such as \
-         \"/created_at\""
+         these:\n\
+         - put `{{stamp}}`, `{{record_id}}` or `{{key}}` {place}; \
+         `stamp = \"json:/reference\"` adds a stamp\n\
+         - put all fields of the route's only key source (`key.sources`) {place}\n\
+         - set `probe.timestamp` to the time of a result, such as \"/created_at\""
     );
 
-    let first_condition = conditions.values().next();
-    let span = first_condition.map_or(&path.span, |condition| &condition.span);
+    let span = match probe.conditions.values().next() {
+        Some(first_condition) => &first_condition.span,
+        None => &probe.path.span,
+    };
     let message = "the probe cannot tell this attempt from another operation";
     report.error(span.clone(), message).hint(hint);
+}
+
+/// Returns whether the probe compares a result's time, a unique value or the whole key.
+fn identifies_attempt(
+    probe: &Probe,
+    probe_path: &ProbePath,
+    key_sources: &[Located<KeySource>],
+) -> bool {
+    if probe.timestamp.value.is_some() {
+        return true;
+    }
+
+    // The upstream may ignore a filter. The query therefore never counts, and with `match`, neither
+    // does the path.
+    let compared: Vec<&Placeholder> = if probe.conditions.is_empty() {
+        probe_path.placeholders_before_query().collect()
+    } else {
+        let templates = probe.conditions.values();
+        templates
+            .flat_map(|template| template.value.placeholders())
+            .collect()
+    };
+
+    let unique = [Placeholder::Stamp, Placeholder::RecordId, Placeholder::Key];
+    if unique
+        .iter()
+        .any(|placeholder| compared.contains(&placeholder))
+    {
+        return true;
+    }
+
+    let is_compared = |field: &FieldSource| compared.contains(&&Placeholder::Field(field.clone()));
+    match only_source(key_sources) {
+        Some(KeySource::Field(field)) => is_compared(field),
+        Some(KeySource::Combined(fields)) => fields.iter().all(is_compared),
+        Some(KeySource::RequestHash) | None => false,
+    }
+}
+
+/// Returns the key source of a route that has exactly one.
+fn only_source(key_sources: &[Located<KeySource>]) -> Option<&KeySource> {
+    match key_sources {
+        [only] => Some(&only.value),
+        _ => None,
+    }
 }
 
 /// Checks that each placeholder has the same value in a retry as in the request that the upstream
 /// received.
 fn check_placeholders(
     rules: &Rules,
-    path: Option<&PathTemplate>,
-    file: &ConfigFile,
+    route_path: Option<&PathTemplate>,
+    key_sources: &[Located<KeySource>],
     report: &mut Report,
 ) {
-    let Probe {
-        path: target,
-        conditions,
-        fetch,
-        ..
-    } = &rules.probe;
-    let sources = key_sources::effective(rules, file).value;
-    // The key headers that `key.forward = false` removes from the upstream request.
-    let withheld = || {
-        sources
+    let checker = PlaceholderChecker {
+        rules,
+        route_path,
+        key_sources,
+    };
+
+    for condition in rules.probe.conditions.values() {
+        checker.check(&condition.value, &condition.span, report);
+    }
+
+    for setting in [&rules.probe.path, &rules.probe.fetch] {
+        if let Some(ProbePath(template)) = &setting.value {
+            checker.check(template, &setting.span, report);
+        }
+    }
+}
+
+/// The settings of a route that determine which placeholders its probe can use.
+struct PlaceholderChecker<'r> {
+    rules: &'r Rules,
+    route_path: Option<&'r PathTemplate>,
+    key_sources: &'r [Located<KeySource>],
+}
+
+/// Why a placeholder cannot be used.
+struct PlaceholderProblem {
+    /// The rest of a message that starts with the placeholder.
+    description: &'static str,
+    hint: &'static str,
+}
+
+impl PlaceholderChecker<'_> {
+    /// Reports each placeholder that `template`, which is written at `span`, cannot use.
+    fn check(&self, template: &Template, span: &Option<Span>, report: &mut Report) {
+        for (name, placeholder) in template.named_placeholders() {
+            if let Some(problem) = self.problem(name, placeholder, span, report) {
+                let message = format!("`{{{name}}}` {}", problem.description);
+                report.error(span.clone(), message).hint(problem.hint);
+            }
+        }
+    }
+
+    fn problem(
+        &self,
+        name: &str,
+        placeholder: &Placeholder,
+        span: &Option<Span>,
+        report: &Report,
+    ) -> Option<PlaceholderProblem> {
+        use Placeholder::{Field, Key, Parameter, RecordId, Since, Stamp};
+
+        if self.is_withheld(placeholder) {
+            return Some(PlaceholderProblem {
+                description: "never reaches the upstream, because `key.forward` is false",
+                hint: "every probe would miss; use `{stamp}` or `{record_id}`",
+            });
+        }
+
+        let is_route_parameter = self.route_path.is_some_and(|path| path.has_parameter(name));
+        let is_in_fetch = *span == self.rules.probe.fetch.span;
+        let has_only_request_hash = only_source(self.key_sources) == Some(&KeySource::RequestHash);
+        let lacks_stamp = self.rules.stamp.value.is_none() && !report.is_invalid(&self.rules.stamp);
+
+        match placeholder {
+            Key | RecordId | Stamp | Since if is_route_parameter => Some(PlaceholderProblem {
+                description: "is also a parameter of the route",
+                hint: "rename the parameter in the route's `path`",
+            }),
+            Key | RecordId if has_only_request_hash => Some(PlaceholderProblem {
+                description: "requires a key that the client sends",
+                hint: "identical requests share a request hash; use `{stamp}`",
+            }),
+            Stamp if lacks_stamp => Some(PlaceholderProblem {
+                description: "requires the route's `stamp` setting",
+                hint: "name a spare field, as in `stamp = \"json:/reference\"`",
+            }),
+            Key if self.has_combined_key() => Some(PlaceholderProblem {
+                description: "cannot stand for a combined key",
+                hint: "use its fields, such as `{form:txn_id}`",
+            }),
+            Parameter(_) if !is_route_parameter => Some(PlaceholderProblem {
+                description: "is not a parameter of the route",
+                hint: "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source \
+                       like `{json:/order_id}`",
+            }),
+            Placeholder::Result(_) if !is_in_fetch => Some(PlaceholderProblem {
+                description: "is allowed only in `probe.fetch`",
+                hint: "use a value in the request, such as `{json:/order_id}`",
+            }),
+            Field(field) if self.may_differ_in_retry(field) => Some(PlaceholderProblem {
+                description: "is not covered by the fingerprint",
+                hint: "a retry could change it and probe for another operation; include it in \
+                       `fingerprint`",
+            }),
+            Key | RecordId | Stamp | Since | Parameter(_) | Field(_) | Placeholder::Result(_) => {
+                None
+            }
+        }
+    }
+
+    /// Returns whether `placeholder` may read a key header that `key.forward = false` removes from
+    /// the upstream request.
+    fn is_withheld(&self, placeholder: &Placeholder) -> bool {
+        if self.rules.key.forward.value {
+            return false;
+        }
+
+        let mut key_headers = self
+            .key_sources
             .iter()
             .flat_map(|source| source.value.fields())
-            .filter(|field| matches!(field, FieldSource::Header(_)) && !rules.key.forward.value)
-    };
-    let is_parameter = |name| path.is_some_and(|path| path.has_parameter(name));
-    // A field of the only key source cannot differ in a retry, because that would be another key.
-    let is_in_key = |field| matches!(&sources[..], [only] if only.value.fields().contains(field));
-    let has_only_hash = matches!(&sources[..], [only] if only.value == KeySource::RequestHash);
-    let mut templates: Vec<(&Template, &Option<Span>)> = conditions
-        .values()
-        .map(|condition| (&condition.value, &condition.span))
-        .collect();
-    templates.extend(
-        [target, fetch]
-            .into_iter()
-            .filter_map(|path| Some((&path.value.as_ref()?.0, &path.span))),
-    );
-    for (template, span) in templates {
-        let is_fetch_template = *span == fetch.span;
-        for (name, placeholder) in template.named_placeholders() {
-            let is_withheld = withheld().any(|header| {
-                *placeholder == Placeholder::Key
-                    || matches!(placeholder, Placeholder::Field(field) if field == header)
-            });
-            let (problem, hint) = match placeholder {
-                _ if is_withheld => (
-                    "never reaches the upstream, because `key.forward` is false",
-                    "every probe would miss; use `{stamp}` or `{record_id}`",
-                ),
-                Placeholder::Key
-                | Placeholder::RecordId
-                | Placeholder::Stamp
-                | Placeholder::Since
-                    if is_parameter(name) =>
-                {
-                    (
-                        "is also a parameter of the route",
-                        "rename the parameter in the route's `path`",
-                    )
-                }
-                Placeholder::Key | Placeholder::RecordId if has_only_hash => (
-                    "requires a key that the client sends",
-                    "identical requests share a request hash; use `{stamp}`",
-                ),
-                Placeholder::Stamp
-                    if rules.stamp.value.is_none() && !report.is_invalid(&rules.stamp) =>
-                {
-                    (
-                        "requires the route's `stamp` setting",
-                        "name a spare field, as in `stamp = \"json:/reference\"`",
-                    )
-                }
-                Placeholder::Key
-                    if sources.iter().any(|source| source.value.fields().len() > 1) =>
-                {
-                    (
-                        "cannot stand for a combined key",
-                        "use its fields, such as `{form:txn_id}`",
-                    )
-                }
-                Placeholder::Parameter(_) if !is_parameter(name) => (
-                    "is not a parameter of the route",
-                    "use `{stamp}`, `{key}`, a one-segment parameter of `path`, or a source like \
-                     `{json:/order_id}`",
-                ),
-                Placeholder::Result(_) if !is_fetch_template => (
-                    "is allowed only in `probe.fetch`",
-                    "use a value in the request, such as `{json:/order_id}`",
-                ),
-                Placeholder::Field(field)
-                    if !is_fingerprinted(field, rules) && !is_in_key(field) =>
-                {
-                    (
-                        "is not covered by the fingerprint",
-                        "a retry could change it and probe for another operation; include it in \
-                         `fingerprint`",
-                    )
-                }
-                Placeholder::Key
-                | Placeholder::RecordId
-                | Placeholder::Stamp
-                | Placeholder::Since
-                | Placeholder::Parameter(_)
-                | Placeholder::Field(_)
-                | Placeholder::Result(_) => continue,
-            };
-            report
-                .error(span.clone(), format!("`{{{name}}}` {problem}"))
-                .hint(hint);
+            .filter(|field| matches!(field, FieldSource::Header(_)));
+
+        match placeholder {
+            Placeholder::Key => key_headers.count() > 0,
+            Placeholder::Field(field) => key_headers.any(|header| header == field),
+            Placeholder::RecordId
+            | Placeholder::Stamp
+            | Placeholder::Since
+            | Placeholder::Parameter(_)
+            | Placeholder::Result(_) => false,
         }
+    }
+
+    fn has_combined_key(&self) -> bool {
+        self.key_sources
+            .iter()
+            .any(|source| source.value.fields().len() > 1)
+    }
+
+    fn may_differ_in_retry(&self, field: &FieldSource) -> bool {
+        // A field of the only key source cannot differ, because that would be another key.
+        if let Some(source) = only_source(self.key_sources)
+            && source.fields().contains(field)
+        {
+            return false;
+        }
+
+        !is_fingerprinted(field, self.rules)
     }
 }
 
 /// Returns whether a retry in which `field` differs is rejected with `key-reused`. The module
 /// `echo` checks the field in `replay.echo`.
 pub(super) fn is_fingerprinted(field: &FieldSource, rules: &Rules) -> bool {
-    let mut ignored = rules
-        .fingerprint
-        .ignore
-        .value
-        .iter()
-        .map(|entry| entry.value.as_str());
+    use FieldSource::{Body, Form, Header, Json, Query, Xml};
+
+    let headers = &rules.fingerprint.headers.value;
+    let ignored = &rules.fingerprint.ignore.value;
+
     match (field, rules.fingerprint.body.value) {
-        (FieldSource::Query(_), _) => true,
-        (FieldSource::Header(name), _) if selects_operation(name.as_str()) => true,
-        (FieldSource::Header(name), _) => rules
-            .fingerprint
-            .headers
-            .value
-            .iter()
-            .any(|header| header.value == name),
-        (_, BodyFormat::None) => false,
-        (FieldSource::Json(_), BodyFormat::Json) | (FieldSource::Xml(_), BodyFormat::Xml) => {
-            !ignored.any(|parent| format!("{}/", field.name()).starts_with(&format!("{parent}/")))
+        (Query(_), _) => true,
+        (Header(name), _) => {
+            selects_operation(name.as_str()) || headers.iter().any(|header| header.value == name)
         }
-        (FieldSource::Form(name), BodyFormat::Form) => !ignored.any(|other| other == name),
-        (FieldSource::Json(_), BodyFormat::Xml) | (FieldSource::Xml(_), BodyFormat::Json) => true,
-        // A body can be valid in both formats, so any ignored part might contain the field.
-        (
-            FieldSource::Json(_) | FieldSource::Xml(_) | FieldSource::Form(_) | FieldSource::Body,
-            _,
-        ) => ignored.next().is_none(),
+        (Json(_) | Xml(_) | Form(_) | Body, BodyFormat::None) => false,
+        (Json(_), BodyFormat::Json) | (Xml(_), BodyFormat::Xml) => !ignored
+            .iter()
+            .any(|entry| is_within(field.name(), &entry.value)),
+        (Form(name), BodyFormat::Form) => !ignored.iter().any(|entry| entry.value == *name),
+        // No body is both JSON and XML, so `ignore` does not apply to one that has the field.
+        (Json(_), BodyFormat::Xml) | (Xml(_), BodyFormat::Json) => true,
+        // A body can be both a form and JSON or XML, so any ignored part might contain the field.
+        (Json(_) | Xml(_) | Form(_) | Body, _) => ignored.is_empty(),
     }
 }

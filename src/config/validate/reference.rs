@@ -1,6 +1,7 @@
 //! Parses and checks the `reference` setting. References are shown to operators, so they must not
 //! be credentials.
 
+use http::HeaderName;
 use oncegate_core::idempotency::{
     FieldSource,
     identity::caller::is_credential_header,
@@ -18,15 +19,53 @@ use crate::config::{
 };
 
 /// Endings of the names of credentials, in lower case and without punctuation.
-const CREDENTIAL_SUFFIXES: &str = "accesskey apikey appkey assertion auth authentication authkey \
-     authorization bearer cardnumber cookie credential credentials cvc cvv functionskey jwt \
-     masterkey passcode passphrase passwd password privatekey pwd secret secretkey sessionkey \
-     signature subscriptionkey token";
+const CREDENTIAL_SUFFIXES: &[&str] = &[
+    "accesskey",
+    "apikey",
+    "appkey",
+    "assertion",
+    "auth",
+    "authentication",
+    "authkey",
+    "authorization",
+    "bearer",
+    "cardnumber",
+    "cookie",
+    "credential",
+    "credentials",
+    "cvc",
+    "cvv",
+    "functionskey",
+    "jwt",
+    "masterkey",
+    "passcode",
+    "passphrase",
+    "passwd",
+    "password",
+    "privatekey",
+    "pwd",
+    "secret",
+    "secretkey",
+    "sessionkey",
+    "signature",
+    "subscriptionkey",
+    "token",
+];
 
 /// Credentials that must match a whole name, because harmless names such as `checkout_session_id`
 /// end with them.
-const CREDENTIAL_NAMES: &str =
-    "jsessionid otp pass phpsessid pin session sessionid sig xsession xsessionid";
+const CREDENTIAL_NAMES: &[&str] = &[
+    "jsessionid",
+    "otp",
+    "pass",
+    "phpsessid",
+    "pin",
+    "session",
+    "sessionid",
+    "sig",
+    "xsession",
+    "xsessionid",
+];
 
 /// Common names of idempotency keys. They end in `token`, but are not credentials.
 const KEY_NAMES: [&str; 3] = ["clienttoken", "clientrequesttoken", "idempotencytoken"];
@@ -36,20 +75,20 @@ impl FromText for ReferenceSource {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         if text.len() > MAX_SOURCE_LEN {
-            return Err(ParseError::new(format!(
-                "a reference source is limited to {MAX_SOURCE_LEN} bytes"
-            )));
+            let message = format!("a reference source is limited to {MAX_SOURCE_LEN} bytes");
+            return Err(ParseError::new(message));
         }
-        text.parse().map_err(|error: ParseSourceError| {
-            let hint = if error == ParseSourceError::UnknownKind {
-                "use `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, \
-                 `path` or `key`"
-                    .to_owned()
-            } else {
-                error.to_string()
-            };
-            ParseError::new("invalid reference source").hint(hint)
-        })
+
+        let invalid = ParseError::new("invalid reference source");
+        match text.parse() {
+            Ok(source) => Ok(source),
+            Err(ParseSourceError::UnknownKind) => {
+                let hint = "use `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, \
+                            `query:NAME`, `path` or `key`";
+                Err(invalid.hint(hint))
+            }
+            Err(error) => Err(invalid.hint(error.to_string())),
+        }
     }
 }
 
@@ -60,79 +99,99 @@ pub(super) fn resolve(
     report: &mut Report,
 ) -> Vec<ReferenceSource> {
     let mut sources = Vec::new();
+
     for entry in &rules.reference.value {
-        let (source, span) = (&entry.value, entry.span.clone());
+        let source = &entry.value;
+        let span = entry.span.clone();
+
         if let ReferenceSource::Field(field) = source
             && let Some(cause) = credential_cause(field, file)
         {
+            let message = format!("`{source}` cannot be a reference: {cause}");
             let hint = "references are stored and shown to operators; use a business identifier \
-                 such as an order ID";
-            report
-                .error(span, format!("`{source}` cannot be a reference: {cause}"))
-                .hint(hint);
+                        such as an order ID";
+            report.error(span, message).hint(hint);
         } else if sources.contains(source) {
-            report
-                .error(span, format!("`{source}` appears twice in `reference`"))
-                .hint("remove one of them");
+            let message = format!("`{source}` appears twice in `reference`");
+            report.error(span, message).hint("remove one of them");
         } else if sources.len() == MAX_REFERENCES {
             let message = format!("`reference` has more than {MAX_REFERENCES} entries");
-            report
-                .error(span, message)
-                .hint("list only the values that you need to find an operation");
+            let hint = "list only the values that you need to find an operation";
+            report.error(span, message).hint(hint);
         }
+
         sources.push(source.clone());
     }
+
     sources
 }
 
-/// Returns why `field` counts as a credential, if it does.
+/// Returns why `field` counts as a credential, if it does. Clients often send the same credentials
+/// to every route, so the settings of all routes count.
 fn credential_cause(field: &FieldSource, file: &ConfigFile) -> Option<&'static str> {
-    const CREDENTIAL_NAME: &str = "its name indicates a credential";
-    let name = field.name();
+    const INDICATED_BY_NAME: &str = "its name indicates a credential";
+
     if let FieldSource::Header(header) = field {
-        // Clients often send the same headers to every route, so the settings of all routes count.
-        let in_scope = file
-            .scope_sources()
-            .filter_map(|source| header_of(&source.value));
-        let in_forward_auth = file
-            .all_rules()
-            .flat_map(|rules| &rules.forward_auth.headers.value);
-        let mut credentials = in_scope.chain(in_forward_auth.map(|entry| &entry.value));
-        if credentials.any(|credential| is_same_name(credential.as_str(), name)) {
+        if is_listed_as_credential(header, file) {
             return Some("`scope` or `forward_auth.headers` lists it as a credential");
         }
         if is_credential_header(header) {
-            return Some(CREDENTIAL_NAME);
+            return Some(INDICATED_BY_NAME);
         }
     }
-    if file
+
+    let is_in_scope = file
         .scope_sources()
-        .any(|source| reads_field(&source.value, field))
-    {
+        .any(|source| reads_field(&source.value, field));
+    if is_in_scope {
         return Some("`scope` lists it as a credential");
     }
-    is_credential_name(name).then_some(CREDENTIAL_NAME)
+    if is_credential_name(field.name()) {
+        return Some(INDICATED_BY_NAME);
+    }
+
+    None
 }
 
-/// `name` can have several segments, as in the JSON Pointer `/card/cvc` or the form field
-/// `card[cvc]`.
+/// Returns whether any `scope` or `forward_auth.headers` lists `header`.
+fn is_listed_as_credential(header: &HeaderName, file: &ConfigFile) -> bool {
+    let in_scope = file
+        .scope_sources()
+        .filter_map(|source| header_of(&source.value));
+    let in_forward_auth = file
+        .all_rules()
+        .flat_map(|rules| &rules.forward_auth.headers.value)
+        .map(|entry| &entry.value);
+
+    in_scope
+        .chain(in_forward_auth)
+        .any(|credential| is_same_name(credential.as_str(), header.as_str()))
+}
+
+/// Returns whether a field with this name probably holds a credential. `name` can have several
+/// segments, as in the JSON Pointer `/card/cvc` or the form field `card[cvc]`.
 pub(crate) fn is_credential_name(name: &str) -> bool {
-    let letters = |text: &str| {
-        text.replace(|c: char| !c.is_ascii_alphabetic(), "")
-            .to_ascii_lowercase()
-    };
-    let (whole, last_segment) = (
-        letters(name),
-        letters(name.rsplit(['/', '[']).next().unwrap_or(name)),
-    );
+    let last_segment = name.rsplit(['/', '[']).next().unwrap_or(name);
+    let last_word = lowercase_letters(last_segment);
+    if CREDENTIAL_NAMES.contains(&last_word.as_str()) {
+        return true;
+    }
+
     // A wrapper such as `/token/value` is judged by the name before it.
-    let whole = whole.trim_end_matches("value");
+    let letters = lowercase_letters(name);
+    let unwrapped = letters.trim_end_matches("value");
+    if unwrapped.contains("password") {
+        return true;
+    }
+
     let has_suffix = CREDENTIAL_SUFFIXES
-        .split(' ')
-        .any(|suffix| whole.ends_with(suffix));
-    (has_suffix && !KEY_NAMES.contains(&last_segment.as_str()))
-        || whole.contains("password")
-        || CREDENTIAL_NAMES
-            .split(' ')
-            .any(|known| last_segment == known)
+        .iter()
+        .any(|suffix| unwrapped.ends_with(suffix));
+    has_suffix && !KEY_NAMES.contains(&last_word.as_str())
+}
+
+/// Returns the ASCII letters of `text`, in lower case.
+fn lowercase_letters(text: &str) -> String {
+    let letters: String = text.chars().filter(char::is_ascii_alphabetic).collect();
+    letters.to_ascii_lowercase()
 }

@@ -11,24 +11,38 @@ use oncegate_core::idempotency::{
     },
 };
 
-use super::distinct_values;
+use super::{distinct_values, span_or_fallback};
 use crate::{
     config::{
         file::{ConfigFile, Upstream},
         report::Report,
-        route_section::{Fingerprint, Replay, Rules},
+        route_section::{Fingerprint, Rules},
         types::units::format_duration,
-        value::{Located, Span, later_span},
+        value::{Located, ParseError, Span, later_span},
     },
     proxy::ListenAddress,
     tls::server::ClientAuth,
 };
 
+/// The response headers that oncegate sets on every replay.
+const REPLAY_HEADERS: [&str; 3] = ["date", "idempotency-status", "idempotent-replayed"];
+
 /// Reports an error for each conflict in `rules`.
 pub(super) fn check(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    check_durations(rules, file, report);
-    check_scope(rules, file, report);
-    check_ignore(rules, report);
+    check_lease(rules, file, report);
+    check_retention(rules, file, report);
+    if let Some(timeout) = rules.response_timeout.value
+        && rules.mode.value != Mode::Off
+    {
+        let span = rules.response_timeout.span.clone();
+        check_response_timeout(timeout.0, span, &file.upstream, report);
+    }
+
+    check_jwt_scope(rules, report);
+    check_trusted_header_scope(rules, file, report);
+    check_client_cert_scope(rules, file, report);
+
+    check_ignore(&rules.fingerprint, report);
     check_replay(rules, report);
 }
 
@@ -38,42 +52,43 @@ pub(crate) fn min_lease(timeout: Duration) -> Duration {
     timeout.saturating_mul(4)
 }
 
-fn check_durations(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    let (lease, timeout) = (&rules.lease, &file.store.timeout);
-    let minimum = min_lease(timeout.value.0);
-    if lease.value.0 < minimum {
-        let [lease_text, timeout_text] = [lease.value.0, timeout.value.0].map(format_duration);
-        let message = format!(
-            "`lease` ({lease_text}) is shorter than four times `store.timeout` ({timeout_text})"
-        );
-        let span = lease.span.clone().or_else(|| timeout.span.clone());
-        let hint = format!(
-            "set `lease` to at least {} so that it can be renewed in time",
-            format_duration(minimum)
-        );
-        report.error(span, message).hint(hint);
+fn check_lease(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let lease = rules.lease.value.0;
+    let store_timeout = file.store.timeout.value.0;
+    let minimum = min_lease(store_timeout);
+    if lease >= minimum {
+        return;
     }
-    let (retention, execution) = (&rules.retention, &file.upstream.max_execution);
-    if retention.value.0 <= execution.value.0 {
-        let [retention_text, limit] = [retention.value.0, execution.value.0].map(format_duration);
-        let message = format!(
-            "`retention` ({retention_text}) must be longer than `upstream.max_execution` ({limit})"
-        );
-        let hint = "if a record expires while its request is running, a retry executes again; \
-             increase `retention`";
-        let span = retention.span.clone().or_else(|| execution.span.clone());
-        report.error(span, message).hint(hint);
+
+    let span = span_or_fallback(&rules.lease, &file.store.timeout);
+    let message = format!(
+        "`lease` ({}) is shorter than four times `store.timeout` ({})",
+        format_duration(lease),
+        format_duration(store_timeout)
+    );
+    let hint = format!(
+        "set `lease` to at least {} so that it can be renewed in time",
+        format_duration(minimum)
+    );
+    report.error(span, message).hint(hint);
+}
+
+fn check_retention(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let retention = rules.retention.value.0;
+    let max_execution = file.upstream.max_execution.value.0;
+    if retention > max_execution {
+        return;
     }
-    if let Some(timeout) = rules.response_timeout.value
-        && rules.mode.value != Mode::Off
-    {
-        check_response_timeout(
-            timeout.0,
-            rules.response_timeout.span.clone(),
-            &file.upstream,
-            report,
-        );
-    }
+
+    let span = span_or_fallback(&rules.retention, &file.upstream.max_execution);
+    let message = format!(
+        "`retention` ({}) must be longer than `upstream.max_execution` ({})",
+        format_duration(retention),
+        format_duration(max_execution)
+    );
+    let hint = "if a record expires while its request is running, a retry executes again; \
+                increase `retention`";
+    report.error(span, message).hint(hint);
 }
 
 /// Checks the `response_timeout` of a route or of `[upstream]`.
@@ -83,191 +98,198 @@ pub(super) fn check_response_timeout(
     upstream: &Upstream,
     report: &mut Report,
 ) {
-    if timeout > upstream.max_execution.value.0 {
-        let (timeout, limit) = (
-            format_duration(timeout),
-            format_duration(upstream.max_execution.value.0),
-        );
-        let message = format!(
-            "`response_timeout` ({timeout}) is longer than `upstream.max_execution` ({limit})"
-        );
-        let hint =
-            "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
-        report.error(span, message).hint(hint);
+    let max_execution = upstream.max_execution.value.0;
+    if timeout <= max_execution {
+        return;
     }
+
+    let message = format!(
+        "`response_timeout` ({}) is longer than `upstream.max_execution` ({})",
+        format_duration(timeout),
+        format_duration(max_execution)
+    );
+    let hint =
+        "`max_execution` limits the whole request; increase it or shorten `response_timeout`";
+    report.error(span, message).hint(hint);
 }
 
-/// Checks that each credential listed in `scope` is usable.
-fn check_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
-    let is_jwt = |source: &ScopeSource| matches!(source, ScopeSource::Jwt(_));
-    if rules.scope.value.iter().any(|source| is_jwt(&source.value))
-        && let Some(source) = rules
-            .scope
-            .value
-            .iter()
-            .find(|source| source.value.is_authorization())
+/// Returns the first entry of `scope` for which `is_wanted` holds.
+fn find_in_scope(
+    rules: &Rules,
+    is_wanted: fn(&ScopeSource) -> bool,
+) -> Option<&Located<ScopeSource>> {
+    rules
+        .scope
+        .value
+        .iter()
+        .find(|entry| is_wanted(&entry.value))
+}
+
+fn check_jwt_scope(rules: &Rules, report: &mut Report) {
+    let claim = find_in_scope(rules, |source| matches!(source, ScopeSource::Jwt(_)));
+    let authorization = find_in_scope(rules, ScopeSource::is_authorization);
+
+    if claim.is_some()
+        && let Some(entry) = authorization
     {
         let message = "`header:Authorization` cannot be combined with `jwt:CLAIM`: a refreshed \
-             token would count as a different credential";
+                       token would count as a different credential";
         let hint =
             "remove `header:Authorization`; `jwt:CLAIM` already verifies the token in that header";
-        report.error(source.span.clone(), message).hint(hint);
-    }
-    let is_trusted =
-        |source: &&Located<ScopeSource>| matches!(source.value, ScopeSource::TrustedHeader(_));
-    let (proxies, listen) = (&file.server.trusted_proxies, &file.server.listen);
-    // Peers on a Unix socket are always trusted. An invalid list already has an error, so it does
-    // not get a second one.
-    let no_trusted_peers = proxies.value.is_empty()
-        && !report.is_invalid(proxies)
-        && matches!(listen.value, ListenAddress::Tcp(_));
-    if no_trusted_peers && let Some(source) = rules.scope.value.iter().find(is_trusted) {
-        let span = later_span(source.span.as_ref(), proxies.span.as_ref());
-        let message = format!("`{}` requires `server.trusted_proxies`", source.value);
-        let hint = "in `[server]`, list the proxies that set this header: `trusted_proxies = \
-             [\"10.0.0.7/32\"]`";
-        report.error(span, message).hint(hint);
-    }
-    let is_certificate = |source: &&Located<ScopeSource>| source.value == ScopeSource::ClientCert;
-    let client_auth = &file.server.tls.client_auth;
-    if client_auth.value == ClientAuth::None
-        && !report.is_invalid(client_auth)
-        && let Some(source) = rules.scope.value.iter().find(is_certificate)
-    {
-        let hint =
-            "set `client_ca = \"ca.crt\"` and `client_auth = \"required\"` in `[server.tls]`";
-        let message = "`client-cert` requires `server.tls.client_auth`";
-        report.error(source.span.clone(), message).hint(hint);
+        report.error(entry.span.clone(), message).hint(hint);
     }
 }
 
-fn check_ignore(rules: &Rules, report: &mut Report) {
-    let Fingerprint { body, ignore, .. } = &rules.fingerprint;
-    let Some(first) = ignore.value.first() else {
+fn check_trusted_header_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let is_trusted_header = |source: &ScopeSource| matches!(source, ScopeSource::TrustedHeader(_));
+    let Some(entry) = find_in_scope(rules, is_trusted_header) else {
         return;
     };
-    match body.value {
-        BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
-            let span =
-                later_span(ignore.span.as_ref(), body.span.as_ref()).or_else(|| first.span.clone());
-            let hint = "change `body`, or set `ignore = []` to clear an inherited list";
-            report
-                .error(
-                    span,
-                    "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`",
-                )
-                .hint(hint);
-        }
-        BodyFormat::Json | BodyFormat::Xml | BodyFormat::Form => {
-            for entry in &ignore.value {
-                let Some((message, hint)) = ignore_error(body.value, &entry.value) else {
-                    continue;
-                };
-                report.error(entry.span.clone(), message).hint(hint);
+
+    let proxies = &file.server.trusted_proxies;
+    let has_trusted_peers = match file.server.listen.value {
+        ListenAddress::Tcp(_) => !proxies.value.is_empty(),
+        // Peers on a Unix socket are always trusted.
+        ListenAddress::Unix(_) => true,
+    };
+
+    if !has_trusted_peers && !report.is_invalid(proxies) {
+        let span = later_span(entry.span.as_ref(), proxies.span.as_ref());
+        let message = format!("`{}` requires `server.trusted_proxies`", entry.value);
+        let hint = "in `[server]`, list the proxies that set this header: \
+                    `trusted_proxies = [\"10.0.0.7/32\"]`";
+        report.error(span, message).hint(hint);
+    }
+}
+
+fn check_client_cert_scope(rules: &Rules, file: &ConfigFile, report: &mut Report) {
+    let Some(entry) = find_in_scope(rules, |source| *source == ScopeSource::ClientCert) else {
+        return;
+    };
+
+    let client_auth = &file.server.tls.client_auth;
+    if client_auth.value == ClientAuth::None && !report.is_invalid(client_auth) {
+        let message = "`client-cert` requires `server.tls.client_auth`";
+        let hint =
+            "set `client_ca = \"ca.crt\"` and `client_auth = \"required\"` in `[server.tls]`";
+        report.error(entry.span.clone(), message).hint(hint);
+    }
+}
+
+/// Checks that each entry of `fingerprint.ignore` names a part of the body, and not all of it.
+fn check_ignore(fingerprint: &Fingerprint, report: &mut Report) {
+    let Fingerprint { body, ignore, .. } = fingerprint;
+
+    for entry in &ignore.value {
+        let result = match body.value {
+            BodyFormat::Json => check_ignored_pointer(&entry.value),
+            BodyFormat::Xml => check_ignored_xml_path(&entry.value),
+            BodyFormat::Form => check_ignored_form_field(&entry.value),
+            BodyFormat::Auto | BodyFormat::Raw | BodyFormat::Multipart | BodyFormat::None => {
+                let conflict_span = later_span(ignore.span.as_ref(), body.span.as_ref());
+                let span = conflict_span.or_else(|| entry.span.clone());
+                let message = "`ignore` requires `body = \"json\"`, `\"xml\"` or `\"form\"`";
+                let hint = "change `body`, or set `ignore = []` to clear an inherited list";
+                report.error(span, message).hint(hint);
+                return;
             }
+        };
+
+        if let Err(error) = result {
+            report.error(entry.span.clone(), error.message).hint = error.hint;
         }
     }
 }
 
-/// Returns a message and a hint unless `text` names a part, and not the whole, of a body in
-/// `format`.
-fn ignore_error(format: BodyFormat, text: &str) -> Option<(&'static str, &'static str)> {
-    const USE_NONE: &str = "use `body = \"none\"` to disable body comparison";
-    Some(match (format, text) {
-        (BodyFormat::Form, "") => (
-            "empty field name in `ignore`",
-            "use the name of a form field",
-        ),
-        (BodyFormat::Json, "") => (
-            "an empty JSON Pointer would ignore the whole body",
-            USE_NONE,
-        ),
-        (BodyFormat::Json, _) if !text.starts_with('/') => (
-            "invalid JSON Pointer",
-            "start with `/`, for example `/metadata/sent_at`",
-        ),
-        (BodyFormat::Json, _) if JsonPointer::parse(text).is_err() => (
-            "invalid JSON Pointer",
-            "in member names, escape `~` as `~0` and `/` as `~1`",
-        ),
-        (BodyFormat::Xml, _) if XmlPath::parse(text).is_err() => (
-            "invalid XML path",
-            "use names without prefixes, for example `/Envelope/Header/Timestamp`",
-        ),
-        (BodyFormat::Xml, _) if !text[1..].contains('/') => {
-            ("this path would ignore the whole document", USE_NONE)
-        }
-        _ => return None,
-    })
+const IGNORE_BODY_HINT: &str = "use `body = \"none\"` to disable body comparison";
+
+fn check_ignored_pointer(pointer: &str) -> Result<(), ParseError> {
+    if pointer.is_empty() {
+        let message = "an empty JSON Pointer would ignore the whole body";
+        return Err(ParseError::new(message).hint(IGNORE_BODY_HINT));
+    }
+    if !pointer.starts_with('/') {
+        let hint = "start with `/`, for example `/metadata/sent_at`";
+        return Err(ParseError::new("invalid JSON Pointer").hint(hint));
+    }
+    if JsonPointer::parse(pointer).is_err() {
+        let hint = "in member names, escape `~` as `~0` and `/` as `~1`";
+        return Err(ParseError::new("invalid JSON Pointer").hint(hint));
+    }
+    Ok(())
+}
+
+fn check_ignored_xml_path(path: &str) -> Result<(), ParseError> {
+    if XmlPath::parse(path).is_err() {
+        let hint = "use names without prefixes, for example `/Envelope/Header/Timestamp`";
+        return Err(ParseError::new("invalid XML path").hint(hint));
+    }
+
+    // A valid path starts with a slash.
+    let names_root_element = !path[1..].contains('/');
+    if names_root_element {
+        let message = "this path would ignore the whole document";
+        return Err(ParseError::new(message).hint(IGNORE_BODY_HINT));
+    }
+    Ok(())
+}
+
+fn check_ignored_form_field(name: &str) -> Result<(), ParseError> {
+    if name.is_empty() {
+        let hint = "use the name of a form field";
+        return Err(ParseError::new("empty field name in `ignore`").hint(hint));
+    }
+    Ok(())
 }
 
 fn check_replay(rules: &Rules, report: &mut Report) {
-    let Replay {
-        drop_headers,
-        keep_headers,
-        authorize: _,
-        echo: _,
-    } = &rules.replay;
-    for keep in &keep_headers.value {
-        let dropped = drop_headers
-            .value
-            .iter()
-            .find(|dropped| dropped.value == keep.value);
-        if let Some(dropped) = dropped {
-            let message = format!(
-                "`{}` is in both `drop_headers` and `keep_headers`",
-                keep.value
-            );
-            report.error(
-                later_span(keep.span.as_ref(), dropped.span.as_ref()),
-                message,
-            );
+    let drop_headers = &rules.replay.drop_headers.value;
+
+    for kept in &rules.replay.keep_headers.value {
+        let name = &kept.value;
+
+        if let Some(dropped) = drop_headers.iter().find(|dropped| dropped.value == name) {
+            let span = later_span(kept.span.as_ref(), dropped.span.as_ref());
+            let message = format!("`{name}` is in both `drop_headers` and `keep_headers`");
+            report.error(span, message);
         }
-        if matches!(
-            keep.value.as_str(),
-            "date" | "idempotency-status" | "idempotent-replayed"
-        ) {
-            let message = format!(
-                "`{}` cannot be in `keep_headers`: oncegate sets it on every replay",
-                keep.value
-            );
-            report.error(keep.span.clone(), message);
+
+        if REPLAY_HEADERS.contains(&name.as_str()) {
+            let message =
+                format!("`{name}` cannot be in `keep_headers`: oncegate sets it on every replay");
+            report.error(kept.span.clone(), message);
         }
     }
 }
 
-pub(super) fn resolve_scope(
-    rules: &Rules,
-    key_sources: &[KeySource],
-    report: &mut Report,
-) -> ScopeRules {
+/// Checks and builds the rules that determine a request's caller.
+pub(super) fn resolve_scope(rules: &Rules, key: &KeyRules, report: &mut Report) -> ScopeRules {
+    let forward_auth = resolve_forward_auth(rules, report);
+    check_caller_headers(rules, report);
+
     ScopeRules {
         sources: distinct_values(&rules.scope),
         anonymous: rules.anonymous.value,
         uniqueness: rules.key.uniqueness.value,
-        forward_auth: resolve_forward_auth(rules, report),
-        caller_headers: resolve_caller_headers(rules, key_sources, report),
+        forward_auth,
+        caller_headers: caller_headers(rules, key),
     }
 }
 
+/// Returns `None` if `scope` does not list `forward-auth`, or if its settings are incomplete.
 fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAuth> {
-    let entry = rules
-        .scope
-        .value
-        .iter()
-        .find(|source| source.value == ScopeSource::ForwardAuth)?;
-    for source in rules
-        .scope
-        .value
-        .iter()
-        .filter(|source| source.value.is_authorization())
-    {
-        let message = "`header:Authorization` cannot be combined with `forward-auth`: a refreshed \
-             token would count as a different caller";
-        let hint = "remove `header:Authorization`; `forward-auth` already sends that header to the \
-             upstream";
-        report.error(source.span.clone(), message).hint(hint);
+    let scope_entry = find_in_scope(rules, |source| *source == ScopeSource::ForwardAuth)?;
+
+    for entry in &rules.scope.value {
+        if entry.value.is_authorization() {
+            let message = "`header:Authorization` cannot be combined with `forward-auth`: a \
+                           refreshed token would count as a different caller";
+            let hint = "remove `header:Authorization`; `forward-auth` already sends that header \
+                        to the upstream";
+            report.error(entry.span.clone(), message).hint(hint);
+        }
     }
+
     let table = &rules.forward_auth;
     let (Some(request), Some(identity)) = (&table.request.value, &table.identity.value) else {
         if !report.is_invalid(&table.request) && !report.is_invalid(&table.identity) {
@@ -275,18 +297,19 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
                 "`forward-auth` requires `forward_auth.request` and `forward_auth.identity`";
             let hint =
                 "for example `forward_auth = { request = \"GET /me\", identity = \"json:/id\" }`";
-            report.error(entry.span.clone(), message).hint(hint);
+            report.error(scope_entry.span.clone(), message).hint(hint);
         }
         return None;
     };
+
     if request.method == Method::HEAD && identity.0.reads_body() {
         let span = later_span(table.request.span.as_ref(), table.identity.span.as_ref());
         let message =
             "the response to a HEAD request has no body to read `forward_auth.identity` from";
-        report
-            .error(span, message)
-            .hint("use GET, or `identity = \"header:NAME\"`");
+        let hint = "use GET, or `identity = \"header:NAME\"`";
+        report.error(span, message).hint(hint);
     }
+
     Some(ForwardAuth {
         request: request.clone(),
         identity: identity.0.clone(),
@@ -295,64 +318,64 @@ fn resolve_forward_auth(rules: &Rules, report: &mut Report) -> Option<ForwardAut
     })
 }
 
+/// Checks the names in `caller_headers` and `forward_auth.headers`.
+fn check_caller_headers(rules: &Rules, report: &mut Report) {
+    let include = &rules.caller_headers.include.value;
+    let exclude = &rules.caller_headers.exclude.value;
+
+    for list in [include, exclude, &rules.forward_auth.headers.value] {
+        for name in list {
+            if name.value.as_str().contains('*') {
+                let message = "wildcards are not supported here";
+                let hint = "list each header by name";
+                report.error(name.span.clone(), message).hint(hint);
+            }
+        }
+    }
+
+    for name in include {
+        if exclude.iter().any(|excluded| excluded.value == name.value) {
+            let message = format!(
+                "`{}` is in both `caller_headers.include` and `caller_headers.exclude`",
+                name.value
+            );
+            let hint = "remove it from one list";
+            report.error(name.span.clone(), message).hint(hint);
+        }
+    }
+}
+
 /// Chooses the headers outside `scope` that are hashed into the caller tag, so that a retry in
 /// which one differs is refused. Tenant and credential headers are recognized by name; `include`
 /// and `exclude` adjust that.
-fn resolve_caller_headers(
-    rules: &Rules,
-    key_sources: &[KeySource],
-    report: &mut Report,
-) -> CallerHeaders {
-    let table = &rules.caller_headers;
-    let mut exclude = distinct_values(&table.exclude);
-    for name in table
-        .include
-        .value
-        .iter()
-        .chain(&table.exclude.value)
-        .chain(&rules.forward_auth.headers.value)
-    {
-        if name.value.as_str().contains('*') {
-            report
-                .error(name.span.clone(), "wildcards are not supported here")
-                .hint("list each header by name");
-        }
-    }
-    for name in table
-        .include
-        .value
-        .iter()
-        .filter(|name| exclude.contains(&name.value))
-    {
-        let message = format!(
-            "`{}` is in both `caller_headers.include` and `caller_headers.exclude`",
-            name.value
-        );
-        report
-            .error(name.span.clone(), message)
-            .hint("remove it from one list");
-    }
+fn caller_headers(rules: &Rules, key: &KeyRules) -> CallerHeaders {
     // Fingerprint headers and key headers are already compared as part of the request.
+    let mut exclude = distinct_values(&rules.caller_headers.exclude);
     exclude.extend(distinct_values(&rules.fingerprint.headers));
-    exclude.extend(
-        KeyRules {
-            sources: key_sources.to_vec(),
-            ..KeyRules::default()
-        }
-        .headers()
-        .cloned(),
-    );
+    exclude.extend(key.headers().cloned());
+
     // Two users of one API key can send identical requests, which have the same `request-hash`.
     // Unless `scope` tells users apart, their cookies may be the only difference.
-    let identifies_user = |source: &Located<ScopeSource>| {
-        !matches!(source.value, ScopeSource::Header(_) | ScopeSource::Query(_))
-    };
-    let compares_cookies = key_sources.contains(&KeySource::RequestHash)
-        && !rules.scope.value.iter().any(identifies_user)
+    let tells_users_apart = find_in_scope(rules, identifies_user).is_some();
+    let compares_cookies = key.sources.contains(&KeySource::RequestHash)
+        && !tells_users_apart
         && !exclude.contains(&header::COOKIE);
+
     CallerHeaders {
-        include: distinct_values(&table.include),
+        include: distinct_values(&rules.caller_headers.include),
         exclude,
         compares_cookies,
+    }
+}
+
+/// Returns whether `source` identifies one user, unlike an API key that several users may share.
+fn identifies_user(source: &ScopeSource) -> bool {
+    match source {
+        ScopeSource::Header(_) | ScopeSource::Query(_) => false,
+        ScopeSource::Cookie(_)
+        | ScopeSource::TrustedHeader(_)
+        | ScopeSource::Jwt(_)
+        | ScopeSource::ClientCert
+        | ScopeSource::ForwardAuth => true,
     }
 }

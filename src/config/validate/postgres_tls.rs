@@ -1,0 +1,357 @@
+//! Decides whether a PostgreSQL connection uses TLS, and how it verifies the server.
+//!
+//! The rules are those of libpq: the URL's `sslmode` and `sslrootcert` take precedence over the
+//! variables `PGSSLMODE` and `PGSSLROOTCERT`. In addition, setting any key of `[store.tls]` makes
+//! TLS mandatory.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use crate::{
+    config::{file, interpolate::Env, types::store_url::SSL_MODE_HINT, value::ParseError},
+    store::{PostgresAddress, SslMode},
+    tls::{self, ClientSettings, Verification},
+};
+
+/// The CAs that `sslrootcert` or `PGSSLROOTCERT` selects.
+enum RootCert {
+    /// The value `system`, which selects the public CAs.
+    System,
+    File {
+        /// The name of the parameter or variable, for messages.
+        setting: &'static str,
+        path: PathBuf,
+    },
+}
+
+impl RootCert {
+    /// Interprets the `value` of `setting`. A relative path starts at `directory`.
+    fn new(setting: &'static str, value: &str, directory: &Path) -> Self {
+        if value == "system" {
+            return Self::System;
+        }
+
+        Self::File {
+            setting,
+            path: directory.join(value),
+        }
+    }
+}
+
+/// Returns whether the URL allows TLS to at least one of its hosts.
+pub(super) fn may_use_tls(address: &PostgresAddress) -> bool {
+    // A host that starts with `/` is the directory of a Unix socket.
+    let has_tcp_host = address.hosts.iter().any(|(host, _)| !host.starts_with('/'));
+    has_tcp_host && address.ssl_mode != Some(SslMode::Disable)
+}
+
+/// Sets `address.ssl_mode` to the mode that applies. Returns the CA and the verification, to which
+/// the caller adds `[store.tls]`, or `None` if TLS is disabled.
+pub(super) fn resolve(
+    store: &file::Store,
+    address: &mut PostgresAddress,
+    base_dir: &Path,
+    env: Env<'_>,
+) -> Result<Option<ClientSettings>, ParseError> {
+    let root_cert = find_root_cert(store, address, base_dir, env)?;
+
+    let mode = choose_mode(store, address, root_cert.as_ref(), env)?;
+    address.ssl_mode = Some(mode);
+    if mode == SslMode::Disable {
+        return Ok(None);
+    }
+
+    let mut settings = match &root_cert {
+        Some(RootCert::File { setting, path }) => load_ca(setting, path)?,
+        Some(RootCert::System) | None => ClientSettings::default(),
+    };
+    settings.verification = choose_verification(store, mode, root_cert.as_ref())?;
+    Ok(Some(settings))
+}
+
+fn find_root_cert(
+    store: &file::Store,
+    address: &PostgresAddress,
+    base_dir: &Path,
+    env: Env<'_>,
+) -> Result<Option<RootCert>, ParseError> {
+    if store.tls.ca.value.is_some() {
+        if address.root_cert.is_some() {
+            let message = "both `sslrootcert` and `store.tls.ca` are set";
+            return Err(ParseError::new(message).hint("remove one"));
+        }
+        return Ok(None);
+    }
+
+    if let Some(value) = &address.root_cert {
+        return Ok(Some(RootCert::new("sslrootcert", value, base_dir)));
+    }
+    if let Some(value) = read_variable("PGSSLROOTCERT", env) {
+        let working_dir = Path::new("");
+        return Ok(Some(RootCert::new("PGSSLROOTCERT", &value, working_dir)));
+    }
+    Ok(None)
+}
+
+fn choose_mode(
+    store: &file::Store,
+    address: &PostgresAddress,
+    root_cert: Option<&RootCert>,
+    env: Env<'_>,
+) -> Result<SslMode, ParseError> {
+    let has_tls_section = store.tls.first_set_span().is_some();
+
+    if let Some(url_mode) = address.ssl_mode {
+        if has_tls_section {
+            return Ok(url_mode.max(SslMode::Require));
+        }
+        return Ok(url_mode);
+    }
+
+    let variable_mode = mode_from_variable(env)?;
+    // The variable may be meant for another program, so it cannot weaken `[store.tls]`.
+    if has_tls_section {
+        return Ok(SslMode::VerifyFull);
+    }
+
+    let default_mode = match root_cert {
+        Some(RootCert::System) => SslMode::VerifyFull,
+        Some(RootCert::File { .. }) | None => SslMode::Prefer,
+    };
+    Ok(variable_mode.unwrap_or(default_mode))
+}
+
+fn mode_from_variable(env: Env<'_>) -> Result<Option<SslMode>, ParseError> {
+    let Some(value) = read_variable("PGSSLMODE", env) else {
+        return Ok(None);
+    };
+
+    match value.parse() {
+        Ok(mode) => Ok(Some(mode)),
+        Err(_) => Err(ParseError::new("invalid `PGSSLMODE`").hint(SSL_MODE_HINT)),
+    }
+}
+
+/// Returns the value of an environment variable, unless it is unset or empty.
+fn read_variable(name: &str, env: Env<'_>) -> Option<String> {
+    env(name).filter(|value| !value.is_empty())
+}
+
+/// Returns client settings that trust the CAs in the file at `path`, which `setting` names.
+fn load_ca(setting: &str, path: &Path) -> Result<ClientSettings, ParseError> {
+    let unusable = |reason: String| {
+        let message = format!("`{setting}` ({}) cannot be used: {reason}", path.display());
+        ParseError::new(message).hint("name a PEM file")
+    };
+
+    // libpq skips the verification if the file is missing, which would hide a typing error.
+    let pem = fs::read(path).map_err(|error| unusable(error.to_string()))?;
+    let settings = ClientSettings {
+        ca: Some(pem),
+        ..ClientSettings::default()
+    };
+
+    // Building a client shows whether the file holds certificates.
+    tls::Client::new(settings.clone()).map_err(|error| unusable(error.reason))?;
+    Ok(settings)
+}
+
+fn choose_verification(
+    store: &file::Store,
+    mode: SslMode,
+    root_cert: Option<&RootCert>,
+) -> Result<Verification, ParseError> {
+    let uses_system_cas = matches!(root_cert, Some(RootCert::System));
+    let has_private_ca =
+        store.tls.ca.value.is_some() || matches!(root_cert, Some(RootCert::File { .. }));
+    let checks_name = mode == SslMode::VerifyFull || store.tls.server_name.value.is_some();
+
+    match (has_private_ca, checks_name) {
+        (true, true) => Ok(Verification::IssuerAndName),
+        (true, false) => Ok(Verification::Issuer),
+        (false, true) => Ok(Verification::Standard),
+        // Anyone can get a certificate from a public CA, so its signature alone proves nothing.
+        (false, false) if mode == SslMode::VerifyCa || uses_system_cas => {
+            let message =
+                "`verify-ca` and other modes that do not check the name need a private CA";
+            let hint = "set `sslrootcert` or `store.tls.ca` to the CA's file, or use \
+                        `sslmode=verify-full`";
+            Err(ParseError::new(message).hint(hint))
+        }
+        (false, false) => Ok(Verification::None),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::{
+        config::{self, Diagnostics},
+        store::{Location, Settings},
+    };
+
+    const TLS_CA: &str = "tls.ca = 'ca.crt'";
+
+    /// The places that configure TLS. An empty string is not set.
+    #[derive(Debug, Default)]
+    struct Inputs<'t> {
+        /// The query of `store.url`.
+        query: &'t str,
+        /// A further line in `[store]`.
+        line: &'t str,
+        pgsslmode: &'t str,
+        pgsslrootcert: &'t str,
+    }
+
+    impl<'t> Inputs<'t> {
+        fn query(query: &'t str) -> Self {
+            Self {
+                query,
+                ..Self::default()
+            }
+        }
+
+        fn line(self, line: &'t str) -> Self {
+            Self { line, ..self }
+        }
+
+        fn pgsslmode(self, pgsslmode: &'t str) -> Self {
+            Self { pgsslmode, ..self }
+        }
+
+        fn pgsslrootcert(self, pgsslrootcert: &'t str) -> Self {
+            Self {
+                pgsslrootcert,
+                ..self
+            }
+        }
+
+        fn load(&self, dir: &TempDir) -> Result<Settings, Diagnostics> {
+            let text = format!(
+                "upstream.url = 'http://h'\n[store]\nurl = 'postgres://db/x?{}'\n{}",
+                self.query, self.line
+            );
+            let env = |name: &str| match name {
+                "PGSSLMODE" => Some(self.pgsslmode.to_owned()),
+                "PGSSLROOTCERT" => Some(self.pgsslrootcert.to_owned()),
+                _ => None,
+            };
+
+            let loaded = config::parse(&text, "", dir.path(), &env)?;
+            Ok(loaded.settings.store)
+        }
+    }
+
+    /// Returns a directory that holds a certificate in `ca.crt`.
+    fn dir_with_ca() -> TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = rcgen::generate_simple_self_signed([]).unwrap();
+        fs::write(dir.path().join("ca.crt"), ca.cert.pem()).unwrap();
+        dir
+    }
+
+    #[test]
+    fn postgres_tls_comes_from_the_url_then_the_variables() {
+        use SslMode::{Disable, Prefer, Require, VerifyFull};
+        use Verification::{Issuer, IssuerAndName};
+
+        let dir = dir_with_ca();
+        let ca_path = dir.path().join("ca.crt").display().to_string();
+        let plain_url = Inputs::default;
+        let require = || Inputs::query("sslmode=require");
+
+        for (inputs, expected_mode, expected_verification) in [
+            (plain_url(), Prefer, Some(Verification::None)),
+            (
+                plain_url().pgsslmode("disable").pgsslrootcert("missing"),
+                Disable,
+                None,
+            ),
+            (
+                Inputs::query("sslmode=disable").pgsslmode("verify-full"),
+                Disable,
+                None,
+            ),
+            (
+                require().pgsslmode("nonsense"),
+                Require,
+                Some(Verification::None),
+            ),
+            (require().pgsslrootcert(&ca_path), Require, Some(Issuer)),
+            (
+                Inputs::query("sslrootcert=ca.crt")
+                    .pgsslmode("verify-full")
+                    .pgsslrootcert("missing"),
+                VerifyFull,
+                Some(IssuerAndName),
+            ),
+            (
+                plain_url()
+                    .line(TLS_CA)
+                    .pgsslmode("disable")
+                    .pgsslrootcert("missing"),
+                VerifyFull,
+                Some(IssuerAndName),
+            ),
+            (
+                plain_url().line(TLS_CA).pgsslmode("require"),
+                VerifyFull,
+                Some(IssuerAndName),
+            ),
+            (
+                Inputs::query("sslmode=prefer").line(TLS_CA),
+                Require,
+                Some(Issuer),
+            ),
+            (
+                require()
+                    .line("tls.server_name = 'db'")
+                    .pgsslrootcert(&ca_path),
+                Require,
+                Some(IssuerAndName),
+            ),
+        ] {
+            let store = inputs.load(&dir).unwrap();
+
+            let Location::Postgres(address) = store.location else {
+                panic!("{inputs:?}")
+            };
+            let verification = store.tls.map(|client| client.settings.verification);
+            assert_eq!(address.ssl_mode, Some(expected_mode), "{inputs:?}");
+            assert_eq!(verification, expected_verification, "{inputs:?}");
+        }
+    }
+
+    #[test]
+    fn unusable_postgres_tls_settings_are_refused() {
+        let dir = dir_with_ca();
+
+        for (inputs, expected) in [
+            (Inputs::default().pgsslmode("verify_full"), "PGSSLMODE"),
+            (Inputs::default().pgsslrootcert("missing"), "PGSSLROOTCERT"),
+            (Inputs::query("sslrootcert=/dev/null"), "sslrootcert"),
+            (Inputs::query("sslrootcert=ca.crt").line(TLS_CA), "both"),
+            (Inputs::query("sslmode=verify-ca"), "need a private CA"),
+            (
+                Inputs::query("sslmode=require&sslrootcert=system"),
+                "need a private CA",
+            ),
+            (
+                Inputs::query("sslmode=disable").line(TLS_CA),
+                "does not apply",
+            ),
+        ] {
+            let errors = inputs.load(&dir).unwrap_err();
+
+            let is_reported = errors
+                .0
+                .iter()
+                .any(|error| error.message.contains(expected));
+            assert!(is_reported, "{inputs:?}: {errors}");
+        }
+    }
+}

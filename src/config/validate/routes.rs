@@ -1,0 +1,209 @@
+//! Builds the route and the policy of each `[[route]]` and of `[defaults]`.
+//!
+//! A route's `Rules` already include what it inherits from `[defaults]`. An inherited rule is
+//! therefore checked once per route, and `Report::finish` removes the duplicate diagnostics.
+
+use std::collections::HashSet;
+
+use oncegate_core::{
+    idempotency::{
+        Policy, RouteName,
+        policy::{FingerprintRules, InFlight, KeyRules, KeySource, ReplayRules, StatusClasses},
+        record::details::MAX_REFERENCES,
+    },
+    routes::{Matcher, OwnFields, PathTemplate, Route},
+};
+
+use super::{
+    conditions, distinct_values, echo, key_sources, probe, reference, route_rules, values,
+};
+use crate::config::{
+    file::ConfigFile,
+    report::Report,
+    route_section::Rules,
+    types::{Auto, WhenInFlight},
+};
+
+/// The default `max_executions` of a `[[route]]`. It admits a burst of 500 requests. That many slow
+/// responses reserve an eighth of the default `limits.body_memory`.
+const ROUTE_MAX_EXECUTIONS: usize = 512;
+
+/// The default `max_executions` of `[defaults]`, which means no limit. Requests that match no route
+/// are unrelated, so a limit would only let them block each other.
+const DEFAULTS_MAX_EXECUTIONS: usize = 0;
+
+/// Builds the route for the requests that match no `[[route]]`.
+pub(super) fn resolve_defaults(file: &ConfigFile, report: &mut Report) -> Route {
+    let policy = resolve_policy(&file.defaults, None, file, report);
+
+    Route {
+        name: RouteName::from(RouteName::DEFAULTS),
+        matcher: Matcher::any(),
+        policy,
+        index: file.routes.len(),
+        own_fields: OwnFields::default(),
+    }
+}
+
+/// Checks and builds every `[[route]]`. Returns `None` if one has no valid `name` or `path`, which
+/// has already been reported.
+pub(super) fn resolve(file: &ConfigFile, report: &mut Report) -> Option<Vec<Route>> {
+    let mut names = HashSet::new();
+    let mut routes = Vec::with_capacity(file.routes.len());
+
+    for section in &file.routes {
+        let selector = &section.selector;
+        let path = selector.path.as_ref().map(|path| &path.value);
+        let rules = conditions::apply_when(section, report);
+        let policy = resolve_policy(&rules, path, file, report);
+
+        let Some(name) = &selector.name else {
+            continue;
+        };
+        let is_new_name = names.insert(&name.value);
+        if !is_new_name {
+            let message = format!("duplicate route name `{}`", name.value);
+            report.error(name.span.clone(), message);
+        }
+
+        let Some(path) = path else {
+            continue;
+        };
+        let matcher = Matcher {
+            path: path.clone(),
+            host: selector.host.value.clone(),
+            ignore_case: selector.ignore_case.value,
+            when: distinct_values(&selector.when),
+        };
+        let own_fields = own_fields(&section.rules, &file.defaults, &policy);
+        routes.push(Route {
+            name: name.value.clone(),
+            matcher,
+            policy,
+            index: routes.len(),
+            own_fields,
+        });
+    }
+
+    if routes.len() < file.routes.len() {
+        return None;
+    }
+    Some(routes)
+}
+
+/// Returns the `reference` and `stamp` of `policy`, unless the route only inherits them.
+fn own_fields(rules: &Rules, defaults: &Rules, policy: &Policy) -> OwnFields {
+    let mut fields = OwnFields::default();
+
+    if rules
+        .reference
+        .span_if_overridden(&defaults.reference)
+        .is_some()
+    {
+        fields.references = policy.reference.iter().map(ToString::to_string).collect();
+    }
+    if rules.stamp.span_if_overridden(&defaults.stamp).is_some() {
+        fields.stamp = policy.stamp.as_ref().map(ToString::to_string);
+    }
+
+    fields
+}
+
+/// Validates `rules` and builds their policy. `path` is the route's, or `None` for `[defaults]`.
+fn resolve_policy(
+    rules: &Rules,
+    path: Option<&PathTemplate>,
+    file: &ConfigFile,
+    report: &mut Report,
+) -> Policy {
+    key_sources::check(rules, file, report);
+    route_rules::check(rules, file, report);
+
+    let outcome = rules.outcome.classes(report);
+    let outcome_conditions = rules.outcome.conditions();
+    conditions::check_outcome(&outcome_conditions, report);
+
+    let key = key_rules(rules, &outcome, file);
+    let fingerprint = fingerprint_rules(rules, &key);
+    let scope = route_rules::resolve_scope(rules, &key, report);
+    let unknown = probe::resolve(rules, path, file, report);
+    let reference = reference::resolve(rules, file, report);
+
+    let in_flight = match rules.in_flight.value {
+        WhenInFlight::Reject => InFlight::Reject,
+        WhenInFlight::Wait => InFlight::Wait {
+            timeout: rules.wait_timeout.value.0,
+        },
+    };
+    let response_timeout = match rules.response_timeout.value {
+        Some(timeout) => timeout.0,
+        None => file.upstream.response_timeout.value.0,
+    };
+    let max_executions = match rules.max_executions.value {
+        Auto(Some(limit)) => limit.as_usize(),
+        Auto(None) if path.is_some() => ROUTE_MAX_EXECUTIONS,
+        Auto(None) => DEFAULTS_MAX_EXECUTIONS,
+    };
+    // The path is stored as a reference, so it needs a free slot.
+    let keep_path = rules.keep_path.value && rules.reference.value.len() < MAX_REFERENCES;
+
+    let policy = Policy {
+        mode: rules.mode.value,
+        methods: distinct_values(&rules.methods),
+        key,
+        scope,
+        fingerprint,
+        in_flight,
+        response_timeout,
+        lease: rules.lease.value.0,
+        retention: rules.retention.value.0,
+        unknown,
+        stamp: rules.stamp.value.clone().map(|field| field.0),
+        outcome,
+        release_if: values(outcome_conditions.release_if),
+        unknown_if: values(outcome_conditions.unknown_if),
+        mismatch_status: rules.mismatch_status.value.0,
+        max_request_body: rules.max_request_body.value.0,
+        max_response_body: rules.max_response_body.value.0,
+        replay: ReplayRules {
+            drop_headers: distinct_values(&rules.replay.drop_headers),
+            keep_headers: distinct_values(&rules.replay.keep_headers),
+            authorize: rules.replay.authorize.value.clone(),
+        },
+        reference,
+        keep_path,
+        max_executions,
+        store_down: rules.store_down.value,
+    };
+
+    echo::check(rules, &policy, report);
+    policy
+}
+
+fn key_rules(rules: &Rules, outcome: &StatusClasses, file: &ConfigFile) -> KeyRules {
+    let sources = key_sources::effective(rules, file);
+    let per_path = match rules.key.per_path.value {
+        Auto(Some(per_path)) => per_path,
+        Auto(None) => outcome.is_webhook(),
+    };
+
+    KeyRules {
+        sources: distinct_values(&sources),
+        window: rules.key.window.value.0,
+        required: rules.key.required.value,
+        per_path,
+        forward: rules.key.forward.value,
+        max_length: rules.key.max_length.value.as_usize(),
+        pattern: rules.key.pattern.value.clone(),
+    }
+}
+
+fn fingerprint_rules(rules: &Rules, key: &KeyRules) -> FingerprintRules {
+    FingerprintRules {
+        body: rules.fingerprint.body.value,
+        ignore: distinct_values(&rules.fingerprint.ignore),
+        headers: distinct_values(&rules.fingerprint.headers),
+        detects_json: !key.sources.contains(&KeySource::RequestHash),
+        echo: rules.replay.echo.value.clone().map(|field| field.0),
+    }
+}

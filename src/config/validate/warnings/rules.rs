@@ -1,0 +1,229 @@
+//! Warnings about the rules of one section, which is `[defaults]` or a `[[route]]`.
+//!
+//! In each function, `base` is what the section inherits from. Most warnings concern a combination
+//! of keys, and appear only in a section that overrides one of them. If the section inherits them
+//! all, the combination was already checked in `base`.
+
+use oncegate_core::idempotency::policy::{Mode, StatusPattern};
+
+use crate::{
+    config::{
+        Settings,
+        report::Report,
+        route_section::Rules,
+        types::{
+            BoundedDuration, WhenUnknown,
+            units::{format_duration, format_size},
+        },
+        validate::probe::{LISTABLE_STATUSES, lists_status},
+        value::{List, Span},
+    },
+    proxy::body::LARGE_REQUEST_BYTES,
+};
+
+/// Reports the warnings about `rules`.
+pub(super) fn check(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
+    check_lease(rules, base, report);
+    check_anonymous(rules, base, report);
+    check_shutdown_grace(rules, base, settings, report);
+
+    match rules.unknown.value {
+        WhenUnknown::Probe => {
+            check_settle(rules, base, settings, report);
+            check_probe_statuses(rules, base, report);
+        }
+        WhenUnknown::Hold | WhenUnknown::Retry => {}
+    }
+
+    check_body_limits(rules, settings, report);
+}
+
+/// Warns at the first key that the section overrides, if there is one. `overrides` holds the result
+/// of `span_if_overridden` for each key that the warning concerns.
+fn warn_unless_inherited(
+    overrides: &[Option<Span>],
+    message: &str,
+    hint: &str,
+    report: &mut Report,
+) {
+    if let Some(span) = overrides.iter().flatten().next() {
+        report.warning(Some(span.clone()), message).hint(hint);
+    }
+}
+
+fn check_lease(rules: &Rules, base: &Rules, report: &mut Report) {
+    let lease = rules.lease.value.0;
+    let retention = rules.retention.value.0;
+    if lease <= retention {
+        return;
+    }
+
+    let overrides = [
+        rules.lease.span_if_overridden(&base.lease),
+        rules.retention.span_if_overridden(&base.retention),
+    ];
+    let message = format!(
+        "`lease` ({}) is longer than `retention` ({})",
+        format_duration(lease),
+        format_duration(retention)
+    );
+    let hint = "the record would expire before its lease; shorten `lease` or increase `retention`";
+    warn_unless_inherited(&overrides, &message, hint, report);
+}
+
+fn check_anonymous(rules: &Rules, base: &Rules, report: &mut Report) {
+    if !rules.scope.value.is_empty() {
+        return;
+    }
+
+    let overrides = [rules.anonymous.span_if_overridden(&base.anonymous)];
+    let message = "`anonymous` has no effect with `scope = []`: all callers share one scope";
+    let hint = "remove `anonymous`, or add a credential to `scope`";
+    warn_unless_inherited(&overrides, message, hint, report);
+}
+
+fn check_shutdown_grace(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
+    let Some(BoundedDuration(timeout)) = rules.response_timeout.value else {
+        return;
+    };
+    let grace = settings.proxy.shutdown_grace;
+    if timeout <= grace || rules.mode.value != Mode::Enforce {
+        return;
+    }
+
+    let overrides = [
+        rules
+            .response_timeout
+            .span_if_overridden(&base.response_timeout),
+        rules.mode.span_if_overridden(&base.mode),
+    ];
+    let message = format!(
+        "`response_timeout` ({}) is longer than `server.shutdown_grace` ({})",
+        format_duration(timeout),
+        format_duration(grace)
+    );
+    let hint = "a request that outlasts the grace period at shutdown gets an unknown outcome; \
+                increase it";
+    warn_unless_inherited(&overrides, &message, hint, report);
+}
+
+/// Checks `probe.settle`, the time after which a probe's "not executed" is believed.
+fn check_settle(rules: &Rules, base: &Rules, settings: &Settings, report: &mut Report) {
+    let Some(BoundedDuration(settle)) = rules.probe.settle.value else {
+        return;
+    };
+    let settle_override = rules.probe.settle.span_if_overridden(&base.probe.settle);
+    let unknown_override = rules.unknown.span_if_overridden(&base.unknown);
+
+    let response_timeout = match rules.response_timeout.value {
+        Some(BoundedDuration(timeout)) => timeout,
+        None => settings.upstream.response_timeout,
+    };
+    if settle < response_timeout {
+        let overrides = [
+            settle_override.clone(),
+            unknown_override.clone(),
+            rules
+                .response_timeout
+                .span_if_overridden(&base.response_timeout),
+        ];
+        let message = format!(
+            "`settle` ({}) is shorter than `response_timeout` ({})",
+            format_duration(settle),
+            format_duration(response_timeout)
+        );
+        let hint = "a request that is still running could be executed again; set `settle` to at \
+                    least the longest request time";
+        warn_unless_inherited(&overrides, &message, hint, report);
+    }
+
+    let retention = rules.retention.value.0;
+    if settle >= retention {
+        let overrides = [
+            settle_override,
+            rules.retention.span_if_overridden(&base.retention),
+            unknown_override,
+        ];
+        let message = format!(
+            "`settle` ({}) is not shorter than `retention` ({})",
+            format_duration(settle),
+            format_duration(retention)
+        );
+        let hint = "the record expires before a `not_executed` result can be used; shorten \
+                    `settle` or increase `retention`";
+        warn_unless_inherited(&overrides, &message, hint, report);
+    }
+}
+
+/// Checks `probe.executed` and `probe.not_executed`.
+fn check_probe_statuses(rules: &Rules, base: &Rules, report: &mut Report) {
+    let probe = &rules.probe;
+
+    if !probe.conditions.is_empty() && !probe.not_executed.value.is_empty() {
+        let overrides = [probe
+            .not_executed
+            .span_if_overridden(&base.probe.not_executed)];
+        let message = "`not_executed` has no effect with `match`: only the body can show that the \
+                       operation was not executed";
+        warn_unless_inherited(&overrides, message, "remove `not_executed`", report);
+    }
+
+    for (name, list, base_list) in [
+        ("executed", &probe.executed, &base.probe.executed),
+        (
+            "not_executed",
+            &probe.not_executed,
+            &base.probe.not_executed,
+        ),
+    ] {
+        let Some(status) = first_inconclusive_status(list) else {
+            continue;
+        };
+
+        let overrides = [
+            list.span_if_overridden(base_list),
+            rules.unknown.span_if_overridden(&base.unknown),
+        ];
+        let message = format!(
+            "`{name}` contains {status}, which does not show whether the operation was executed"
+        );
+        let hint =
+            "remove authentication, timeout, rate limit and server error statuses from the list";
+        warn_unless_inherited(&overrides, &message, hint, report);
+    }
+}
+
+/// Returns the first status in `list` that comes from authentication, rate limiting or a failure,
+/// and not from a lookup of the operation.
+fn first_inconclusive_status(list: &List<StatusPattern>) -> Option<u16> {
+    LISTABLE_STATUSES
+        .filter(|status| matches!(status, 401 | 403 | 407 | 408 | 425 | 429 | 500..))
+        .find(|status| lists_status(list, *status))
+}
+
+/// Warns about a body limit that allows more than `limits.body_memory` can hold.
+fn check_body_limits(rules: &Rules, settings: &Settings, report: &mut Report) {
+    let memory = settings.proxy.body_memory;
+    // Request bodies over `LARGE_REQUEST_BYTES` may use only half of the memory.
+    let small_request_room = memory.min(LARGE_REQUEST_BYTES);
+    let request_room = small_request_room.max(memory / 2);
+
+    for (key, limit, room) in [
+        ("max_request_body", &rules.max_request_body, request_room),
+        ("max_response_body", &rules.max_response_body, memory),
+    ] {
+        if limit.value.0 <= room {
+            continue;
+        }
+
+        let message = format!(
+            "`{key}` is {}, but `limits.body_memory` ({}) has room for only {}",
+            format_size(limit.value.0),
+            format_size(memory),
+            format_size(room)
+        );
+        let hint = "a larger body can never be buffered; raise `limits.body_memory` or lower the \
+                    body limit";
+        report.warning(limit.span.clone(), message).hint(hint);
+    }
+}
