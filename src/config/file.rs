@@ -18,14 +18,13 @@ use super::{
     cors_section::Cors,
     jwt_section::Jwt,
     route_section::{Route, Rules},
-    schema::remove_defaults,
     tls_section::{ClientTls, ServerTls, UpstreamTls},
     types::{
         BoundedDuration, BoundedInt, BoundedSize, ReplicaCount, UNLIMITED_SIZE,
         encryption_key::{EncryptionKeys, SecretKey},
         strings::{AdminListen, AdminToken, Namespace, OtlpEndpoint, ProblemBase},
     },
-    value::{List, Located},
+    value::{List, Located, remove_defaults},
 };
 use crate::{
     proxy::ListenAddress,

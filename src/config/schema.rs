@@ -12,6 +12,7 @@ use super::{
     report::Report,
     suggest::{closest_match, quoted_list},
     types::outcome::COMBINATION_HINT,
+    value::remove_defaults,
 };
 
 /// The schema as derived from [`ConfigFile`], without `$ref`. The `title` of a value completes
@@ -38,11 +39,6 @@ pub fn schema() -> Value {
         }
     }
     schema.to_value()
-}
-
-pub(super) fn remove_defaults(schema: &mut Schema) {
-    schema.remove("default");
-    transform_subschemas(&mut remove_defaults, schema);
 }
 
 /// Makes `schema` describe the file as it is written, before references are expanded and defaults

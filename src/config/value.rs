@@ -6,7 +6,7 @@
 
 use std::{borrow::Cow, fmt, ops::Range};
 
-use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema, transform::transform_subschemas};
 use serde::{
     Deserialize, Deserializer, Serialize,
     de::{Error, SeqAccess, Visitor},
@@ -225,6 +225,12 @@ impl<T: FromText> JsonSchema for List<T> {
         let items = Located::<T>::json_schema(generator);
         json_schema!({ "type": "array", "title": "a list in brackets", "items": items, "default": [] })
     }
+}
+
+/// Removes the defaults from `schema` and its subschemas, such as the `[]` that every [`List`] has.
+pub(super) fn remove_defaults(schema: &mut Schema) {
+    schema.remove("default");
+    transform_subschemas(&mut remove_defaults, schema);
 }
 
 /// Precedes each element when a nested list is passed to [`FromText::parse`] as text: `["a", "b"]`
