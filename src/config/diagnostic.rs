@@ -1,11 +1,14 @@
-//! Configuration errors, warnings and notes, with rendering for terminals, logs and JSON.
+//! Configuration errors and warnings, with rendering for terminals, logs and JSON.
 
 pub(super) mod redact;
+mod source;
 
 use std::{fmt, ops::Range, sync::Arc};
 
-use annotate_snippets::{AnnotationKind, Group, Level, Renderer, Snippet};
+use annotate_snippets::{AnnotationKind, Group, Level, Origin, Renderer, Snippet};
 use serde::Serialize;
+
+pub(super) use self::source::Source;
 
 /// The severity of a diagnostic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
@@ -40,6 +43,7 @@ pub struct Diagnostic {
 }
 
 impl Diagnostic {
+    /// Creates a diagnostic for `span` of `source`, or for the whole file if that is `None`.
     pub(super) fn new(
         source: &Arc<Source>,
         severity: Severity,
@@ -48,12 +52,12 @@ impl Diagnostic {
         hint: Option<String>,
     ) -> Self {
         let offset = span.as_ref().map_or(0, |span| span.start);
-        let (line, column) = source.position(offset);
-        let file = source.part(offset).1.to_owned();
+        let position = source.position(offset);
+
         Self {
-            file,
-            line,
-            column,
+            file: source.part_name(offset).to_owned(),
+            line: position.line,
+            column: position.column,
             severity,
             message: message.into(),
             hint,
@@ -81,21 +85,22 @@ impl Diagnostic {
         };
         let title = level.primary_title(self.message.as_str());
         let hint = self.hint.as_deref().map(|hint| Level::HELP.message(hint));
+
         let group = match &self.span {
             Some(span) => {
-                let (line, span_in_line) = self.source.line(span);
-                let snippet = Snippet::source(line)
+                let line = self.source.line(span);
+                let snippet = Snippet::source(line.text)
                     .path(self.file.as_str())
-                    .line_start(self.line);
-                title
-                    .element(snippet.annotation(AnnotationKind::Primary.span(span_in_line)))
-                    .elements(hint)
+                    .line_start(self.line)
+                    .annotation(AnnotationKind::Primary.span(line.span));
+                title.element(snippet).elements(hint)
             }
             None => {
-                let origin = annotate_snippets::Origin::path(self.file.as_str());
+                let origin = Origin::path(self.file.as_str());
                 Group::with_title(title).element(origin).elements(hint)
             }
         };
+
         renderer.render(&[group])
     }
 }
@@ -107,17 +112,28 @@ impl fmt::Display for Diagnostic {
         if self.span.is_some() {
             write!(f, "{}:{}:", self.line, self.column)?;
         }
+
         write!(f, " {}", self.message)?;
-        self.hint
-            .as_ref()
-            .map_or(Ok(()), |hint| write!(f, " ({hint})"))
+        if let Some(hint) = &self.hint {
+            write!(f, " ({hint})")?;
+        }
+        Ok(())
     }
 }
 
-/// The errors and warnings of an invalid configuration, in file order. Displayed as one per line.
-#[derive(Clone, Debug, thiserror::Error)]
-#[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+/// The errors and warnings of an invalid configuration, in file order.
+#[derive(Clone, Debug)]
 pub struct Diagnostics(pub Vec<Diagnostic>);
+
+impl fmt::Display for Diagnostics {
+    /// Formats one line for each diagnostic, without a trailing newline.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines: Vec<_> = self.0.iter().map(ToString::to_string).collect();
+        f.write_str(&lines.join("\n"))
+    }
+}
+
+impl std::error::Error for Diagnostics {}
 
 impl Diagnostics {
     /// Renders the diagnostics for a terminal. See [`render`].
@@ -141,118 +157,39 @@ pub fn to_json(diagnostics: &[Diagnostic]) -> serde_json::Value {
     serde_json::json!(diagnostics)
 }
 
-/// A configuration file, followed by the variables and flags, with secrets redacted. Created by
-/// [`redact::source`].
-#[derive(Clone, Debug)]
-pub(super) struct Source {
-    /// The file name shown in diagnostics.
-    pub(super) name: String,
-    /// The text with secrets masked. Its byte offsets are the same as in the original.
-    redacted: String,
-    /// The offset and name of each part that follows the file.
-    appended: Vec<(usize, &'static str)>,
-}
-
-impl Source {
-    /// Adds a `line` without secrets to the `part` with this name, and returns its span.
-    pub(super) fn append(&mut self, part: &'static str, line: &str) -> Range<usize> {
-        self.redacted.push('\n');
-        let start = self.redacted.len();
-        if self.appended.last().is_none_or(|(_, last)| *last != part) {
-            self.appended.push((start, part));
-        }
-        self.redacted.push_str(line);
-        start..self.redacted.len()
-    }
-
-    /// Returns the start and the name of the part that contains `offset`.
-    fn part(&self, offset: usize) -> (usize, &str) {
-        self.appended
-            .iter()
-            .rfind(|(start, _)| *start <= offset)
-            .copied()
-            .unwrap_or((0, &self.name))
-    }
-
-    /// Returns the 1-based line and character column of a byte offset within its part. An offset
-    /// inside a character or line ending is rounded down to its start.
-    pub(super) fn position(&self, offset: usize) -> (usize, usize) {
-        let before = &self.redacted[self.part(offset).0..self.redacted.floor_char_boundary(offset)];
-        let (line, span_in_line) = self.line(&(offset..offset));
-        (
-            before.matches('\n').count() + 1,
-            line[..span_in_line.start].chars().count() + 1,
-        )
-    }
-
-    /// Returns the line on which `span` starts, without its line ending, and the span's range
-    /// within that line.
-    pub(super) fn line(&self, span: &Range<usize>) -> (&str, Range<usize>) {
-        let start = self.redacted.floor_char_boundary(span.start);
-        let line_start = self.redacted[..start]
-            .rfind('\n')
-            .map_or(0, |newline| newline + 1);
-        let line_end = self.redacted[start..]
-            .find('\n')
-            .map_or(self.redacted.len(), |newline| start + newline);
-        let line = &self.redacted[line_start..line_end];
-        let line = line.strip_suffix('\r').unwrap_or(line);
-        let offset_in_line = |offset: usize| {
-            line.floor_char_boundary(
-                self.redacted
-                    .floor_char_boundary(offset)
-                    .saturating_sub(line_start),
-            )
-        };
-        let start_in_line = offset_in_line(span.start);
-        (
-            line,
-            start_in_line..offset_in_line(span.end).max(start_in_line),
-        )
-    }
-
-    /// Returns the redacted text of `span`.
-    pub(super) fn slice(&self, span: &Range<usize>) -> &str {
-        self.redacted.get(span.clone()).unwrap_or_default()
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
     use super::*;
 
+    /// Returns a warning with a hint, for `span` of a file that contains `text`.
     fn diagnostic(text: &str, span: Option<Range<usize>>) -> Diagnostic {
         let source = Arc::new(redact::source("a.toml", text));
-        Diagnostic::new(
-            &source,
-            Severity::Warning,
-            span,
-            "bad value",
-            Some("fix it".to_owned()),
-        )
+        let hint = Some("fix it".to_owned());
+        Diagnostic::new(&source, Severity::Warning, span, "bad value", hint)
     }
 
     #[test]
     fn renders_source_line_caret_and_hint() {
+        let diagnostic = diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12));
+
+        // The value is masked, because `é` is not a known key and could hold a secret.
         let expected = "\
-    warning: bad value
+warning: bad value
  --> a.toml:2:5
   |
 2 | é = *
   |     ^
   |
   = help: fix it";
-        assert_eq!(
-            diagnostic("x = 0\né = 1\nz = 2\n", Some(11..12)).render(false),
-            expected
-        );
+        assert_eq!(diagnostic.render(false), expected);
     }
 
     #[test]
     fn whole_file_diagnostic_has_no_source_line() {
         let diagnostic = diagnostic("", None);
+
         assert_eq!(
             diagnostic.render(false),
             "warning: bad value\n--> a.toml\n = help: fix it"
@@ -263,14 +200,16 @@ mod tests {
 
     #[test]
     fn color_is_optional() {
+        const ESCAPE: char = '\u{1b}';
         let diagnostic = diagnostic("x", Some(0..1));
-        assert!(diagnostic.render(true).contains('\u{1b}'));
-        assert!(!diagnostic.render(false).contains('\u{1b}'));
+
+        assert!(diagnostic.render(true).contains(ESCAPE));
+        assert!(!diagnostic.render(false).contains(ESCAPE));
     }
 
     #[test]
     fn json_is_an_array_of_objects() {
-        let mut diagnostic = diagnostic("\nab", Some(2..3));
+        let mut diagnostics = [diagnostic("\nab", Some(2..3))];
         let expected = serde_json::json!([{
             "file": "a.toml",
             "line": 2,
@@ -279,19 +218,18 @@ mod tests {
             "message": "bad value",
             "hint": "fix it",
         }]);
-        assert_eq!(to_json(std::slice::from_ref(&diagnostic)), expected);
-        diagnostic.hint = None;
-        assert_eq!(
-            to_json(std::slice::from_ref(&diagnostic))[0]["hint"],
-            serde_json::Value::Null
-        );
-        assert_eq!(diagnostic.to_string(), "a.toml:2:2: bad value");
+        assert_eq!(to_json(&diagnostics), expected);
+
+        diagnostics[0].hint = None;
+        assert_eq!(to_json(&diagnostics)[0]["hint"], serde_json::Value::Null);
+        assert_eq!(diagnostics[0].to_string(), "a.toml:2:2: bad value");
     }
 
     #[test]
     fn diagnostics_are_separated_by_blank_lines() {
         let one = diagnostic("x", None);
         let diagnostics = Diagnostics(vec![one.clone(), one]);
+
         let rendered = "warning: bad value\n--> a.toml\n = help: fix it\n";
         assert_eq!(diagnostics.render(false), format!("{rendered}\n{rendered}"));
         assert_eq!(
@@ -303,51 +241,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn renders_any_span_of_any_text(text in any::<String>(), start in 0..80usize, length in 0..80usize) {
+        fn renders_any_span_of_any_text(
+            text in any::<String>(),
+            start in 0..80usize,
+            length in 0..80usize,
+        ) {
             let diagnostic = diagnostic(&text, Some(start..start + length));
+
             for color in [true, false] {
                 prop_assert!(diagnostic.render(color).contains("bad value"));
             }
-        }
-    }
-
-    #[test]
-    fn positions_are_one_based_and_count_characters() {
-        let source = redact::source("a", "ab\r\né€x\n\tz");
-        let position = |offset| source.position(offset);
-        assert_eq!(
-            [position(0), position(1), position(4)],
-            [(1, 1), (1, 2), (2, 1)]
-        );
-        // After é (two bytes) and € (three bytes).
-        assert_eq!(
-            [position(6), position(9), position(10)],
-            [(2, 2), (2, 3), (2, 4)]
-        );
-        // Inside a character, after a tab, and past the end of the text.
-        assert_eq!(
-            [position(7), position(12), position(99)],
-            [(2, 2), (3, 2), (3, 3)]
-        );
-    }
-
-    #[test]
-    fn span_is_clipped_to_its_first_line() {
-        let source = redact::source("a", "[log]\r\nignore = [\n  1,\n]\n");
-        assert_eq!(source.line(&(7..13)), ("ignore = [", 0..6));
-        assert_eq!(source.line(&(16..24)), ("ignore = [", 9..10));
-        assert_eq!(source.line(&(5..7)), ("[log]", 5..5));
-        assert_eq!(source.line(&(24..24)), ("*", 1..1));
-        assert_eq!(source.line(&(25..25)), ("", 0..0));
-    }
-
-    proptest! {
-        #[test]
-        fn any_span_has_a_line(text in "[a\r\né€]{0,20}", start in 0..40usize, length in 0..40usize) {
-            let source = redact::source("a", &text);
-            let (line, within) = source.line(&(start..start + length));
-            prop_assert!(line.get(within).is_some());
-            source.position(start);
         }
     }
 }

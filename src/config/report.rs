@@ -7,12 +7,13 @@ use std::{
 
 use super::{
     diagnostic::{Diagnostic, Severity, Source},
-    value::{Located, Span, ValueError},
+    value::{Located, ParseError, Span, ValueError},
 };
 
 /// The diagnostics so far, and what later steps need to know to avoid repeating an error or
 /// revealing a secret.
 pub(super) struct Report {
+    /// The text that the diagnostics quote.
     pub(super) source: Arc<Source>,
     pub(super) diagnostics: Vec<Diagnostic>,
     /// The first `${…}` reference of each expanded string, by the string's span. Diagnostics show
@@ -40,10 +41,11 @@ impl Report {
         span: Option<Span>,
         message: impl Into<String>,
     ) -> &mut Diagnostic {
-        self.diagnostics
-            .push_mut(Diagnostic::new(&self.source, severity, span, message, None))
+        let diagnostic = Diagnostic::new(&self.source, severity, span, message, None);
+        self.diagnostics.push_mut(diagnostic)
     }
 
+    /// Adds an error at `span`, or for the whole file if that is `None`.
     pub(super) fn error(
         &mut self,
         span: Option<Span>,
@@ -52,6 +54,7 @@ impl Report {
         self.add(Severity::Error, span, message)
     }
 
+    /// Adds a warning at `span`, or for the whole file if that is `None`.
     pub(super) fn warning(
         &mut self,
         span: Option<Span>,
@@ -68,36 +71,30 @@ impl Report {
 
     /// Adds an error for a value that could not be parsed. Never quotes a value that came from
     /// `${…}`.
-    pub(super) fn value_error(
-        &mut self,
-        ValueError {
+    pub(super) fn value_error(&mut self, value_error: ValueError) {
+        let ValueError {
             span,
-            error,
+            mut error,
             redacted,
-        }: ValueError,
-    ) {
-        let (message, hint) = match (
-            span.as_ref().and_then(|span| self.expanded.get(span)),
-            redacted,
-        ) {
-            (None, _) => (error.message, error.hint),
-            (Some(reference), None) => (
-                format!("invalid value from `{reference}`: {}", error.message),
-                error.hint,
-            ),
-            (Some(reference), Some(redacted)) => (
-                format!("invalid value from `{reference}`: {redacted}"),
-                None,
-            ),
-        };
-        self.error(span, message).hint = hint;
+        } = value_error;
+
+        if let Some(span) = &span
+            && let Some(reference) = self.expanded.get(span)
+        {
+            // The hint may quote the value too, so it is dropped along with the message.
+            if let Some(safe_message) = redacted {
+                error = ParseError::new(safe_message);
+            }
+            error.message = format!("invalid value from `{reference}`: {}", error.message);
+        }
+
+        let diagnostic = self.error(span, error.message);
+        diagnostic.hint = error.hint;
     }
 
     /// Returns whether an error has been reported for exactly this span.
     pub(super) fn has_error_at(&self, span: &Option<Span>) -> bool {
-        self.diagnostics
-            .iter()
-            .any(|diagnostic| diagnostic.severity == Severity::Error && diagnostic.span == *span)
+        self.errors().any(|error| error.span == *span)
     }
 
     /// Returns whether an error has been reported within `value`. Validation uses this to avoid
@@ -106,30 +103,32 @@ impl Report {
         let Some(value_span) = &value.span else {
             return false;
         };
-        let is_inside = |span: &Span| value_span.start <= span.start && span.end <= value_span.end;
-        let errors = self
-            .diagnostics
-            .iter()
-            .filter(|diagnostic| diagnostic.severity == Severity::Error);
-        errors
-            .filter_map(|diagnostic| diagnostic.span.as_ref())
-            .any(is_inside)
+
+        let mut error_spans = self.errors().filter_map(|error| error.span.as_ref());
+        error_spans.any(|span| value_span.start <= span.start && span.end <= value_span.end)
     }
 
     /// Returns whether any diagnostic is an error.
     pub(super) fn has_errors(&self) -> bool {
+        self.errors().next().is_some()
+    }
+
+    fn errors(&self) -> impl Iterator<Item = &Diagnostic> {
         self.diagnostics
             .iter()
-            .any(|diagnostic| diagnostic.severity == Severity::Error)
+            .filter(|diagnostic| diagnostic.severity == Severity::Error)
     }
 
     /// Returns the diagnostics in file order, without duplicates.
-    pub(super) fn finish(mut self) -> Vec<Diagnostic> {
-        let start = |diagnostic: &Diagnostic| diagnostic.span.as_ref().map(|span| span.start);
-        self.diagnostics
-            .sort_by_cached_key(|one| (start(one), one.severity, one.message.clone()));
-        self.diagnostics
-            .dedup_by(|one, other| one.span == other.span && one.message == other.message);
-        self.diagnostics
+    pub(super) fn finish(self) -> Vec<Diagnostic> {
+        let mut diagnostics = self.diagnostics;
+        diagnostics.sort_by_cached_key(|diagnostic| {
+            let start = diagnostic.span.as_ref().map(|span| span.start);
+            (start, diagnostic.severity, diagnostic.message.clone())
+        });
+
+        // A value in `[defaults]` is reported once for each route that inherits it.
+        diagnostics.dedup_by(|one, other| one.span == other.span && one.message == other.message);
+        diagnostics
     }
 }

@@ -6,26 +6,36 @@
 
 use std::sync::LazyLock;
 
-use regex::Regex;
+use regex::{Captures, Regex};
 
 use super::Source;
 use crate::config::schema::is_public_setting;
+
+/// The characters that replace a secret, with UTF-8 lengths of one, two, three and four bytes.
+const MASKS: [char; 4] = ['*', '·', '•', '🞄'];
 
 /// Matches a table header, an assignment, or a flag of `oncegate run`. Any other line is masked
 /// from its start.
 static RECOGNIZED_LINE: LazyLock<Regex> =
     LazyLock::new(|| regex(r"^\s*(\[+[\w.]+\]*\s*(#|$)|[\w.-]+\s*=\s*[^=\s]|--[a-z-]+ )"));
-/// Text that a secret could follow: `NAME =` (group `key`), the `#` of a comment, the `?` of a
-/// query, the `:-` of a variable's default, or a colon that may precede a URL's credentials (group
-/// `url`).
+
+/// Matches text that a secret could follow:
+///
+/// - `NAME =`, with the name in the group `key`
+/// - the `#` of a comment
+/// - the `?` of a query
+/// - the `:-` of a variable's default
+/// - a colon and any slashes, which may precede a URL's credentials, in the group `url`
 static BOUNDARY: LazyLock<Regex> =
     LazyLock::new(|| regex(r#"(?<key>[\w-]*)["']?\s*=\s*|#|\?|:-|(?<url>:/*)"#));
-/// `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit after
-/// the colon.
+
+/// Matches `USER:PASSWORD` in a URL that lacks its `@HOST`. Unlike `HOST:PORT`, it has a non-digit
+/// after the colon.
 static USER_AND_PASSWORD: LazyLock<Regex> =
     LazyLock::new(|| regex(r#"^[^/:\[\s"']*:\d*[^\d/,$\s"']"#));
-/// `${VAR}` or `${file:PATH}`. Also matches the escaped form `$${…}`, which is literal text and may
-/// be a secret.
+
+/// Matches `${VAR}` or `${file:PATH}`. It also matches the escaped form `$${…}`, which is literal
+/// text and may be a secret.
 static REFERENCE: LazyLock<Regex> = LazyLock::new(|| regex(r"\$+\{(\w+|file:[^}]*)\}"));
 
 fn regex(pattern: &str) -> Regex {
@@ -34,35 +44,32 @@ fn regex(pattern: &str) -> Regex {
 
 /// Prepares `text` to be quoted. `name` is the file name to show.
 pub(in crate::config) fn source(name: impl Into<String>, text: &str) -> Source {
-    Source {
-        name: name.into(),
-        redacted: redact(text),
-        appended: Vec::new(),
-    }
+    Source::new(name.into(), redact(text))
 }
 
 /// Returns `text` with everything masked that could be a secret. Byte offsets and columns are
 /// preserved.
 pub(in crate::config) fn redact(text: &str) -> String {
+    text.split_inclusive('\n').map(redact_line).collect()
+}
+
+fn redact_line(line: &str) -> String {
+    let visible_length = visible_length(line);
+    let references: Vec<_> = REFERENCE
+        .find_iter(line)
+        .filter(|found| !found.as_str().starts_with("$$"))
+        .map(|found| found.range())
+        .collect();
+
     let mut redacted = String::new();
-    for line in text.split_inclusive('\n') {
-        let visible = visible_length(line);
-        let references: Vec<_> = REFERENCE
-            .find_iter(line)
-            .filter(|found| !found.as_str().starts_with("$$"))
-            .collect();
-        redacted.extend(line.char_indices().map(|(offset, character)| {
-            let is_visible = offset < visible
-                || references
-                    .iter()
-                    .any(|found| found.range().contains(&offset));
+    for (offset, character) in line.char_indices() {
+        let is_in_reference = references.iter().any(|range| range.contains(&offset));
+        if offset < visible_length || is_in_reference || character.is_control() {
+            redacted.push(character);
+        } else {
             // The mask has the same UTF-8 length as the character.
-            if is_visible || character.is_control() {
-                character
-            } else {
-                ['*', '·', '•', '🞄'][character.len_utf8() - 1]
-            }
-        }));
+            redacted.push(MASKS[character.len_utf8() - 1]);
+        }
     }
     redacted
 }
@@ -72,24 +79,30 @@ fn visible_length(line: &str) -> usize {
     if !RECOGNIZED_LINE.is_match(line) {
         return 0;
     }
-    for found in BOUNDARY.captures_iter(line) {
-        let (before, rest) = line.split_at(found.get_match().end());
-        let is_safe = match found.name("key") {
-            // An inline table is safe so far, because each of its keys is a later boundary.
-            Some(key) => {
-                is_public_setting(key.as_str()) || (rest.starts_with('{') && rest.contains('='))
-            }
-            None => {
-                found.name("url").is_some()
-                    && !rest.contains('@')
-                    && !USER_AND_PASSWORD.is_match(rest)
-            }
-        };
-        if !is_safe {
-            return before.len();
+
+    for boundary in BOUNDARY.captures_iter(line) {
+        let end = boundary.get_match().end();
+        if may_start_secret(&boundary, &line[end..]) {
+            return end;
         }
     }
     line.len()
+}
+
+/// Returns whether `rest`, which follows a match of [`BOUNDARY`], may start with a secret.
+fn may_start_secret(boundary: &Captures<'_>, rest: &str) -> bool {
+    if let Some(key) = boundary.name("key") {
+        // An inline table is safe so far, because each of its keys is a later boundary.
+        let is_inline_table = rest.starts_with('{') && rest.contains('=');
+        return !is_public_setting(key.as_str()) && !is_inline_table;
+    }
+
+    if boundary.name("url").is_some() {
+        return rest.contains('@') || USER_AND_PASSWORD.is_match(rest);
+    }
+
+    // A comment, a query and a variable's default can hold anything.
+    true
 }
 
 #[cfg(test)]
@@ -97,6 +110,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    /// Asserts that `S3`, which stands for a secret, is masked in `text`.
+    #[track_caller]
+    fn assert_masked(text: &str) {
+        let redacted = redact(text);
+        assert!(!redacted.contains("S3"), "{redacted}");
+    }
 
     #[test]
     fn secrets_are_masked_wherever_they_are_written() {
@@ -121,24 +141,25 @@ mod tests {
             "[\n  \"S3\",\n]",
             "{ env = \"S3\" }",
             "{ \"S3\" }",
-        ];
-        let values = values.into_iter().chain([
             "\"\"\"a\nS3==\nS3=\n\"\"\"",
             "\"${T:-S3}\"",
             "\"${T}S3\"",
             "\"$${S3}\"",
-        ]);
-        for (key, value) in values.flat_map(|value| keys.map(|key| (key, value))) {
-            for text in [
-                format!("{key} = {value}"),
-                format!("{key}: {value}"),
-                format!("{key} {value}"),
-                format!("# {key} = {value}"),
-                format!("admin = {{ listen = \"off\", {key} = {value} }}"),
-            ] {
-                assert!(!redact(&text).contains("S3"), "{}", redact(&text));
+        ];
+
+        for key in keys {
+            for value in values {
+                assert_masked(&format!("{key} = {value}"));
+                assert_masked(&format!("{key}: {value}"));
+                assert_masked(&format!("{key} {value}"));
+                assert_masked(&format!("# {key} = {value}"));
+                assert_masked(&format!("admin = {{ listen = \"off\", {key} = {value} }}"));
             }
         }
+    }
+
+    #[test]
+    fn secrets_in_urls_are_masked() {
         for url in [
             "redis://:S3@h",
             "redis:/:S3@h",
@@ -152,9 +173,8 @@ mod tests {
             "http://h/#S3",
             "${U:-S3}",
         ] {
-            for text in [format!("url = \"{url}\""), format!("--store {url}")] {
-                assert!(!redact(&text).contains("S3"), "{}", redact(&text));
-            }
+            assert_masked(&format!("url = \"{url}\""));
+            assert_masked(&format!("--store {url}"));
         }
     }
 
@@ -168,14 +188,22 @@ mod tests {
         ] {
             assert_eq!(redact(text), text);
         }
+
+        // A reference and the line ending stay visible in a masked value.
         assert_eq!(redact("token = \"${T}é\"\r\n"), "token = *${T}·*\r\n");
+    }
+
+    /// Returns the offset of each character, whether it is a newline, and its length in bytes.
+    fn layout(text: &str) -> Vec<(usize, bool, usize)> {
+        text.char_indices()
+            .map(|(offset, character)| (offset, character == '\n', character.len_utf8()))
+            .collect()
     }
 
     proptest! {
         #[test]
         fn offsets_are_preserved(text in "(token|url| = |[\"'@?#é€🔑\n\r{}]|x://|\\$\\{){0,20}") {
-            let offsets = |text: &str| text.char_indices().map(|(at, c)| (at, c == '\n', c.len_utf8())).collect::<Vec<_>>();
-            prop_assert_eq!(offsets(&redact(&text)), offsets(&text));
+            prop_assert_eq!(layout(&redact(&text)), layout(&text));
         }
     }
 }
