@@ -31,30 +31,21 @@ impl Cors {
         key_headers: Vec<HeaderName>,
         report: &mut Report,
     ) -> cors::Settings {
-        let Self {
-            allow_origins,
-            allow_credentials,
-        } = self;
-        if allow_credentials.value
-            && allow_origins.value.is_empty()
-            && !report.is_invalid(allow_origins)
-        {
-            report
-                .error(
-                    allow_credentials.span.clone(),
-                    "`allow_credentials` requires `allow_origins`",
-                )
-                .hint(
-                    "list the origins of your pages: `allow_origins = [\"https://shop.example\"]`",
-                );
+        // An invalid list is empty too, but it has its own error.
+        let has_no_origins =
+            self.allow_origins.value.is_empty() && !report.is_invalid(&self.allow_origins);
+        if self.allow_credentials.value && has_no_origins {
+            let span = self.allow_credentials.span.clone();
+            let message = "`allow_credentials` requires `allow_origins`";
+            let hint =
+                "list the origins of your pages: `allow_origins = [\"https://shop.example\"]`";
+            report.error(span, message).hint(hint);
         }
+
+        let origins = self.allow_origins.value.iter();
         cors::Settings {
-            allow_origins: allow_origins
-                .value
-                .iter()
-                .map(|origin| origin.value.0.clone())
-                .collect(),
-            allow_credentials: allow_credentials.value,
+            allow_origins: origins.map(|origin| origin.value.0.clone()).collect(),
+            allow_credentials: self.allow_credentials.value,
             key_headers,
         }
     }
@@ -73,34 +64,37 @@ impl FromText for Origin {
             let hint = "list each origin, such as `https://shop.example`";
             return Err(ParseError::new("an origin cannot contain a wildcard").hint(hint));
         }
-        serialize_origin(&text.to_ascii_lowercase()).map(Self).ok_or_else(|| {
-            let hint =
-                "use `SCHEME://HOST` or `SCHEME://HOST:PORT`, in ASCII and without a path or \
-                 trailing slash";
-            ParseError::new("invalid origin").hint(hint)
-        })
+
+        let Some(origin) = serialize_origin(&text.to_ascii_lowercase()) else {
+            let hint = "use `SCHEME://HOST` or `SCHEME://HOST:PORT`, in ASCII and without a path \
+                        or trailing slash";
+            return Err(ParseError::new("invalid origin").hint(hint));
+        };
+        Ok(Self(origin))
     }
 }
 
+/// Returns the origin `text` without its default port, or `None` if `text` is not an origin.
 fn serialize_origin(text: &str) -> Option<String> {
     let uri: Uri = text.parse().ok()?;
-    let (scheme, host) = (
-        uri.scheme_str()?,
-        uri.host().filter(|host| !host.is_empty())?,
-    );
+    let scheme = uri.scheme_str()?;
+    let host = uri.host().filter(|host| !host.is_empty())?;
+    let port = uri.port_u16();
+
     let without_port = format!("{scheme}://{host}");
-    let origin = uri.port_u16().map_or_else(
-        || without_port.clone(),
-        |port| format!("{without_port}:{port}"),
-    );
-    let has_default_port = matches!(
-        (scheme, uri.port_u16()),
-        ("http", Some(80)) | ("https", Some(443))
-    );
+    let origin = match port {
+        Some(port) => format!("{without_port}:{port}"),
+        None => without_port.clone(),
+    };
     // A difference means that `text` has more than a scheme, host and port.
-    (origin == text).then_some(if has_default_port {
-        without_port
+    if origin != text {
+        return None;
+    }
+
+    let has_default_port = matches!((scheme, port), ("http", Some(80)) | ("https", Some(443)));
+    if has_default_port {
+        Some(without_port)
     } else {
-        origin
-    })
+        Some(origin)
+    }
 }

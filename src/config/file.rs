@@ -5,6 +5,9 @@
 //! declarations, so write the doc comments of fields for users. Defaults are written as they would
 //! be in the file, and `de` applies them. An `Option` defaults to `""` and a `List` to `[]`, unless
 //! the field declares another default.
+//!
+//! The parameters of the bounded types are the allowed range: the minimum in milliseconds for a
+//! `BoundedDuration`, and the minimum and maximum for a `BoundedInt` or, in bytes, a `BoundedSize`.
 
 use std::path::PathBuf;
 
@@ -68,19 +71,18 @@ pub(super) struct ConfigFile {
 impl ConfigFile {
     /// Returns the rules of every route and of `[defaults]`.
     pub(super) fn all_rules(&self) -> impl Iterator<Item = &Rules> {
-        self.routes
-            .iter()
-            .map(|route| &route.rules)
-            .chain([&self.defaults])
+        let of_routes = self.routes.iter().map(|route| &route.rules);
+        of_routes.chain([&self.defaults])
     }
 
     /// Returns the `scope` entries of `[defaults]` and of every route.
     pub(super) fn scope_sources(&self) -> impl Iterator<Item = &Located<ScopeSource>> {
-        self.defaults.scope.value.iter().chain(
-            self.routes
-                .iter()
-                .flat_map(|route| &route.rules.scope.value),
-        )
+        let of_defaults = self.defaults.scope.value.iter();
+        let of_routes = self
+            .routes
+            .iter()
+            .flat_map(|route| &route.rules.scope.value);
+        of_defaults.chain(of_routes)
     }
 }
 

@@ -43,35 +43,39 @@ impl FromText for JwksLocation {
     const PATTERN: &'static str = "^(https?://|file:).+$";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        if let Some(path) = text.strip_prefix("file:") {
-            let missing_path = || {
-                ParseError::new("`file:` requires a file path")
-                    .hint("for example `file:/etc/oncegate/jwks.json`")
-            };
-            return if path.is_empty() {
-                Err(missing_path())
-            } else {
-                Ok(Self::File(path.into()))
-            };
+        match text.strip_prefix("file:") {
+            Some("") => {
+                let hint = "for example `file:/etc/oncegate/jwks.json`";
+                Err(ParseError::new("`file:` requires a file path").hint(hint))
+            }
+            Some(path) => Ok(Self::File(path.into())),
+            None => parse_url(text).map(Self::Url),
         }
-        let hint = "for example `https://idp.example/.well-known/jwks.json` or \
-             `file:/etc/oncegate/jwks.json`";
-        let invalid = |message: &str| Err(ParseError::new(message).hint(hint));
-        let uri = text
-            .parse::<Uri>()
-            .ok()
-            .filter(|uri| matches!(uri.scheme_str(), Some("http" | "https")));
-        let Some(uri) = uri else {
-            return invalid("expected an HTTP(S) URL or `file:PATH`");
-        };
-        if uri
-            .authority()
-            .is_none_or(|authority| authority.as_str().contains('@') || authority.host().is_empty())
-        {
-            return invalid("the URL must have a host and no user or password");
-        }
-        Ok(Self::Url(uri))
     }
+}
+
+/// Parses an `http://` or `https://` URL without credentials.
+fn parse_url(text: &str) -> Result<Uri, ParseError> {
+    let hint = "for example `https://idp.example/.well-known/jwks.json` or \
+                `file:/etc/oncegate/jwks.json`";
+
+    let uri = match text.parse::<Uri>() {
+        Ok(uri) if matches!(uri.scheme_str(), Some("http" | "https")) => uri,
+        Ok(_) | Err(_) => {
+            return Err(ParseError::new("expected an HTTP(S) URL or `file:PATH`").hint(hint));
+        }
+    };
+
+    let has_host = uri.host().is_some_and(|host| !host.is_empty());
+    let has_credentials = uri
+        .authority()
+        .is_some_and(|authority| authority.as_str().contains('@'));
+    if !has_host || has_credentials {
+        let message = "the URL must have a host and no user or password";
+        return Err(ParseError::new(message).hint(hint));
+    }
+
+    Ok(uri)
 }
 
 /// Builds the JWT settings that the scope entry `jwt_source` needs. Returns `None` after reporting
@@ -82,97 +86,95 @@ pub(super) fn resolve(
     base_dir: &Path,
     report: &mut Report,
 ) -> Option<jwt::Settings> {
-    let span = jwt.jwks.span.clone();
-    let jwks = match &jwt.jwks.value {
-        // The value was set but is invalid, which has already been reported.
-        None if report.is_invalid(&jwt.jwks) => return None,
-        None => {
-            let message = format!(
-                "`{}` requires `jwt.jwks` to verify tokens",
-                jwt_source.value
-            );
+    let Some(location) = &jwt.jwks.value else {
+        // An invalid value is `None` too, but it has its own error.
+        if !report.is_invalid(&jwt.jwks) {
+            let entry = &jwt_source.value;
+            let message = format!("`{entry}` requires `jwt.jwks` to verify tokens");
             let hint = "set `jwks = \"https://idp.example/.well-known/jwks.json\"` in `[jwt]`";
             report.error(jwt_source.span.clone(), message).hint(hint);
+        }
+        return None;
+    };
+
+    let source = match location {
+        JwksLocation::File(path) => file_source(base_dir.join(path)),
+        JwksLocation::Url(uri) => url_source(uri),
+    };
+    let jwks = match source {
+        Ok(jwks) => jwks,
+        Err(message) => {
+            report.error(jwt.jwks.span.clone(), message);
             return None;
         }
-        Some(JwksLocation::File(path)) => {
-            let path = base_dir.join(path);
-            let keys =
-                std::fs::read(&path).map_err(|error| format!("cannot read the file: {error}"));
-            if let Err(reason) =
-                keys.and_then(|text| KeySet::parse(&text).map_err(|error| error.to_string()))
-            {
-                report.error(
-                    span,
-                    format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display()),
-                );
-                return None;
-            }
-            jwt::JwksSource::File(path)
-        }
-        Some(JwksLocation::Url(uri)) => {
-            let tls = (uri.scheme_str() == Some("https"))
-                .then(|| tls::Client::new(tls::ClientSettings::default()));
-            let message = |error: tls::SettingsError| {
-                format!("cannot set up TLS for `jwt.jwks`: {}", error.reason)
-            };
-            let tls = tls
-                .transpose()
-                .map_err(|error| report.error(span, message(error)))
-                .ok()?;
-            let host = uri
-                .host()
-                .unwrap_or_default()
-                .trim_matches(['[', ']'])
-                .to_owned();
-            jwt::JwksSource::Url(Box::new(jwt::JwksUrl {
-                text: uri.to_string(),
-                host,
-                tls,
-            }))
-        }
     };
-    let issuer = jwt.issuer.value.clone();
-    let audience = jwt
-        .audience
-        .value
-        .iter()
-        .map(|audience| audience.value.clone())
-        .collect();
-    Some(jwt::Settings {
-        jwks,
-        rules: jwt::ClaimRules { issuer, audience },
-    })
+
+    let audiences = jwt.audience.value.iter();
+    let rules = jwt::ClaimRules {
+        issuer: jwt.issuer.value.clone(),
+        audience: audiences.map(|audience| audience.value.clone()).collect(),
+    };
+    Some(jwt::Settings { jwks, rules })
+}
+
+/// Returns the source for the file at `path`, or an error message if it holds no valid key set.
+fn file_source(path: PathBuf) -> Result<jwt::JwksSource, String> {
+    let unusable =
+        |reason: String| format!("`jwt.jwks` ({}) cannot be used: {reason}", path.display());
+
+    let content =
+        std::fs::read(&path).map_err(|error| unusable(format!("cannot read the file: {error}")))?;
+    KeySet::parse(&content).map_err(|error| unusable(error.to_string()))?;
+
+    Ok(jwt::JwksSource::File(path))
+}
+
+/// Returns the source for `uri`, or an error message if it needs TLS and that cannot be set up.
+fn url_source(uri: &Uri) -> Result<jwt::JwksSource, String> {
+    let tls = if uri.scheme_str() == Some("https") {
+        let client = tls::Client::new(tls::ClientSettings::default())
+            .map_err(|error| format!("cannot set up TLS for `jwt.jwks`: {}", error.reason))?;
+        Some(client)
+    } else {
+        None
+    };
+
+    // A URL writes an IPv6 address in brackets.
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+    let url = jwt::JwksUrl {
+        text: uri.to_string(),
+        host: host.to_owned(),
+        tls,
+    };
+    Ok(jwt::JwksSource::Url(Box::new(url)))
 }
 
 #[cfg(test)]
 mod tests {
-    //! Tests for parsing `jwt.jwks`.
-
     use super::*;
-
-    fn parse(text: &str) -> Result<JwksLocation, ParseError> {
-        <JwksLocation as FromText>::parse(text)
-    }
 
     #[test]
     fn parses_file_and_url_locations() {
-        assert!(Option::<JwksLocation>::parse("").is_ok_and(|location| location.is_none()));
-        assert!(
-            parse("file:a/b.json")
-                .is_ok_and(|location| location == JwksLocation::File("a/b.json".into()))
-        );
-        for (text, https) in [
-            ("https://idp.example/keys?a=b", true),
-            ("http://[::1]:8080", false),
-            ("https://idp:8443/", true),
+        assert!(Option::<JwksLocation>::parse("").unwrap().is_none());
+
+        let file = JwksLocation::parse("file:a/b.json").unwrap();
+        assert!(file == JwksLocation::File("a/b.json".into()));
+
+        for (text, scheme) in [
+            ("https://idp.example/keys?a=b", "https"),
+            ("http://[::1]:8080", "http"),
+            ("https://idp:8443/", "https"),
         ] {
-            let Ok(JwksLocation::Url(uri)) = parse(text) else {
+            let Ok(JwksLocation::Url(uri)) = JwksLocation::parse(text) else {
                 panic!("{text}")
             };
-            assert_eq!(uri.scheme_str() == Some("https"), https);
+            assert_eq!(uri.scheme_str(), Some(scheme));
             assert!(uri.host().is_some(), "{text}");
         }
+    }
+
+    #[test]
+    fn rejects_other_locations() {
         for text in [
             "file:",
             "/a/b.json",
@@ -184,7 +186,7 @@ mod tests {
             "https://a b/",
             "idp.example",
         ] {
-            assert!(parse(text).is_err(), "{text}");
+            assert!(JwksLocation::parse(text).is_err(), "{text}");
         }
     }
 }

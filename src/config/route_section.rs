@@ -1,5 +1,7 @@
-//! The keys of `[defaults]` and `[[route]]`. As in `file`, the doc comment of a field is its user
-//! documentation.
+//! The keys of `[defaults]` and `[[route]]`, and the types of value that only they use.
+//!
+//! The declarations follow the conventions that [`file`](super::file) describes. In particular, the
+//! doc comment of a field is its user documentation.
 
 use std::collections::BTreeMap;
 
@@ -328,10 +330,10 @@ impl FromText for ResponseField {
                 | ParseSourceError::Pointer
                 | ParseSourceError::XmlPath),
             ) => Err(ParseError::new(error.to_string())),
-            Ok(_) | Err(_) => Err(ParseError::new(
-                "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`",
-            )
-            .hint("for example `json:/id`")),
+            Ok(_) | Err(_) => {
+                let message = "expected `json:/POINTER`, `xml:/PATH` or `header:NAME`";
+                Err(ParseError::new(message).hint("for example `json:/id`"))
+            }
         }
     }
 }
@@ -364,19 +366,18 @@ impl FromText for StampField {
 
     fn parse(text: &str) -> Result<Self, ParseError> {
         match text.parse() {
+            Ok(source @ (FieldSource::Json(_) | FieldSource::Form(_))) => Ok(Self(source)),
             Ok(FieldSource::Query(_)) => {
                 let message =
                     "a stamp cannot be in the query: a redirect would hand it to the client";
                 Err(ParseError::new(message).hint("use `json:/POINTER` or `form:NAME`"))
             }
-            Ok(FieldSource::Header(_) | FieldSource::Xml(_))
+            Ok(FieldSource::Header(_) | FieldSource::Xml(_) | FieldSource::Body)
             | Err(ParseSourceError::UnknownKind | ParseSourceError::HeaderName) => {
                 let hint = "name a field that the upstream stores, for example `json:/reference`";
                 Err(ParseError::new("expected `json:/POINTER` or `form:NAME`").hint(hint))
             }
-            parsed => parsed
-                .map(Self)
-                .map_err(|error| ParseError::new(error.to_string())),
+            Err(error) => Err(ParseError::new(error.to_string())),
         }
     }
 }
@@ -390,10 +391,10 @@ impl FromText for LookupService {
         "one URL like \"http://127.0.0.1:9500\" or \"unix:/run/lookup.sock\"";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let hint =
-            "run the lookup service next to oncegate, and use `http://HOST:PORT` or `unix:PATH`";
         match Target::parse(text)? {
             Target::Tls { .. } => {
+                let hint = "run the lookup service next to oncegate, and use `http://HOST:PORT` \
+                            or `unix:PATH`";
                 Err(ParseError::new("`probe.upstream` does not support TLS").hint(hint))
             }
             target @ (Target::Tcp { .. } | Target::Unix(_)) => Ok(Self(target)),
@@ -410,9 +411,11 @@ impl FromText for MemberPointer {
     const PATTERN: &'static str = "^/";
 
     fn parse(text: &str) -> Result<Self, ParseError> {
-        let error = || {
-            ParseError::new("invalid JSON Pointer").hint("start with `/`, as in \"/created_at\"")
+        let Ok(pointer) = JsonPointer::parse(text) else {
+            let hint = "start with `/`, as in \"/created_at\"";
+            return Err(ParseError::new("invalid JSON Pointer").hint(hint));
         };
-        JsonPointer::parse(text).map(Self).map_err(|_| error())
+
+        Ok(Self(pointer))
     }
 }

@@ -109,22 +109,25 @@ impl UpstreamTls {
         }
     }
 
-    /// Returns `Some` if any setting differs from its default. It holds the first such setting's
-    /// span, if that has one.
+    /// Like [`ClientTls::first_set_span`], but `verify = false` counts too.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        self.common()
-            .first_set_span()
-            .or_else(|| (!self.verify.value).then(|| self.verify.span.clone()))
+        if let Some(span) = self.common().first_set_span() {
+            return Some(span);
+        }
+        if !self.verify.value {
+            return Some(self.verify.span.clone());
+        }
+        None
     }
 
     /// Builds the TLS client, or reports an error and returns `None`.
     pub(super) fn build_client(&self, base_dir: &Path, report: &mut Report) -> Option<Client> {
         if !self.verify.value && self.ca.value.is_some() {
             let message = "`upstream.tls.ca` has no effect with `verify = false`";
-            report
-                .error(self.ca.span.clone(), message)
-                .hint("remove either `ca` or `verify = false`");
+            let hint = "remove either `ca` or `verify = false`";
+            report.error(self.ca.span.clone(), message).hint(hint);
         }
+
         let verification = if self.verify.value {
             Verification::Standard
         } else {
@@ -140,24 +143,23 @@ impl UpstreamTls {
 }
 
 impl ClientTls {
-    /// Returns `Some` if any setting differs from its default. It holds the first such setting's
-    /// span, if that has one.
+    /// Returns the `span` field of the first setting that differs from its default, or `None` if
+    /// there is no such setting.
     pub(super) fn first_set_span(&self) -> Option<Option<Span>> {
-        match [&self.ca, &self.cert, &self.key]
-            .into_iter()
-            .find(|pem| pem.value.is_some())
-        {
-            Some(pem) => Some(pem.span.clone()),
-            None => self
-                .server_name
-                .value
-                .is_some()
-                .then(|| self.server_name.span.clone()),
+        for pem in [&self.ca, &self.cert, &self.key] {
+            if pem.value.is_some() {
+                return Some(pem.span.clone());
+            }
         }
+        if self.server_name.value.is_some() {
+            return Some(self.server_name.span.clone());
+        }
+        None
     }
 
     /// Builds the TLS client, or reports an error under the name `section` and returns `None`.
-    /// `base` has the verification, and a default `ca`.
+    ///
+    /// `base` says how the server is verified. Its `ca` is used if this table sets none.
     pub(super) fn build_client(
         &self,
         section: &str,
@@ -165,377 +167,462 @@ impl ClientTls {
         base_dir: &Path,
         report: &mut Report,
     ) -> Option<Client> {
-        // Load all three before returning, so that each reports its own error.
-        let ca = load_pem(&self.ca, section, "ca", base_dir, report);
-        let cert = load_pem(&self.cert, section, "cert", base_dir, report);
-        let key = load_pem(&self.key, section, "key", base_dir, report);
-        let server_name = self.server_name.value.clone();
+        let ca_setting = PemSetting::new(section, "ca", &self.ca, base_dir);
+        let cert_setting = PemSetting::new(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::new(section, "key", &self.key, base_dir);
+
+        // All three are loaded before any failure returns, so that each reports its own error.
+        let ca = ca_setting.load(report);
+        let cert = cert_setting.load(report);
+        let key = key_setting.load(report);
+        let (Ok(ca), Ok(cert), Ok(key)) = (ca, cert, key) else {
+            return None;
+        };
+
         let settings = ClientSettings {
-            ca: ca.ok()?.or(base.ca),
-            cert: cert.ok()?,
-            key: key.ok()?,
-            server_name,
+            ca: ca.or(base.ca),
+            cert,
+            key,
+            server_name: self.server_name.value.clone(),
             ..base
         };
-        match Client::new(settings) {
-            Ok(client) => Some(client),
-            Err(SettingsError { setting, reason }) => {
-                // A missing `cert` or `key` has no span, so report the error at another setting in
-                // the same table.
-                let fallback_span = self.first_set_span().flatten();
-                let (name, pem) = match setting {
-                    Setting::Ca => ("ca", &self.ca),
-                    Setting::Cert => ("cert", &self.cert),
-                    Setting::Key => ("key", &self.key),
-                    Setting::ServerName => {
-                        let message = format!("`{section}.server_name` cannot be used: {reason}");
-                        report.error(self.server_name.span.clone().or(fallback_span), message);
-                        return None;
-                    }
-                };
-                let message = unusable(section, name, pem, base_dir, &reason);
-                report.error(pem.span.clone().or(fallback_span), message);
-                None
+        let SettingsError { setting, reason } = match Client::new(settings) {
+            Ok(client) => return Some(client),
+            Err(error) => error,
+        };
+
+        let (span, message) = match setting {
+            Setting::Ca => (&self.ca.span, ca_setting.unusable(&reason)),
+            Setting::Cert => (&self.cert.span, cert_setting.unusable(&reason)),
+            Setting::Key => (&self.key.span, key_setting.unusable(&reason)),
+            Setting::ServerName => {
+                let message = format!("`{section}.server_name` cannot be used: {reason}");
+                (&self.server_name.span, message)
             }
-        }
+        };
+        // A missing `cert` or `key` has no span, so its error points to another setting in the same
+        // table.
+        let fallback_span = self.first_set_span().flatten();
+        report.error(span.clone().or(fallback_span), message);
+        None
     }
 }
 
 impl ServerTls {
     /// Builds the TLS server. Returns `None` if TLS is not configured, or after reporting an error.
     pub(super) fn build_server(&self, base_dir: &Path, report: &mut Report) -> Option<Server> {
-        let pem = |name: &str, pem: &Pem, report: &mut Report| {
-            let bytes = load_pem(pem, "server.tls", name, base_dir, report)?;
-            let file = file_of(pem, base_dir);
-            Ok::<_, ()>(bytes.map(|bytes| server::Pem { bytes, file }))
+        let section = "server.tls";
+        let cert_setting = PemSetting::new(section, "cert", &self.cert, base_dir);
+        let key_setting = PemSetting::new(section, "key", &self.key, base_dir);
+        let ca_setting = PemSetting::new(section, "client_ca", &self.client_ca, base_dir);
+
+        // All three are loaded before any failure returns, so that each reports its own error.
+        let cert = cert_setting.load_for_server(report);
+        let key = key_setting.load_for_server(report);
+        let client_ca = ca_setting.load_for_server(report);
+        let (Ok(cert), Ok(key), Ok(client_ca)) = (cert, key, client_ca) else {
+            return None;
         };
-        let cert = pem("cert", &self.cert, report);
-        let key = pem("key", &self.key, report);
-        let client_ca = pem("client_ca", &self.client_ca, report);
-        let (cert, key, client_ca) = (cert.ok()?, key.ok()?, client_ca.ok()?);
-        // If `client_auth` failed to parse, its error is already reported and the checks below
-        // would be misleading.
-        if report.is_invalid(&self.client_auth) {
+
+        self.check_client_auth(report).ok()?;
+        let (Some(cert), Some(key)) = (cert, key) else {
+            self.report_missing_cert_or_key(report);
             return None;
-        }
-        let requests_client_cert = self.client_auth.value != ClientAuth::None;
-        if client_ca.is_some() && !requests_client_cert {
-            let hint =
-                "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
-            let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
-            report
-                .error(self.client_ca.span.clone(), message)
-                .hint(hint);
-            return None;
-        }
-        if client_ca.is_none() && requests_client_cert {
-            let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client \
-                 certificates";
-            let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
-            report
-                .error(self.client_auth.span.clone(), message)
-                .hint(hint);
-            return None;
-        }
-        let (cert, key) = match (cert, key) {
-            (Some(cert), Some(key)) => (cert, key),
-            (None, None) if !requests_client_cert => return None,
-            (Some(_), None) => {
-                let message = "`server.tls.cert` requires `server.tls.key`";
-                report.error(self.cert.span.clone(), message);
-                return None;
-            }
-            (None, _) => {
-                let span = self
-                    .key
-                    .span
-                    .clone()
-                    .or_else(|| self.client_auth.span.clone());
-                let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, \
-                     `key = \"tls.key\"`";
-                report
-                    .error(span, "`server.tls` requires `server.tls.cert`")
-                    .hint(hint);
-                return None;
-            }
         };
-        match Server::new(ServerSettings {
+
+        let settings = ServerSettings {
             cert,
             key,
             client_ca,
             client_auth: self.client_auth.value,
-        }) {
-            Ok(server) => Some(server),
-            Err(SettingsError { setting, reason }) => {
-                let (name, pem) = match setting {
-                    Setting::Ca => ("client_ca", &self.client_ca),
-                    Setting::Key => ("key", &self.key),
-                    Setting::Cert | Setting::ServerName => ("cert", &self.cert),
-                };
-                report.error(
-                    pem.span.clone(),
-                    unusable("server.tls", name, pem, base_dir, &reason),
-                );
-                None
-            }
-        }
-    }
-}
+        };
+        let SettingsError { setting, reason } = match Server::new(settings) {
+            Ok(server) => return Some(server),
+            Err(error) => error,
+        };
 
-/// Returns the path of the file that `pem` names, if it names one.
-fn file_of(pem: &Pem, base_dir: &Path) -> Option<PathBuf> {
-    if let Some(PemSource::File(path)) = &pem.value {
-        Some(base_dir.join(path))
-    } else {
+        let invalid = match setting {
+            Setting::Ca => ca_setting,
+            Setting::Key => key_setting,
+            Setting::Cert | Setting::ServerName => cert_setting,
+        };
+        report.error(invalid.pem.span.clone(), invalid.unusable(&reason));
         None
     }
-}
 
-/// Returns the message for invalid PEM data in `section.name`, including the file path if there is
-/// one.
-fn unusable(section: &str, name: &str, pem: &Pem, base_dir: &Path, reason: &str) -> String {
-    let file = file_of(pem, base_dir)
-        .map(|path| format!(" ({})", path.display()))
-        .unwrap_or_default();
-    format!("`{section}.{name}`{file} cannot be used: {reason}")
-}
+    fn requests_client_cert(&self) -> bool {
+        self.client_auth.value != ClientAuth::None
+    }
 
-/// Returns the PEM bytes, or `None` if the setting is empty. `Err` means that an error has been
-/// reported.
-fn load_pem(
-    pem: &Pem,
-    section: &str,
-    name: &str,
-    base_dir: &Path,
-    report: &mut Report,
-) -> Result<Option<Vec<u8>>, ()> {
-    match &pem.value {
-        // The setting is empty only because it failed to parse.
-        None if report.is_invalid(pem) => Err(()),
-        None => Ok(None),
-        Some(PemSource::File(path)) => {
-            let path = base_dir.join(path);
-            std::fs::read(&path).map(Some).map_err(|error| {
-                let message = format!(
-                    "`{section}.{name}`: cannot read the file {}: {error}",
-                    path.display()
-                );
-                report.error(pem.span.clone(), message);
-            })
+    /// Checks that `client_auth` and `client_ca` are either both set or both unset.
+    fn check_client_auth(&self, report: &mut Report) -> Result<(), Reported> {
+        // If `client_auth` failed to parse, it has its default, and the checks would be misleading.
+        if report.is_invalid(&self.client_auth) {
+            return Err(Reported);
         }
-        Some(PemSource::Inline(text)) => {
-            // `report.expanded` has the spans of the strings that came from `${…}`.
-            let is_literal = pem
-                .span
-                .as_ref()
-                .is_some_and(|span| !report.expanded.contains_key(span));
-            if is_literal && name == "key" {
-                let hint = "use the path of the key file, or `${file:PATH}`";
-                // Diagnostics quote the source, so keep the key material out of the span.
-                let opening_quote = pem.span.as_ref().map(|span| span.start..span.start + 1);
-                report
-                    .error(
-                        opening_quote,
-                        "a private key must not be written in the configuration file",
-                    )
-                    .hint(hint);
-                return Err(());
+
+        let has_client_ca = self.client_ca.value.is_some();
+        if has_client_ca && !self.requests_client_cert() {
+            let span = self.client_ca.span.clone();
+            let message = "`server.tls.client_ca` has no effect with `client_auth = \"none\"`";
+            let hint =
+                "set `client_auth` to `\"required\"` or `\"optional\"`, or remove `client_ca`";
+            report.error(span, message).hint(hint);
+            return Err(Reported);
+        }
+
+        if !has_client_ca && self.requests_client_cert() {
+            let span = self.client_auth.span.clone();
+            let message = "`server.tls.client_auth` requires `server.tls.client_ca`";
+            let hint = "set `client_ca = \"clients-ca.crt\"` to the CA that issues your client \
+                        certificates";
+            report.error(span, message).hint(hint);
+            return Err(Reported);
+        }
+
+        Ok(())
+    }
+
+    /// Reports which of `cert` and `key` is missing, unless no setting asks for TLS.
+    fn report_missing_cert_or_key(&self, report: &mut Report) {
+        if self.cert.value.is_some() {
+            let message = "`server.tls.cert` requires `server.tls.key`";
+            report.error(self.cert.span.clone(), message);
+        } else if self.key.value.is_some() || self.requests_client_cert() {
+            let span = self.key.span.as_ref().or(self.client_auth.span.as_ref());
+            let message = "`server.tls` requires `server.tls.cert`";
+            let hint = "set the server's certificate and private key: `cert = \"tls.crt\"`, \
+                        `key = \"tls.key\"`";
+            report.error(span.cloned(), message).hint(hint);
+        }
+    }
+}
+
+/// A failure whose error is already in the [`Report`].
+struct Reported;
+
+/// A setting that holds PEM data, with what is needed to load it and to name it in errors.
+struct PemSetting<'a> {
+    /// The dotted name of the setting's table, such as `server.tls`.
+    section: &'a str,
+    /// The name of the setting within its table, such as `cert`.
+    name: &'a str,
+    pem: &'a Pem,
+    /// The directory that a relative path is resolved against.
+    base_dir: &'a Path,
+}
+
+impl<'a> PemSetting<'a> {
+    fn new(section: &'a str, name: &'a str, pem: &'a Pem, base_dir: &'a Path) -> Self {
+        Self {
+            section,
+            name,
+            pem,
+            base_dir,
+        }
+    }
+
+    /// Returns the PEM bytes, or `None` if the setting is empty.
+    fn load(&self, report: &mut Report) -> Result<Option<Vec<u8>>, Reported> {
+        match &self.pem.value {
+            // The setting is empty only because it failed to parse.
+            None if report.is_invalid(self.pem) => Err(Reported),
+            None => Ok(None),
+            Some(PemSource::File(path)) => self.read_file(path, report).map(Some),
+            Some(PemSource::Inline(text)) => {
+                self.refuse_literal_key(report)?;
+                Ok(Some(text.clone().into_bytes()))
             }
-            Ok(Some(text.clone().into_bytes()))
+        }
+    }
+
+    /// Like [`Self::load`], but adds the file's path, so that the server can reload the file.
+    fn load_for_server(&self, report: &mut Report) -> Result<Option<server::Pem>, Reported> {
+        let bytes = self.load(report)?;
+        let file = self.file();
+        Ok(bytes.map(|bytes| server::Pem { bytes, file }))
+    }
+
+    fn read_file(&self, path: &Path, report: &mut Report) -> Result<Vec<u8>, Reported> {
+        let path = self.base_dir.join(path);
+        match std::fs::read(&path) {
+            Ok(bytes) => Ok(bytes),
+            Err(error) => {
+                let Self { section, name, .. } = self;
+                let path = path.display();
+                let message = format!("`{section}.{name}`: cannot read the file {path}: {error}");
+                report.error(self.pem.span.clone(), message);
+                Err(Reported)
+            }
+        }
+    }
+
+    /// Fails if the PEM text is a private key that is written in the file, and not in a `${…}`.
+    fn refuse_literal_key(&self, report: &mut Report) -> Result<(), Reported> {
+        let Some(span) = &self.pem.span else {
+            return Ok(());
+        };
+        let is_from_reference = report.expanded.contains_key(span);
+        if self.name != "key" || is_from_reference {
+            return Ok(());
+        }
+
+        // Diagnostics quote the source, so the span must not cover the key material.
+        let opening_quote = span.start..span.start + 1;
+        let message = "a private key must not be written in the configuration file";
+        let hint = "use the path of the key file, or `${file:PATH}`";
+        report.error(Some(opening_quote), message).hint(hint);
+        Err(Reported)
+    }
+
+    /// Returns the path of the file that the setting names, if it names one.
+    fn file(&self) -> Option<PathBuf> {
+        match &self.pem.value {
+            Some(PemSource::File(path)) => Some(self.base_dir.join(path)),
+            Some(PemSource::Inline(_)) | None => None,
+        }
+    }
+
+    /// Returns the error message for PEM data that is invalid for `reason`.
+    fn unusable(&self, reason: &str) -> String {
+        let Self { section, name, .. } = self;
+        match self.file() {
+            Some(path) => {
+                let path = path.display();
+                format!("`{section}.{name}` ({path}) cannot be used: {reason}")
+            }
+            None => format!("`{section}.{name}` cannot be used: {reason}"),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Diagnostics, LoadedConfig, parse};
+    use std::{fs, path::Path};
 
-    fn load(store: &str, dir: &std::path::Path) -> Result<LoadedConfig, Diagnostics> {
-        let text = format!("[upstream]\nurl = \"http://127.0.0.1:9000\"\n[store]\n{store}\n");
-        parse(&text, "t.toml", dir, &|name| {
-            (name == "PEM").then(|| cert_and_key().0)
-        })
+    use tempfile::TempDir;
+
+    use crate::config::{Diagnostic, Diagnostics, LoadedConfig, parse, to_json};
+
+    const UPSTREAM: &str = "[upstream]\nurl = 'http://127.0.0.1:9000'\n";
+
+    /// A self-signed certificate and its private key, as PEM text.
+    struct Identity {
+        cert: String,
+        key: String,
     }
 
-    fn tls_error(store: &str, dir: &std::path::Path) -> (usize, String) {
-        let Diagnostics(diagnostics) = load(store, dir).unwrap_err();
-        let diagnostic = diagnostics
+    fn generate_identity() -> Identity {
+        let generated = rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap();
+        Identity {
+            cert: generated.cert.pem(),
+            key: generated.signing_key.serialize_pem(),
+        }
+    }
+
+    /// Returns a directory with the certificate `c.pem`, its key `k.pem`, the unrelated key
+    /// `other.pem`, and the file `text`, which is not PEM.
+    fn pem_files() -> TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let identity = generate_identity();
+
+        fs::write(dir.path().join("c.pem"), identity.cert).unwrap();
+        fs::write(dir.path().join("k.pem"), identity.key).unwrap();
+        fs::write(dir.path().join("other.pem"), generate_identity().key).unwrap();
+        fs::write(dir.path().join("text"), "hello").unwrap();
+        dir
+    }
+
+    /// Loads `text` as a file in `dir`. `${CERT}` and `${KEY}` hold `c.pem` and `k.pem`.
+    fn load(text: &str, dir: &Path) -> Result<LoadedConfig, Diagnostics> {
+        let env = |name: &str| match name {
+            "CERT" => fs::read_to_string(dir.join("c.pem")).ok(),
+            "KEY" => fs::read_to_string(dir.join("k.pem")).ok(),
+            _ => None,
+        };
+        parse(text, "t.toml", dir, &env)
+    }
+
+    /// Loads a file that sets `store.url`, and `store.tls` on line 5.
+    fn load_store_tls(url: &str, tls: &str, dir: &Path) -> Result<LoadedConfig, Diagnostics> {
+        let text = format!("{UPSTREAM}[store]\nurl = '{url}'\ntls = {tls}\n");
+        load(&text, dir)
+    }
+
+    /// Loads a file that sets `server.tls` on line 2.
+    fn load_server_tls(tls: &str, dir: &Path) -> Result<LoadedConfig, Diagnostics> {
+        load(&format!("[server]\ntls = {tls}\n{UPSTREAM}"), dir)
+    }
+
+    /// Returns the first diagnostic that names `store.tls`, from a file that must be invalid.
+    fn store_tls_error(url: &str, tls: &str, dir: &Path) -> Diagnostic {
+        let Diagnostics(diagnostics) = load_store_tls(url, tls, dir).unwrap_err();
+        diagnostics
             .into_iter()
             .find(|diagnostic| diagnostic.message.contains("store.tls"))
-            .unwrap();
-        (diagnostic.line, diagnostic.message)
-    }
-
-    fn cert_and_key() -> (String, String) {
-        let generated = rcgen::generate_simple_self_signed(["redis.test".to_owned()]).unwrap();
-        (generated.cert.pem(), generated.signing_key.serialize_pem())
+            .unwrap()
     }
 
     #[test]
     fn pem_paths_resolve_against_config_directory() {
-        let dir = tempfile::tempdir().unwrap();
-        let (cert, key) = cert_and_key();
-        std::fs::write(dir.path().join("c.pem"), cert).unwrap();
-        std::fs::write(dir.path().join("k.pem"), key).unwrap();
+        let dir = pem_files();
+
         for tls in [
-            "{ ca = \"c.pem\" }",
-            "{ ca = \"c.pem\", cert = \"c.pem\", key = \"k.pem\", server_name = \"redis.test\" }",
-            "{ ca = \"${file:c.pem}\", cert = \"c.pem\", key = \"${file:k.pem}\" }",
-            "{ ca = \"${PEM}\" }",
+            "{ ca = 'c.pem' }",
+            "{ ca = 'c.pem', cert = 'c.pem', key = 'k.pem', server_name = 'redis.test' }",
+            "{ ca = '${file:c.pem}', cert = 'c.pem', key = '${file:k.pem}' }",
+            "{ ca = '${CERT}' }",
         ] {
-            let loaded = load(&format!("url = \"rediss://r\"\ntls = {tls}"), dir.path());
-            assert!(loaded.unwrap().settings.store.tls.is_some(), "{tls}");
+            let loaded = load_store_tls("rediss://r", tls, dir.path()).unwrap();
+            assert!(loaded.settings.store.tls.is_some(), "{tls}");
         }
     }
 
     #[test]
     fn errors_name_config_key_and_file() {
-        let dir = tempfile::tempdir().unwrap();
-        let (cert, key) = cert_and_key();
-        std::fs::write(dir.path().join("c.pem"), &cert).unwrap();
-        std::fs::write(dir.path().join("k.pem"), key).unwrap();
-        std::fs::write(dir.path().join("text"), "hello").unwrap();
-        for (tls, parts) in [
+        let dir = pem_files();
+
+        for (tls, key, reason) in [
             (
-                "{ ca = \"absent.pem\" }",
-                ["`store.tls.ca`", "absent.pem: No such file"],
+                "{ ca = 'absent.pem' }",
+                "`store.tls.ca`",
+                "absent.pem: No such file",
             ),
             (
-                "{ ca = \"text\" }",
-                [
-                    "`store.tls.ca`",
-                    "text) cannot be used: no PEM certificate found",
-                ],
+                "{ ca = 'text' }",
+                "`store.tls.ca`",
+                "text) cannot be used: no PEM certificate found",
             ),
             (
-                "{ ca = \"c.pem\", cert = \"c.pem\" }",
-                ["`store.tls.key`", "`key` is required when `cert` is set"],
+                "{ ca = 'c.pem', cert = 'c.pem' }",
+                "`store.tls.key`",
+                "`key` is required when `cert` is set",
             ),
             (
-                "{ ca = \"c.pem\", key = \"k.pem\" }",
-                ["`store.tls.cert`", "`cert` is required when `key` is set"],
+                "{ ca = 'c.pem', key = 'k.pem' }",
+                "`store.tls.cert`",
+                "`cert` is required when `key` is set",
             ),
             (
-                "{ ca = \"c.pem\", cert = \"c.pem\", key = \"text\" }",
-                ["`store.tls.key`", "text) cannot be used"],
+                "{ ca = 'c.pem', cert = 'c.pem', key = 'text' }",
+                "`store.tls.key`",
+                "text) cannot be used",
             ),
             (
-                "{ ca = \"c.pem\", server_name = \"a b\" }",
-                ["`store.tls.server_name`", "cannot be used"],
+                "{ ca = 'c.pem', server_name = 'a b' }",
+                "`store.tls.server_name`",
+                "cannot be used",
             ),
         ] {
-            let (line, message) =
-                tls_error(&format!("url = \"rediss://r\"\ntls = {tls}"), dir.path());
-            assert!(
-                line == 5 && parts.iter().all(|part| message.contains(part)),
-                "{tls}: {line}: {message}"
-            );
+            let error = store_tls_error("rediss://r", tls, dir.path());
+
+            assert_eq!(error.line, 5, "{tls}: {error}");
+            assert!(error.message.contains(key), "{tls}: {error}");
+            assert!(error.message.contains(reason), "{tls}: {error}");
         }
-        let (_, message) = tls_error("url = \"redis://r\"\ntls = { ca = \"c.pem\" }", dir.path());
+    }
+
+    #[test]
+    fn tls_settings_are_refused_for_a_store_without_tls() {
+        let dir = pem_files();
+
+        let error = store_tls_error("redis://r", "{ ca = 'c.pem' }", dir.path());
+
         assert!(
-            message.contains("does not apply to this store"),
-            "{message}"
+            error.message.contains("does not apply to this store"),
+            "{error}"
         );
     }
 
     #[test]
     fn literal_private_key_is_rejected_and_not_printed() {
-        let (cert, key) = cert_and_key();
-        let store = format!(
-            "url = \"rediss://r\"\ntls.ca = \"\"\"{cert}\"\"\"\ntls.cert = \"\"\"{cert}\"\"\"\n\
-             tls.key = \"\"\"\n{key}\"\"\""
+        let Identity { cert, key } = generate_identity();
+        let text = format!(
+            "{UPSTREAM}[store]\n\
+             url = 'rediss://r'\n\
+             tls.ca = \"\"\"{cert}\"\"\"\n\
+             tls.cert = \"\"\"{cert}\"\"\"\n\
+             tls.key = \"\"\"\n{key}\"\"\"\n"
         );
-        let diagnostics = load(&store, std::path::Path::new("")).unwrap_err();
-        let output = format!(
-            "{}{}",
-            diagnostics.render(false),
-            crate::config::to_json(&diagnostics.0)
-        );
+
+        let diagnostics = load(&text, Path::new("")).unwrap_err();
+        let output = format!("{}{}", diagnostics.render(false), to_json(&diagnostics.0));
+
+        let key_material = key.lines().nth(1).unwrap();
         assert!(
             output.contains("must not be written in the configuration file"),
             "{output}"
         );
-        let secret = key.lines().nth(1).unwrap();
-        assert!(!output.contains(secret), "{output}");
-    }
-
-    fn load_server_tls(tls: &str, dir: &std::path::Path) -> Result<LoadedConfig, Diagnostics> {
-        let text = format!("[server]\ntls = {tls}\n[upstream]\nurl = \"http://127.0.0.1:9000\"\n");
-        parse(&text, "t.toml", dir, &|name| {
-            (name == "KEY").then(|| std::fs::read_to_string(dir.join("k.pem")).unwrap())
-        })
+        assert!(!output.contains(key_material), "{output}");
     }
 
     #[test]
-    fn server_tls_requires_matching_cert_and_key() {
-        let dir = tempfile::tempdir().unwrap();
-        let (cert, key) = cert_and_key();
-        std::fs::write(dir.path().join("c.pem"), cert).unwrap();
-        std::fs::write(dir.path().join("k.pem"), key).unwrap();
-        std::fs::write(dir.path().join("other.pem"), cert_and_key().1).unwrap();
+    fn server_tls_is_enabled_by_a_cert_and_its_key() {
+        let dir = pem_files();
+
         for tls in [
-            "{ cert = \"c.pem\", key = \"k.pem\" }",
-            "{ cert = \"${file:c.pem}\", key = \"${KEY}\" }",
-            "{ cert = \"c.pem\", key = \"k.pem\", client_ca = \"c.pem\", client_auth = \
-             \"optional\" }",
+            "{ cert = 'c.pem', key = 'k.pem' }",
+            "{ cert = '${file:c.pem}', key = '${KEY}' }",
+            "{ cert = 'c.pem', key = 'k.pem', client_ca = 'c.pem', client_auth = 'optional' }",
         ] {
             let loaded = load_server_tls(tls, dir.path())
                 .unwrap_or_else(|diagnostics| panic!("{tls}: {diagnostics}"));
             assert!(loaded.settings.proxy.tls.is_some(), "{tls}");
         }
-        assert!(
-            load_server_tls("{}", dir.path())
-                .unwrap()
-                .settings
-                .proxy
-                .tls
-                .is_none()
-        );
-        for (tls, parts) in [
+
+        let without_tls = load_server_tls("{}", dir.path()).unwrap();
+        assert!(without_tls.settings.proxy.tls.is_none());
+    }
+
+    #[test]
+    fn server_tls_requires_matching_cert_and_key() {
+        let dir = pem_files();
+        // Each row has the table, and the parts of its one error message.
+        let cases: [(&str, &[&str]); _] = [
             (
-                "{ cert = \"absent\", key = \"k.pem\" }",
-                ["`server.tls.cert`", "absent: No such file"],
+                "{ cert = 'absent', key = 'k.pem' }",
+                &["`server.tls.cert`", "absent: No such file"],
             ),
             (
-                "{ cert = \"c.pem\" }",
-                ["`server.tls.cert` requires `server.tls.key`", ""],
+                "{ cert = 'c.pem' }",
+                &["`server.tls.cert` requires `server.tls.key`"],
             ),
             (
-                "{ key = \"k.pem\" }",
-                ["`server.tls` requires `server.tls.cert`", ""],
+                "{ key = 'k.pem' }",
+                &["`server.tls` requires `server.tls.cert`"],
             ),
             (
-                "{ cert = \"c.pem\", key = \"other.pem\" }",
-                [
+                "{ cert = 'c.pem', key = 'other.pem' }",
+                &[
                     "`server.tls.key`",
                     "other.pem) cannot be used: the private key does not match",
                 ],
             ),
             (
-                "{ cert = \"c.pem\", key = \"k.pem\", client_ca = \"c.pem\" }",
-                ["`server.tls.client_ca` has no effect", ""],
+                "{ cert = 'c.pem', key = 'k.pem', client_ca = 'c.pem' }",
+                &["`server.tls.client_ca` has no effect"],
             ),
             (
-                "{ cert = \"c.pem\", key = \"k.pem\", client_auth = \"required\" }",
-                ["requires `server.tls.client_ca`", ""],
+                "{ cert = 'c.pem', key = 'k.pem', client_auth = 'required' }",
+                &["requires `server.tls.client_ca`"],
             ),
             (
-                "{ client_ca = \"c.pem\", client_auth = \"required\" }",
-                ["requires `server.tls.cert`", ""],
+                "{ client_ca = 'c.pem', client_auth = 'required' }",
+                &["requires `server.tls.cert`"],
             ),
-            (
-                "{ client_auth = \"always\" }",
-                ["unknown value `always`", ""],
-            ),
-        ] {
+            ("{ client_auth = 'always' }", &["unknown value `always`"]),
+        ];
+
+        for (tls, parts) in cases {
             let Diagnostics(diagnostics) = load_server_tls(tls, dir.path()).unwrap_err();
-            let [diagnostic] = &diagnostics[..] else {
+            let [error] = &diagnostics[..] else {
                 panic!("{tls}: {diagnostics:?}")
             };
-            assert!(
-                diagnostic.line == 2 && parts.iter().all(|part| diagnostic.message.contains(part)),
-                "{tls}: {diagnostic:?}"
-            );
+
+            assert_eq!(error.line, 2, "{tls}: {error}");
+            for part in parts {
+                assert!(error.message.contains(part), "{tls}: {error}");
+            }
         }
     }
 }
