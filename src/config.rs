@@ -7,7 +7,7 @@
 //! 3. Save the store's credentials unexpanded, so that secret files can be reread after a change
 //!    (`rotation`).
 //! 4. Expand `${…}` references (`interpolate`).
-//! 5. Check the tree for unknown keys and wrong types (`schema`).
+//! 5. Check the tree for unknown keys and wrong types (`structure`).
 //! 6. Split comma-separated strings into lists (`comma_list`).
 //! 7. Apply defaults and deserialize (`de`) into the structs declared in `file`.
 //! 8. Check constraints between keys and collect warnings (`validate`).
@@ -15,6 +15,7 @@
 //! Each step continues after an error, so one run reports many [`Diagnostic`]s, each with its line
 //! and column.
 
+mod admin_only;
 mod comma_list;
 mod cors_section;
 mod de;
@@ -28,6 +29,7 @@ mod revision;
 mod rotation;
 mod route_section;
 mod schema;
+mod structure;
 pub(crate) mod suggest;
 mod tls_section;
 mod types;
@@ -65,6 +67,9 @@ use crate::{
     upstream,
 };
 
+/// Some editors start a UTF-8 file with this character, which is not part of the TOML.
+const BYTE_ORDER_MARK: char = '\u{FEFF}';
+
 impl ConfigSource {
     /// Loads and validates the configuration, without binding ports or opening the store.
     ///
@@ -72,88 +77,20 @@ impl ConfigSource {
     /// Returns all errors and warnings if the file is unreadable or the configuration is invalid.
     pub fn load(&self) -> Result<LoadedConfig, Diagnostics> {
         let bytes = self.read()?;
-        let text = std::str::from_utf8(&bytes).map_err(|error| {
-            let source = Arc::new(redact::source(
-                self.name(),
-                &String::from_utf8_lossy(&bytes),
-            ));
-            let offset = error.valid_up_to();
-            let span = Some(offset..offset + char::REPLACEMENT_CHARACTER.len_utf8());
-            let hint = Some("save the file as UTF-8".to_owned());
-            Diagnostics(vec![Diagnostic::new(
-                &source,
-                Severity::Error,
-                span,
-                "the file is not UTF-8",
-                hint,
-            )])
-        })?;
-        self.load_text(text)
+        match std::str::from_utf8(&bytes) {
+            Ok(text) => self.load_text(text),
+            Err(error) => Err(self.encoding_error(&bytes, error.valid_up_to())),
+        }
     }
 
+    /// Loads the configuration with `text` as the content of the file.
     fn load_text(&self, text: &str) -> Result<LoadedConfig, Diagnostics> {
         let env = |name: &str| self.variables.get(name).cloned();
-        parse_with_layers(
-            text,
-            &self.name(),
-            &Context {
-                env: &env,
-                base_dir: self.base_dir(),
-            },
-            self,
-        )
-    }
-
-    /// Loads only `keys` of `[admin]`, for commands that must reach a running instance whatever
-    /// else is wrong with the file. Also returns the errors for those keys, which then have their
-    /// defaults, and a warning if the file is not valid TOML.
-    pub(crate) fn load_admin(&self, keys: &[&str]) -> (admin::Settings, Vec<Diagnostic>) {
-        let read = self.read();
-        let text = String::from_utf8_lossy(read.as_deref().unwrap_or_default());
-        let syntax_error = DeTable::parse(text.trim_start_matches('\u{FEFF}')).err();
-        let text = if syntax_error.is_some() {
-            admin_lines(&text).into()
-        } else {
-            text
+        let context = Context {
+            env: &env,
+            base_dir: self.base_dir(),
         };
-        let (mut root, _, mut report) = parse_tree(&text, &self.name(), self);
-        // The diagnostics so far may be about other keys.
-        report.diagnostics = read
-            .as_ref()
-            .err()
-            .map(|errors| errors.0.clone())
-            .unwrap_or_default();
-        if syntax_error.is_some() {
-            let hint = "run `oncegate check` to find the error";
-            report
-                .warning(
-                    None,
-                    "invalid TOML; using the `[admin]` settings that can still be read",
-                )
-                .hint(hint);
-        }
-        retain_keys(&mut root, &["admin"]);
-        if let DeValue::Table(sections) = root.get_mut() {
-            sections
-                .iter_mut()
-                .for_each(|(_, admin)| retain_keys(admin, keys));
-        }
-        let env = |name: &str| self.variables.get(name).cloned();
-        let file = deserialize(
-            &mut root,
-            &Context {
-                env: &env,
-                base_dir: self.base_dir(),
-            },
-            &mut report,
-        );
-        (
-            validate::resolve_admin(
-                &file.unwrap_or_else(de::default_file).admin,
-                self.base_dir(),
-            ),
-            report.finish(),
-        )
+        parse_with_layers(text, &self.name(), &context, self)
     }
 
     /// Returns the content of the file, which is empty if there is none.
@@ -161,32 +98,43 @@ impl ConfigSource {
         let Some(path) = &self.file else {
             return Ok(Vec::new());
         };
-        let file_error = |message: String, hint: Option<String>| {
-            let source = Arc::new(redact::source(self.name(), ""));
-            Diagnostics(vec![Diagnostic::new(
-                &source,
-                Severity::Error,
-                None,
-                message,
-                hint,
-            )])
-        };
+
         if path.is_dir() {
-            let hint = path.join("oncegate.toml");
-            let hint = hint
-                .is_file()
-                .then(|| format!("did you mean {}?", hint.display()));
-            return Err(file_error(
-                "expected a configuration file, found a directory".to_owned(),
-                hint,
-            ));
+            let message = "expected a configuration file, found a directory";
+            let likely_file = path.join("oncegate.toml");
+            let hint = if likely_file.is_file() {
+                Some(format!("did you mean {}?", likely_file.display()))
+            } else {
+                None
+            };
+            return Err(self.file_error(message, hint));
         }
+
         std::fs::read(path).map_err(|error| {
-            file_error(
-                format!("cannot read the file: {error}"),
-                Some("check the path and permissions".to_owned()),
-            )
+            let message = format!("cannot read the file: {error}");
+            let hint = "check the path and permissions".to_owned();
+            self.file_error(&message, Some(hint))
         })
+    }
+
+    /// Returns an error that applies to the whole file.
+    fn file_error(&self, message: &str, hint: Option<String>) -> Diagnostics {
+        let source = Arc::new(redact::source(self.name(), ""));
+        let error = Diagnostic::new(&source, Severity::Error, None, message, hint);
+        Diagnostics(vec![error])
+    }
+
+    /// Returns the error for a file whose `bytes` stop being UTF-8 at `offset`.
+    fn encoding_error(&self, bytes: &[u8], offset: usize) -> Diagnostics {
+        // The quoted text has a replacement character in place of the invalid bytes.
+        let text = String::from_utf8_lossy(bytes);
+        let source = Arc::new(redact::source(self.name(), &text));
+        let span = offset..offset + char::REPLACEMENT_CHARACTER.len_utf8();
+
+        let message = "the file is not UTF-8";
+        let hint = "save the file as UTF-8".to_owned();
+        let error = Diagnostic::new(&source, Severity::Error, Some(span), message, Some(hint));
+        Diagnostics(vec![error])
     }
 }
 
@@ -209,159 +157,170 @@ pub fn parse(
 }
 
 /// Returns the settings of a store that has only a `store.url`, so that no other credentials can
-/// reach it. The error does not quote the URL.
+/// reach it.
+///
+/// # Errors
+/// Returns a message of one line, which does not quote the URL.
 pub(crate) fn parse_store_url(url: &str) -> Result<store::Settings, String> {
     // A JSON string is also a TOML string.
+    let quoted_url = serde_json::json!(url);
     let text = format!(
-        "upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {}",
-        serde_json::json!(url)
+        "upstream.url = 'http://unused'\nstore.wait_replicas = 0\nstore.url = {quoted_url}"
     );
-    let loaded = parse(&text, "", Path::new(""), &|name| std::env::var(name).ok()).map_err(
-        |Diagnostics(all)| {
-            let errors = all
-                .into_iter()
-                .filter(|diagnostic| diagnostic.severity == Severity::Error);
-            let applies = |hint: &String| !hint.contains("`store.");
-            errors
-                .flat_map(|error| [Some(error.message), error.hint.filter(applies)])
-                .flatten()
-                .collect::<Vec<_>>()
-                .join("; ")
-        },
-    )?;
-    Ok(loaded.settings.store)
-}
+    let env = |name: &str| std::env::var(name).ok();
 
-/// Parses `text` and merges the other `layers` into it. Also returns the syntax errors, which are
-/// not yet reported.
-fn parse_tree<'i>(
-    text: &'i str,
-    name: &str,
-    layers: &ConfigSource,
-) -> (Spanned<DeValue<'i>>, Vec<toml::de::Error>, Report) {
-    let text = text.strip_prefix('\u{FEFF}').unwrap_or(text); // Byte order mark.
-    let mut report = Report::new(redact::source(name, text));
-    let (mut root, syntax_errors) = DeTable::parse_recoverable(text);
-    layers.check_variable_names(root.get_ref(), &mut report);
-    layers.merge(root.get_mut(), &mut report);
-    (
-        Spanned::new(root.span(), DeValue::Table(root.into_inner())),
-        syntax_errors,
-        report,
-    )
-}
-
-/// Blanks all lines but the valid ones that may belong to `[admin]`, because the parser can lose
-/// the rest of a file after a syntax error.
-fn admin_lines(text: &str) -> String {
-    // The keys before the first header may start with `admin.`.
-    let mut is_wanted = true;
-    let lines = text.lines().map(|line| {
-        let table = DeTable::parse(line).ok();
-        if line.trim_start().starts_with('[') {
-            is_wanted = table
-                .as_ref()
-                .is_some_and(|header| header.get_ref().contains_key("admin"));
-        }
-        if is_wanted && table.is_some() {
-            line
-        } else {
-            ""
-        }
-    });
-    lines.collect::<Vec<_>>().join("\n")
-}
-
-/// Removes all other keys from `value`, if it is a table.
-fn retain_keys(value: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
-    if let DeValue::Table(table) = value.get_mut() {
-        *table = std::mem::take(table)
-            .into_iter()
-            .filter(|(key, _)| keys.contains(&&**key.get_ref()))
-            .collect();
+    match parse(&text, "", Path::new(""), &env) {
+        Ok(loaded) => Ok(loaded.settings.store),
+        Err(diagnostics) => Err(describe_store_url_errors(diagnostics)),
     }
 }
 
-/// Expands, checks and deserializes the tree.
-fn deserialize(
-    root: &mut Spanned<DeValue<'_>>,
-    context: &Context<'_>,
-    report: &mut Report,
-) -> Option<ConfigFile> {
-    interpolate::interpolate(root, context, report);
-    schema::check_structure(root, &schema::SCHEMA, "", report);
-    comma_list::expand(root.get_mut());
-    de::deserialize_file(root.get_ref(), report)
+/// Joins the errors of [`parse_store_url`] and their hints into one line.
+fn describe_store_url_errors(Diagnostics(diagnostics): Diagnostics) -> String {
+    let mut parts = Vec::new();
+    for diagnostic in diagnostics {
+        if diagnostic.severity != Severity::Error {
+            continue;
+        }
+
+        parts.push(diagnostic.message);
+        // The user can set only the URL, so a hint about another key would not help.
+        if let Some(hint) = diagnostic.hint
+            && !hint.contains("`store.")
+        {
+            parts.push(hint);
+        }
+    }
+    parts.join("; ")
 }
 
+/// Takes all the steps that the module's documentation lists. `text` is the content of the file
+/// called `name`.
 fn parse_with_layers(
     text: &str,
     name: &str,
     context: &Context<'_>,
     layers: &ConfigSource,
 ) -> Result<LoadedConfig, Diagnostics> {
-    let (mut root, syntax_errors, mut report) = parse_tree(text, name, layers);
+    let ParsedTree {
+        mut root,
+        syntax_errors,
+        mut report,
+    } = parse_tree(text, name, layers);
     let credentials = CredentialTemplates::find(root.get_ref(), context);
-    // Skip validation after a syntax error, because it would report unparsed keys as missing.
-    if let Some(mut file) = deserialize(&mut root, context, &mut report)
-        && syntax_errors.is_empty()
-    {
-        de::check_required(root.get_ref(), &mut report);
-        layers.require_keys(&mut file, &mut report);
-        let (mut settings, warnings) =
-            validate::validate(&file, context.base_dir, context.env, report)?;
-        settings.store.rotation = credentials.into_rotation(&file.store);
-        let revision = Revision::new(text, root.get_ref());
-        return Ok(LoadedConfig {
-            settings,
-            warnings,
-            revision,
-            has_store_url: file.store.url.span.is_some(),
-        });
+    let file = deserialize(&mut root, context, &mut report);
+
+    // After a syntax error, validation would report the keys that were not parsed as missing.
+    if !syntax_errors.is_empty() {
+        report_syntax_errors(&syntax_errors, text, name, &mut report);
+        return Err(Diagnostics(report.finish()));
     }
-    // Values recovered from a line with a syntax error are unreliable, so drop other diagnostics
-    // for those lines.
-    for span in syntax_errors.iter().filter_map(toml::de::Error::span) {
-        let (line, _) = report.source.position(span.start);
+    let Some(mut file) = file else {
+        return Err(Diagnostics(report.finish()));
+    };
+
+    de::check_required(root.get_ref(), &mut report);
+    layers.add_required_routes(&mut file, &mut report);
+    let (mut settings, warnings) =
+        validate::validate(&file, context.base_dir, context.env, report)?;
+    settings.store.rotation = credentials.into_rotation(&file.store);
+
+    Ok(LoadedConfig {
+        settings,
+        warnings,
+        revision: Revision::new(text, root.get_ref()),
+        has_store_url: file.store.url.span.is_some(),
+    })
+}
+
+/// The TOML of a file, with the flags and variables merged into it.
+struct ParsedTree<'i> {
+    root: Spanned<DeValue<'i>>,
+    /// The errors of the TOML parser, which are not in `report`.
+    syntax_errors: Vec<toml::de::Error>,
+    /// The diagnostics about the flags and variables.
+    report: Report,
+}
+
+/// Parses `text` and merges the other `layers` into it (steps 1 and 2).
+fn parse_tree<'i>(text: &'i str, name: &str, layers: &ConfigSource) -> ParsedTree<'i> {
+    let text = without_byte_order_mark(text);
+    let mut report = Report::new(redact::source(name, text));
+    let (mut table, syntax_errors) = DeTable::parse_recoverable(text);
+
+    layers.check_variable_names(table.get_ref(), &mut report);
+    layers.merge(table.get_mut(), &mut report);
+
+    ParsedTree {
+        root: Spanned::new(table.span(), DeValue::Table(table.into_inner())),
+        syntax_errors,
+        report,
+    }
+}
+
+fn without_byte_order_mark(text: &str) -> &str {
+    text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text)
+}
+
+/// Expands, checks and deserializes the tree (steps 4 to 7). Returns `None` after reporting an
+/// error that leaves no usable configuration.
+fn deserialize(
+    root: &mut Spanned<DeValue<'_>>,
+    context: &Context<'_>,
+    report: &mut Report,
+) -> Option<ConfigFile> {
+    interpolate::interpolate(root, context, report);
+    structure::check(root, report);
+    comma_list::expand(root.get_mut());
+    de::deserialize_file(root.get_ref(), report)
+}
+
+/// Adds the syntax `errors` of the file called `name`, whose content is `text`, to the report.
+fn report_syntax_errors(errors: &[toml::de::Error], text: &str, name: &str, report: &mut Report) {
+    // Values recovered from a line with a syntax error are unreliable, so the other diagnostics for
+    // that line are dropped.
+    for span in errors.iter().filter_map(toml::de::Error::span) {
+        let line = report.source.position(span.start).line;
         report
             .diagnostics
             .retain(|diagnostic| diagnostic.file != name || diagnostic.line != line);
     }
 
     // The parser's spans do not count a byte order mark.
-    let parsed_text = text.strip_prefix('\u{FEFF}').unwrap_or(text);
-    for error in &syntax_errors {
+    let parsed_text = without_byte_order_mark(text);
+    for error in errors {
+        // The parser appends this unhelpful suffix to errors about extra input.
+        let message = error.message();
+        let message = message
+            .strip_suffix(", expected nothing")
+            .unwrap_or(message);
         let marked_text = error.span().and_then(|span| parsed_text.get(span));
-        let (message, hint) = describe_syntax_error(error.message(), marked_text);
-        report.error(error.span(), message).hint = hint.map(str::to_owned);
+
+        let diagnostic = report.error(error.span(), format!("invalid TOML: {message}"));
+        if let Some(hint) = syntax_error_hint(message, marked_text) {
+            diagnostic.hint(hint);
+        }
     }
-    Err(Diagnostics(report.finish()))
 }
 
-/// Converts a TOML parser message into a diagnostic message and an optional hint. `marked_text`
-/// is the part of the file that the error points to.
-fn describe_syntax_error(
-    message: &str,
-    marked_text: Option<&str>,
-) -> (String, Option<&'static str>) {
-    // The parser appends this unhelpful suffix to errors about extra input.
-    let message = message
-        .strip_suffix(", expected nothing")
-        .unwrap_or(message);
+/// Suggests a fix for the TOML parser's `message`. `marked_text` is the part of the file that the
+/// error points to.
+fn syntax_error_hint(message: &str, marked_text: Option<&str>) -> Option<&'static str> {
+    let is_duplicate_key = message == "duplicate key";
+    let is_redefinition = is_duplicate_key || message.starts_with("cannot extend");
+    // The parser takes a value such as `60s` for a malformed number.
+    let lacks_quotes =
+        message.starts_with("string values must be quoted") || message.starts_with("invalid float");
 
-    let is_redefinition = message == "duplicate key" || message.starts_with("cannot extend");
-    let hint = if is_redefinition && marked_text == Some("outcome") {
+    if is_redefinition && marked_text == Some("outcome") {
         Some(types::outcome::COMBINATION_HINT)
-    } else if message.starts_with("string values must be quoted")
-        || message.starts_with("invalid float")
-    {
+    } else if lacks_quotes {
         Some("quote strings, durations, sizes and addresses: \"60s\"")
-    } else if message == "duplicate key" {
+    } else if is_duplicate_key {
         Some("each key and table can be defined only once")
     } else {
         None
-    };
-    (format!("invalid TOML: {message}"), hint)
+    }
 }
 
 /// The validated settings of every component.
@@ -393,14 +352,17 @@ impl Settings {
 
     /// Returns the configuration keys that differ in `new` and cannot be applied by a reload.
     pub fn needs_restart(&self, new: &Self) -> Vec<&'static str> {
-        let keys = [
-            ("server.listen", self.proxy.listen != new.proxy.listen),
-            ("admin.listen", self.admin.listen != new.admin.listen),
-            ("[store]", self.store != new.store),
-        ];
-        keys.into_iter()
-            .filter_map(|(key, is_changed)| is_changed.then_some(key))
-            .collect()
+        let mut keys = Vec::new();
+        if self.proxy.listen != new.proxy.listen {
+            keys.push("server.listen");
+        }
+        if self.admin.listen != new.admin.listen {
+            keys.push("admin.listen");
+        }
+        if self.store != new.store {
+            keys.push("[store]");
+        }
+        keys
     }
 }
 
@@ -409,7 +371,7 @@ impl Settings {
 pub struct LoadedConfig {
     /// The validated settings.
     pub settings: Settings,
-    /// Warnings and notes, in file order.
+    /// The warnings, in file order.
     pub warnings: Vec<Diagnostic>,
     /// Identifies the content, for comparison at a reload.
     pub revision: Revision,

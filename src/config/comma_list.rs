@@ -12,15 +12,12 @@ const KEYS: [(&str, &str); 2] = [("server", "trusted_proxies"), ("upstream", "ur
 pub(super) fn allow_string(schema: &mut Schema) {
     let element = schema.remove("items").unwrap_or_default();
     schema.remove("type");
+
+    let type_in_reference = json!("list of strings, or comma-separated string");
+    let alternatives = json!([element, { "type": "array", "items": element }]);
     schema.insert("title".to_owned(), element["title"].clone());
-    schema.insert(
-        "x-type".to_owned(),
-        json!("list of strings, or comma-separated string"),
-    );
-    schema.insert(
-        "anyOf".to_owned(),
-        json!([element, { "type": "array", "items": element }]),
-    );
+    schema.insert("x-type".to_owned(), type_in_reference);
+    schema.insert("anyOf".to_owned(), alternatives);
 }
 
 /// Returns the elements of a comma-separated string.
@@ -30,21 +27,35 @@ pub(super) fn split(text: &str) -> impl Iterator<Item = &str> {
         .filter(|element| !element.is_empty())
 }
 
-/// Replaces a string at any of [`KEYS`] with a list. Each element keeps the string's span, because
-/// error reporting uses the span to recognize a value from `${…}`, which may be a secret and must
-/// not be shown.
+/// Replaces a string at any of [`KEYS`] with a list.
 pub(super) fn expand(root: &mut DeValue<'_>) {
-    for (section, key) in KEYS {
-        if let DeValue::Table(root) = root
-            && let Some(DeValue::Table(section)) = root.get_mut(section).map(Spanned::get_mut)
+    let DeValue::Table(sections) = root else {
+        return;
+    };
+
+    for (section_name, key) in KEYS {
+        if let Some(section) = sections.get_mut(section_name)
+            && let DeValue::Table(section) = section.get_mut()
             && let Some(value) = section.get_mut(key)
-            && let DeValue::String(text) = value.get_ref()
         {
-            let element =
-                |text: &str| Spanned::new(value.span(), DeValue::String(text.to_owned().into()));
-            *value.get_mut() = DeValue::Array(split(text).map(element).collect());
+            split_into_list(value);
         }
     }
+}
+
+/// Replaces `value` with the list of its elements, if it is a string.
+fn split_into_list(value: &mut Spanned<DeValue<'_>>) {
+    let DeValue::String(text) = value.get_ref() else {
+        return;
+    };
+
+    // Each element keeps the string's span. Error reporting uses the span to recognize a value from
+    // `${…}`, which may be a secret and must not be shown.
+    let elements = split(text)
+        .map(|element| DeValue::String(element.to_owned().into()))
+        .map(|element| Spanned::new(value.span(), element))
+        .collect();
+    *value.get_mut() = DeValue::Array(elements);
 }
 
 #[cfg(test)]
@@ -53,22 +64,17 @@ mod tests {
 
     use crate::config::parse;
 
-    /// Returns the upstream URLs, or the diagnostics.
+    /// Loads `upstream.url = {value}`, with the variable `URLS` set to `variable`. Returns the
+    /// upstream URLs, or the diagnostics.
     fn urls(value: &str, variable: &str) -> Result<Vec<String>, String> {
+        let text = format!("upstream.url = {value}");
         let env = |name: &str| (name == "URLS").then(|| variable.to_owned());
-        let loaded = parse(
-            &format!("upstream.url = {value}"),
-            "a.toml",
-            Path::new("/etc"),
-            &env,
-        );
+
+        let loaded = parse(&text, "a.toml", Path::new("/etc"), &env);
         let settings = loaded.map_err(|error| error.to_string())?.settings;
-        Ok(settings
-            .upstream
-            .targets
-            .iter()
-            .map(ToString::to_string)
-            .collect())
+
+        let targets = &settings.upstream.targets;
+        Ok(targets.iter().map(ToString::to_string).collect())
     }
 
     #[test]
@@ -99,10 +105,9 @@ mod tests {
             ("'${URLS}'", "invalid value from `${URLS}`"),
         ] {
             let error = urls(value, "http://a,hunter2").unwrap_err();
-            assert!(
-                error.contains(expected) && !error.contains("hunter2"),
-                "{error}"
-            );
+
+            assert!(error.contains(expected), "{error}");
+            assert!(!error.contains("hunter2"), "{error}");
             assert_eq!(error.lines().count(), 1, "{error}");
         }
     }

@@ -19,17 +19,19 @@ use super::{
     file::ConfigFile,
     report::Report,
     route_section::{Route, RouteSelector, Rules},
-    schema::{SCHEMA, defaults_toml},
+    schema::{SCHEMA, defaults_toml, route_schema},
     value::{NO_SPAN, ValueError},
 };
 
+/// The built-in defaults of every section.
 static FILE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(&SCHEMA));
-static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> =
-    LazyLock::new(|| defaults(&SCHEMA["properties"]["route"]["items"]));
+
+/// The built-in defaults of a `[[route]]`.
+static ROUTE_DEFAULTS: LazyLock<DeTable<'static>> = LazyLock::new(|| defaults(route_schema()));
 
 /// Returns a configuration in which every key has its built-in default.
 pub(super) fn default_file() -> ConfigFile {
-    ConfigFile::deserialize(deserializer(&FILE_DEFAULTS)).expect("declared defaults are valid")
+    deserialize_sections(&FILE_DEFAULTS).expect("declared defaults are valid")
 }
 
 /// Deserializes a tree that has been checked against the schema. Invalid values are reported and
@@ -38,42 +40,52 @@ pub(super) fn default_file() -> ConfigFile {
 pub(super) fn deserialize_file(root: &DeValue<'_>, report: &mut Report) -> Option<ConfigFile> {
     let mut sections = root.as_table()?.clone();
     sections.remove("route");
-    let (mut file, merged) = deserialize_table(&sections, &FILE_DEFAULTS, report, |table| {
-        ConfigFile::deserialize(deserializer(table))
-    })?;
+    let Deserialized {
+        value: mut file,
+        merged,
+    } = deserialize_table(&sections, &FILE_DEFAULTS, report, deserialize_sections)?;
 
+    let defaults_section = merged.get("defaults")?.get_ref().as_table()?;
     let mut inherited: DeTable<'_> = ROUTE_DEFAULTS.clone();
-    inherited.extend(merged.get("defaults")?.get_ref().as_table()?.clone());
-    let inherits_preset = inherited
-        .get("outcome")
-        .is_some_and(|outcome| !outcome.get_ref().is_table());
+    inherited.extend(defaults_section.clone());
+
     for table in routes(root).filter_map(|route| route.get_ref().as_table()) {
-        if inherits_preset
-            && let Some(lists) = table
-                .get("outcome")
-                .filter(|outcome| outcome.get_ref().is_table())
-        {
-            reject_extension_of_preset(lists, report);
-        }
-        // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
-        let (route, _) = deserialize_table(table, &inherited, report, |table| {
-            let selector = RouteSelector::deserialize(deserializer(table))?;
-            Ok(Route {
-                selector,
-                rules: Rules::deserialize(deserializer(table))?,
-            })
-        })?;
-        file.routes.push(route);
+        reject_extension_of_preset(table, &inherited, report);
+        let route = deserialize_table(table, &inherited, report, deserialize_route)?;
+        file.routes.push(route.value);
     }
+
     Some(file)
 }
 
-/// Reports the `outcome` table of a route that inherits a preset.
-fn reject_extension_of_preset(outcome: &Spanned<DeValue<'_>>, report: &mut Report) {
+/// Deserializes everything but the routes.
+fn deserialize_sections(table: &DeTable<'_>) -> Result<ConfigFile, Error> {
+    ConfigFile::deserialize(deserializer(table))
+}
+
+fn deserialize_route(table: &DeTable<'_>) -> Result<Route, Error> {
+    // `#[serde(flatten)]` loses spans, so each part is deserialized from the whole table.
+    let selector = RouteSelector::deserialize(deserializer(table))?;
+    let rules = Rules::deserialize(deserializer(table))?;
+    Ok(Route { selector, rules })
+}
+
+/// Rejects the `outcome` of a `route` if it is a table, and the route inherits a preset.
+fn reject_extension_of_preset(route: &DeTable<'_>, inherited: &DeTable<'_>, report: &mut Report) {
+    let Some(outcome) = route.get("outcome") else {
+        return;
+    };
+    let inherits_preset = inherited
+        .get("outcome")
+        .is_some_and(|inherited_outcome| !inherited_outcome.get_ref().is_table());
+    let extends_preset = inherits_preset && outcome.get_ref().is_table();
+    if !extends_preset {
+        return;
+    }
+
     let has_conditions = ["release_if", "unknown_if"]
         .iter()
         .any(|key| outcome.get_ref().get(*key).is_some());
-
     if has_conditions {
         let message = "conditions cannot extend an inherited `outcome` preset";
         let hint =
@@ -86,79 +98,85 @@ fn reject_extension_of_preset(outcome: &Spanned<DeValue<'_>>, report: &mut Repor
     }
 }
 
-/// Reports missing required keys. Uses the tree, because in a [`ConfigFile`] an invalid value is
-/// `None` too.
+/// Reports missing required keys. It reads the tree, because in a [`ConfigFile`] an invalid value
+/// is `None` too.
 pub(super) fn check_required(root: &DeValue<'_>, report: &mut Report) {
     let upstream = root.get("upstream");
-    if upstream
-        .and_then(|upstream| upstream.get_ref().get("url"))
-        .is_none()
-    {
-        let hint = "set the address of your API in `[upstream]`, for example `url = \
-             \"http://127.0.0.1:9000\"`";
-        report
-            .error(upstream.map(Spanned::span), "`upstream.url` is missing")
-            .hint(hint);
+    let url = upstream.and_then(|upstream| upstream.get_ref().get("url"));
+    if url.is_none() {
+        let span = upstream.map(Spanned::span);
+        let hint = "set the address of your API in `[upstream]`, for example \
+                    `url = \"http://127.0.0.1:9000\"`";
+        report.error(span, "`upstream.url` is missing").hint(hint);
     }
+
     for route in routes(root) {
-        for (key, hint) in [
-            (
-                "name",
-                "add a name for logs and metrics, for example `name = \"create-payment\"`",
-            ),
-            (
-                "path",
-                "add a path such as `path = \"/payments\"`, or `\"/{*rest}\"` to match all paths",
-            ),
-        ] {
-            if route
-                .get_ref()
-                .as_table()
-                .is_some_and(|table| !table.contains_key(key))
-            {
-                report
-                    .error(Some(route.span()), format!("this route has no `{key}`"))
-                    .hint(hint);
-            }
+        let Some(table) = route.get_ref().as_table() else {
+            continue;
+        };
+
+        if !table.contains_key("name") {
+            let message = "this route has no `name`";
+            let hint = "add a name for logs and metrics, for example `name = \"create-payment\"`";
+            report.error(Some(route.span()), message).hint(hint);
+        }
+        if !table.contains_key("path") {
+            let message = "this route has no `path`";
+            let hint =
+                "add a path such as `path = \"/payments\"`, or `\"/{*rest}\"` to match all paths";
+            report.error(Some(route.span()), message).hint(hint);
         }
     }
 }
 
+/// Returns each `[[route]]`.
 fn routes<'r, 'i>(root: &'r DeValue<'i>) -> impl Iterator<Item = &'r Spanned<DeValue<'i>>> {
-    root.get("route")
-        .and_then(|routes| routes.get_ref().as_array())
-        .into_iter()
-        .flatten()
+    let list = root.get("route").and_then(|list| list.get_ref().as_array());
+    list.into_iter().flatten()
 }
 
 fn deserializer<'i>(table: &DeTable<'i>) -> ValueDeserializer<'i> {
     Spanned::new(NO_SPAN, DeValue::Table(table.clone())).into_deserializer()
 }
 
-/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt. Also
-/// returns the merged table. Returns `None` if an error has no span or persists after its value was
-/// rejected.
+/// The result of [`deserialize_table`].
+struct Deserialized<'i, T> {
+    value: T,
+    /// The table that `value` was deserialized from, with its default and inherited values.
+    merged: DeTable<'i>,
+}
+
+/// Merges `table` over `base` and deserializes it, rejecting one invalid value per attempt.
+///
+/// Returns `None` if an error has no span, or persists after its value was rejected.
 fn deserialize_table<'i, T>(
     table: &DeTable<'i>,
     base: &DeTable<'i>,
     report: &mut Report,
     deserialize: fn(&DeTable<'i>) -> Result<T, Error>,
-) -> Option<(T, DeTable<'i>)> {
-    let mut lists = InvalidLists::KeepOtherElements;
+) -> Option<Deserialized<'i, T>> {
+    let mut invalid_lists = InvalidLists::KeepOtherElements;
     loop {
-        let merged = merge(table, base, lists, report);
+        let merged = merge(table, base, invalid_lists, report);
         match deserialize(&merged) {
-            Ok(value) if report.rejected.is_empty() || lists == InvalidLists::Replace => {
-                return Some((value, merged));
+            Ok(value) => {
+                let may_have_partial_lists =
+                    invalid_lists == InvalidLists::KeepOtherElements && !report.rejected.is_empty();
+                if !may_have_partial_lists {
+                    return Some(Deserialized { value, merged });
+                }
+
+                // All errors have been found. One more attempt replaces the partial lists.
+                invalid_lists = InvalidLists::Replace;
             }
-            // All errors have been found. Repeat once more, so that the result has no partial
-            // lists.
-            Ok(_) => lists = InvalidLists::Replace,
             Err(error) => {
                 let error = ValueError::from_serde(&error);
                 let span = error.span.clone();
                 report.value_error(error);
-                let is_newly_rejected = report.rejected.insert(span?);
+
+                // The next attempt would fail in the same way unless it leaves out another value.
+                let span = span?;
+                let is_newly_rejected = report.rejected.insert(span);
                 if !is_newly_rejected {
                     return None;
                 }
@@ -181,69 +199,120 @@ enum InvalidLists {
 fn merge<'i>(
     table: &DeTable<'i>,
     base: &DeTable<'i>,
-    lists: InvalidLists,
+    invalid_lists: InvalidLists,
     report: &Report,
 ) -> DeTable<'i> {
-    let is_rejected = |value: &Spanned<DeValue<'_>>| report.rejected.contains(&value.span());
-    let contains_rejected = |value: &Spanned<DeValue<'_>>| {
-        let mut rejected = report.rejected.iter();
-        rejected.any(|span| value.span().contains(&span.start))
-    };
-
     let mut merged = base.clone();
     for (key, written) in table {
-        let value = match (written.get_ref(), base.get(key).map(Spanned::get_ref)) {
-            (_, base) if is_rejected(written) => base.cloned(),
-            // A preset and its conditions are one value, so neither is used without the other.
-            (DeValue::Array(_), base)
-                if key.get_ref() == "outcome" && contains_rejected(written) =>
-            {
-                base.cloned()
-            }
-            (DeValue::Array(list), base)
-                if lists == InvalidLists::Replace && list.iter().any(is_rejected) =>
-            {
-                base.cloned()
-            }
-            (DeValue::Array(list), _) => Some(DeValue::Array(
-                list.iter()
-                    .filter(|element| !is_rejected(element))
-                    .cloned()
-                    .collect(),
-            )),
-            (DeValue::Table(table), Some(DeValue::Table(base))) => {
-                // The keys of `probe.match` are data, so a route replaces that table like a list.
-                let base = if key.get_ref() == "match" {
-                    &DeTable::new()
-                } else {
-                    base
-                };
-                Some(DeValue::Table(merge(table, base, lists, report)))
-            }
-            (value, _) => Some(value.clone()),
+        let name: &str = key.get_ref();
+        let inherited = base.get(key).map(Spanned::get_ref);
+
+        let value = if is_usable(name, written, invalid_lists, report) {
+            merge_value(name, written.get_ref(), inherited, invalid_lists, report)
+        } else if let Some(inherited) = inherited {
+            inherited.clone()
+        } else {
+            continue;
         };
-        if let Some(value) = value {
-            // A replaced value keeps its own span, so that `Report::is_invalid` finds the error.
-            merged.insert(key.clone(), Spanned::new(written.span(), value));
-        }
+
+        // A replaced value keeps its own span, so that `Report::is_invalid` finds the error.
+        merged.insert(key.clone(), Spanned::new(written.span(), value));
     }
     merged
 }
 
-/// Returns the defaults of `schema`, for a `static`. The spans are cleared, because they are not in
-/// the user's file.
-fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
-    fn clear_span(value: &mut Spanned<DeValue<'_>>) {
-        *value = Spanned::new(NO_SPAN, value.get_ref().clone());
-        if let DeValue::Table(table) = value.get_mut() {
-            table.iter_mut().for_each(|(_, value)| clear_span(value));
-        } else if let DeValue::Array(list) = value.get_mut() {
-            list.iter_mut().for_each(clear_span);
-        }
+/// Returns whether the `written` value of the key `name` can be used, at least in part.
+fn is_usable(
+    name: &str,
+    written: &Spanned<DeValue<'_>>,
+    invalid_lists: InvalidLists,
+    report: &Report,
+) -> bool {
+    if is_rejected(written, report) {
+        return false;
     }
-    let mut table = DeTable::parse(defaults_toml(schema).leak())
+    let Some(list) = written.get_ref().as_array() else {
+        return true;
+    };
+
+    // A preset and its conditions are one value, so neither is used without the other.
+    if name == "outcome" && contains_rejected(written, report) {
+        return false;
+    }
+
+    match invalid_lists {
+        InvalidLists::KeepOtherElements => true,
+        InvalidLists::Replace => !list.iter().any(|element| is_rejected(element, report)),
+    }
+}
+
+/// Returns the `written` value of the key `name` without its rejected parts. A table also gets the
+/// keys of the `inherited` table that it does not set.
+fn merge_value<'i>(
+    name: &str,
+    written: &DeValue<'i>,
+    inherited: Option<&DeValue<'i>>,
+    invalid_lists: InvalidLists,
+    report: &Report,
+) -> DeValue<'i> {
+    if let DeValue::Array(list) = written {
+        let valid_elements = list.iter().filter(|element| !is_rejected(element, report));
+        return DeValue::Array(valid_elements.cloned().collect());
+    }
+
+    if let DeValue::Table(table) = written
+        && let Some(DeValue::Table(inherited)) = inherited
+    {
+        // The keys of `probe.match` are data, so a route replaces that table like a list.
+        let base = if name == "match" {
+            &DeTable::new()
+        } else {
+            inherited
+        };
+        return DeValue::Table(merge(table, base, invalid_lists, report));
+    }
+
+    written.clone()
+}
+
+fn is_rejected(value: &Spanned<DeValue<'_>>, report: &Report) -> bool {
+    report.rejected.contains(&value.span())
+}
+
+/// Returns whether a value at any depth within `value` is rejected.
+fn contains_rejected(value: &Spanned<DeValue<'_>>, report: &Report) -> bool {
+    let span = value.span();
+    report
+        .rejected
+        .iter()
+        .any(|rejected| span.contains(&rejected.start))
+}
+
+/// Returns the defaults of `schema`. It leaks their text, so it is only for a `static`.
+fn defaults(schema: &serde_json::Value) -> DeTable<'static> {
+    let text = defaults_toml(schema).leak();
+    let mut table = DeTable::parse(text)
         .expect("the defaults are valid TOML")
         .into_inner();
-    table.iter_mut().for_each(|(_, value)| clear_span(value));
+
+    // The spans refer to the generated text, and not to the user's file.
+    for (_, value) in table.iter_mut() {
+        clear_spans(value);
+    }
     table
+}
+
+/// Sets the span of `value` and of every value within it to [`NO_SPAN`].
+fn clear_spans(value: &mut Spanned<DeValue<'_>>) {
+    *value = Spanned::new(NO_SPAN, value.get_ref().clone());
+
+    if let DeValue::Table(table) = value.get_mut() {
+        for (_, member) in table.iter_mut() {
+            clear_spans(member);
+        }
+    } else if let DeValue::Array(list) = value.get_mut() {
+        for element in list.iter_mut() {
+            clear_spans(element);
+        }
+    }
 }

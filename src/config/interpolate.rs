@@ -6,13 +6,17 @@
 
 use std::{
     collections::HashMap,
+    fs::File,
     io::Read,
     path::{Path, PathBuf},
 };
 
-use toml::de::DeValue;
+use toml::{Spanned, de::DeValue};
 
-use super::{report::Report, value::ParseError};
+use super::{
+    report::Report,
+    value::{ParseError, Span},
+};
 
 /// Size limit for `${file:PATH}`, which is intended for secrets.
 const MAX_FILE_BYTES: u64 = 64 * 1024;
@@ -30,41 +34,32 @@ pub(super) struct Context<'a> {
 /// Expands every string in `value`. A string that fails to expand is reported once and skipped by
 /// later steps.
 pub(super) fn interpolate(
-    value: &mut toml::Spanned<DeValue<'_>>,
+    value: &mut Spanned<DeValue<'_>>,
     context: &Context<'_>,
     report: &mut Report,
 ) {
     let span = value.span();
     match value.get_mut() {
         DeValue::String(text) if text.contains("${") => match expand(text, context) {
-            Ok(Expanded {
-                text: expanded,
-                first_reference,
-            }) => {
-                *text = expanded.into();
-                if let Some(first_reference) = first_reference {
-                    // Later diagnostics show the reference instead of the value, which may be a
-                    // secret.
-                    report.expanded.insert(span, first_reference);
+            Ok(expanded) => {
+                *text = expanded.text.into();
+                // Later diagnostics show the reference instead of the value, which may be a secret.
+                if let Some(reference) = expanded.first_reference {
+                    report.expanded.insert(span, reference);
                 }
             }
-            Err((reference, error)) => {
-                // Point at the reference if it appears verbatim in the source, otherwise at the
-                // whole value.
-                let offset = report.source.slice(&span).find(&reference);
-                let error_span = offset.map_or(span.clone(), |offset| {
-                    span.start + offset..span.start + offset + reference.len()
-                });
-                report.error(Some(error_span), error.message).hint = error.hint;
-                report.rejected.insert(span);
-            }
+            Err(failure) => reject_string(span, failure, report),
         },
-        DeValue::Array(elements) => elements
-            .iter_mut()
-            .for_each(|value| interpolate(value, context, report)),
-        DeValue::Table(table) => table
-            .iter_mut()
-            .for_each(|(_, value)| interpolate(value, context, report)),
+        DeValue::Array(list) => {
+            for element in list.iter_mut() {
+                interpolate(element, context, report);
+            }
+        }
+        DeValue::Table(table) => {
+            for (_, member) in table.iter_mut() {
+                interpolate(member, context, report);
+            }
+        }
         DeValue::String(_)
         | DeValue::Integer(_)
         | DeValue::Float(_)
@@ -73,46 +68,88 @@ pub(super) fn interpolate(
     }
 }
 
+/// Reports that the string at `span` cannot be expanded.
+fn reject_string(span: Span, failure: FailedReference, report: &mut Report) {
+    let FailedReference { reference, error } = failure;
+
+    // The reference is not found in the quoted text if it is masked or has escape sequences.
+    let error_span = match report.source.slice(&span).find(&reference) {
+        Some(offset) => {
+            let start = span.start + offset;
+            start..start + reference.len()
+        }
+        None => span.clone(),
+    };
+
+    let diagnostic = report.error(Some(error_span), error.message);
+    diagnostic.hint = error.hint;
+    report.rejected.insert(span);
+}
+
+/// Returns whether a string in `value` contains `${NAME}` or `${NAME:-…}`.
+pub(super) fn refers_to(value: &Spanned<DeValue<'_>>, name: &str) -> bool {
+    match value.get_ref() {
+        DeValue::String(text) => {
+            let without_escapes = text.replace("$${", "");
+            let opening = format!("${{{name}");
+            let mut after_openings = without_escapes.split(&opening).skip(1);
+            after_openings.any(|rest| rest.starts_with(['}', ':']))
+        }
+        DeValue::Array(list) => list.iter().any(|element| refers_to(element, name)),
+        DeValue::Table(table) => table.values().any(|member| refers_to(member, name)),
+        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
+            false
+        }
+    }
+}
+
 /// A string with `${file:…}` references, which can be expanded again to read the files' current
 /// contents.
 pub(super) struct Template {
     text: String,
-    /// The values of the variables that `text` refers to.
-    variables: HashMap<String, Option<String>>,
+    /// The values of the variables that `text` refers to, if they are set.
+    variables: HashMap<String, String>,
     base_dir: PathBuf,
 }
 
 impl Template {
-    /// Returns `None` if `text` refers to no file.
+    /// Saves `text` and what it needs from `context`. Returns `None` if `text` refers to no file.
     pub(super) fn new(text: &str, context: &Context<'_>) -> Option<Self> {
-        let names = text
-            .split("${")
-            .skip(1)
-            .filter_map(|reference| reference.split([':', '}']).next());
-        let variables = names.map(|name| (name.to_owned(), (context.env)(name)));
-        text.contains("${file:").then(|| Self {
+        if !text.contains("${file:") {
+            return None;
+        }
+
+        let mut variables = HashMap::new();
+        for after_opening in text.split("${").skip(1) {
+            let name = after_opening.split([':', '}']).next().unwrap_or_default();
+            if let Some(value) = (context.env)(name) {
+                variables.insert(name.to_owned(), value);
+            }
+        }
+
+        Some(Self {
             text: text.to_owned(),
-            variables: variables.collect(),
+            variables,
             base_dir: context.base_dir.to_owned(),
         })
     }
 
     /// Reads the files and expands the references. Errors do not quote the files' contents.
     pub(super) fn expand(&self) -> Result<String, ParseError> {
-        let env = |name: &str| self.variables.get(name).cloned().flatten();
-        let expanded = expand(
-            &self.text,
-            &Context {
-                env: &env,
-                base_dir: &self.base_dir,
-            },
-        );
-        expanded
-            .map(|expanded| expanded.text)
-            .map_err(|(_, error)| error)
+        let env = |name: &str| self.variables.get(name).cloned();
+        let context = Context {
+            env: &env,
+            base_dir: &self.base_dir,
+        };
+
+        match expand(&self.text, &context) {
+            Ok(expanded) => Ok(expanded.text),
+            Err(failure) => Err(failure.error),
+        }
     }
 }
 
+/// A string whose references have been replaced by their values.
 struct Expanded {
     text: String,
     /// The first `${…}` reference, used in error messages. `None` if every `${` was escaped as
@@ -120,45 +157,64 @@ struct Expanded {
     first_reference: Option<String>,
 }
 
-/// Expands the references in `text`. An error is returned with the reference that caused it.
-fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, (String, ParseError)> {
-    let mut expanded = Expanded {
-        text: String::with_capacity(text.len()),
-        first_reference: None,
-    };
+/// A reference that cannot be expanded.
+#[derive(Debug)]
+struct FailedReference {
+    /// The reference as it is written, such as `${NAME}`.
+    reference: String,
+    error: ParseError,
+}
+
+/// Expands the references in `text`, and stops at the first one that fails.
+fn expand(text: &str, context: &Context<'_>) -> Result<Expanded, FailedReference> {
+    let mut output = String::with_capacity(text.len());
+    let mut first_reference = None;
     let mut rest = text;
-    while let Some(start) = rest.find("${") {
-        if let Some(before) = rest[..start].strip_suffix('$') {
-            expanded.text.push_str(before);
-            expanded.text.push_str("${");
-            rest = &rest[start + 2..];
+
+    while let Some((before, after_opening)) = rest.split_once("${") {
+        if let Some(before_escape) = before.strip_suffix('$') {
+            output.push_str(before_escape);
+            output.push_str("${");
+            rest = after_opening;
             continue;
         }
-        expanded.text.push_str(&rest[..start]);
-        let Some(end) = rest[start..].find('}').map(|end| start + end) else {
+
+        let Some((inner, after)) = after_opening.split_once('}') else {
             let hint = "write `$${` for a literal `${`";
-            return Err((
-                rest[start..].to_owned(),
-                ParseError::new("`${` has no closing brace").hint(hint),
-            ));
+            return Err(FailedReference {
+                reference: format!("${{{after_opening}"),
+                error: ParseError::new("`${` has no closing brace").hint(hint),
+            });
         };
-        let reference = &rest[start..=end];
-        let value = evaluate(&rest[start + 2..end], context)
-            .map_err(|error| (reference.to_owned(), error))?;
-        expanded.text.push_str(&value);
-        // Omit the default value, which may be a secret.
-        let before_default = reference
-            .split(":-")
-            .next()
-            .unwrap_or_default()
-            .trim_end_matches('}');
-        expanded
-            .first_reference
-            .get_or_insert_with(|| format!("{before_default}}}"));
-        rest = &rest[end + 1..];
+        let value = evaluate(inner, context).map_err(|error| FailedReference {
+            reference: format!("${{{inner}}}"),
+            error,
+        })?;
+
+        output.push_str(before);
+        output.push_str(&value);
+        rest = after;
+
+        if first_reference.is_none() {
+            // The default value is left out, because it may be a secret.
+            let (name, _) = split_default(inner);
+            first_reference = Some(format!("${{{name}}}"));
+        }
     }
-    expanded.text.push_str(rest);
-    Ok(expanded)
+    output.push_str(rest);
+
+    Ok(Expanded {
+        text: output,
+        first_reference,
+    })
+}
+
+/// Splits `NAME` or `NAME:-DEFAULT` into the name and the default.
+fn split_default(inner: &str) -> (&str, Option<&str>) {
+    match inner.split_once(":-") {
+        Some((name, default)) => (name, Some(default)),
+        None => (inner, None),
+    }
 }
 
 /// Resolves the text between `${` and `}`.
@@ -166,71 +222,82 @@ fn evaluate(inner: &str, context: &Context<'_>) -> Result<String, ParseError> {
     if let Some(path) = inner.strip_prefix("file:") {
         return read_file(path, context.base_dir);
     }
-    let (name, default) = inner
-        .split_once(":-")
-        .map_or((inner, None), |(name, default)| (name, Some(default)));
-    let mut bytes = name.bytes();
-    let is_valid = bytes
-        .next()
-        .is_some_and(|first| first.is_ascii_alphabetic() || first == b'_')
-        && bytes.all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    if !is_valid {
+
+    let (name, default) = split_default(inner);
+    if !is_variable_name(name) {
+        let message = format!("`{name}` is not a valid variable name");
         let hint =
             "use `${VAR}`, `${VAR:-default}` or `${file:/path}`; write `$${` for a literal `${`";
-        return Err(ParseError::new(format!("`{name}` is not a valid variable name")).hint(hint));
+        return Err(ParseError::new(message).hint(hint));
     }
     if default.is_some_and(|default| default.contains("${")) {
-        return Err(ParseError::new(format!(
-            "the default value of `{name}` cannot contain `${{`"
-        )));
+        let message = format!("the default value of `{name}` cannot contain `${{`");
+        return Err(ParseError::new(message));
     }
-    match ((context.env)(name), default) {
-        (Some(value), None) => Ok(value),
+
+    let variable = (context.env)(name);
+    match (variable, default) {
         // As in a POSIX shell, the default also replaces an empty variable.
-        (Some(value), Some(_)) if !value.is_empty() => Ok(value),
-        (_, Some(default)) => Ok(default.to_owned()),
+        (Some(value), Some(default)) if value.is_empty() => Ok(default.to_owned()),
+        (Some(value), _) => Ok(value),
+        (None, Some(default)) => Ok(default.to_owned()),
         (None, None) => {
+            let message = format!("the environment variable `{name}` is not set");
             let hint = format!("set it, or give a default: `${{{name}:-…}}`");
-            Err(ParseError::new(format!("the environment variable `{name}` is not set")).hint(hint))
+            Err(ParseError::new(message).hint(hint))
         }
     }
 }
 
-/// Reads a UTF-8 file and strips one trailing line ending.
+/// Returns whether `name` consists of ASCII letters, digits and `_`, and starts with no digit.
+fn is_variable_name(name: &str) -> bool {
+    let has_valid_start = name.starts_with(|first: char| !first.is_ascii_digit());
+    let has_valid_bytes = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    has_valid_start && has_valid_bytes
+}
+
+/// Returns the value of `${file:PATH}`: the file's text without one trailing line ending.
 fn read_file(path: &str, base_dir: &Path) -> Result<String, ParseError> {
     if path.is_empty() {
         return Err(ParseError::new("`${file:}` requires a path"));
     }
-    let path: PathBuf = base_dir.join(path);
-    let read_error = |reason: String| {
+
+    let path = base_dir.join(path);
+    let text = read_small_text(&path).map_err(|reason| {
         ParseError::new(format!("cannot read the file {}: {reason}", path.display()))
-    };
-    let file = std::fs::File::open(&path).map_err(|error| read_error(error.to_string()))?;
+    })?;
+
+    for line_ending in ["\r\n", "\n"] {
+        if let Some(stripped) = text.strip_suffix(line_ending) {
+            return Ok(stripped.to_owned());
+        }
+    }
+    Ok(text)
+}
+
+/// Reads a UTF-8 file of up to [`MAX_FILE_BYTES`], or returns the reason why it cannot.
+fn read_small_text(path: &Path) -> Result<String, String> {
+    let file = File::open(path).map_err(|error| error.to_string())?;
+
+    // One extra byte shows that the file is too large, even if it has no end, like `/dev/zero`.
     let mut content = Vec::new();
     file.take(MAX_FILE_BYTES + 1)
         .read_to_end(&mut content)
-        .map_err(|error| read_error(error.to_string()))?;
-    if u64::try_from(content.len()).is_ok_and(|length| length > MAX_FILE_BYTES) {
-        return Err(read_error(format!(
-            "it is larger than {} KiB",
-            MAX_FILE_BYTES / 1024
-        )));
+        .map_err(|error| error.to_string())?;
+    if content.len() as u64 > MAX_FILE_BYTES {
+        return Err(format!("it is larger than {} KiB", MAX_FILE_BYTES / 1024));
     }
-    let content = str::from_utf8(&content).map_err(|_| read_error("it is not UTF-8".to_owned()))?;
-    Ok(content
-        .strip_suffix("\r\n")
-        .or(content.strip_suffix('\n'))
-        .unwrap_or(content)
-        .to_owned())
+
+    String::from_utf8(content).map_err(|_| "it is not UTF-8".to_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io::Write;
-
     use super::*;
 
-    fn expand_with(text: &str, base_dir: &Path) -> Result<String, (String, String)> {
+    fn expand_with(text: &str, base_dir: &Path) -> Result<String, FailedReference> {
         let env = |name: &str| match name {
             "A" => Some("one".to_owned()),
             "_B2" => Some("two".to_owned()),
@@ -242,16 +309,15 @@ mod tests {
             env: &env,
             base_dir,
         };
-        expand(text, &context)
-            .map(|expanded| expanded.text)
-            .map_err(|(reference, error)| (reference, error.message))
+
+        expand(text, &context).map(|expanded| expanded.text)
     }
 
     fn expanded(text: &str) -> String {
         expand_with(text, Path::new("/nowhere")).unwrap()
     }
 
-    fn expand_error(text: &str) -> (String, String) {
+    fn failure(text: &str) -> FailedReference {
         expand_with(text, Path::new("/nowhere")).unwrap_err()
     }
 
@@ -286,24 +352,30 @@ mod tests {
 
     #[test]
     fn error_identifies_failing_expression() {
-        let unset = |name: &str| format!("the environment variable `{name}` is not set");
+        let unset = failure("${A} ${NONE}");
+        assert_eq!(unset.reference, "${NONE}");
         assert_eq!(
-            expand_error("${A} ${NONE}"),
-            ("${NONE}".to_owned(), unset("NONE"))
+            unset.error.message,
+            "the environment variable `NONE` is not set"
         );
-        assert_eq!(
-            expand_error("x ${A"),
-            ("${A".to_owned(), "`${` has no closing brace".to_owned())
-        );
+
+        let unclosed = failure("x ${A");
+        assert_eq!(unclosed.reference, "${A");
+        assert_eq!(unclosed.error.message, "`${` has no closing brace");
+
         for name in ["", " A", "1A", "A B", "A-B", "A:B", "é"] {
             let reference = format!("${{{name}}}");
+            let invalid = failure(&reference);
+            assert_eq!(invalid.reference, reference);
             assert_eq!(
-                expand_error(&reference),
-                (reference, format!("`{name}` is not a valid variable name"))
+                invalid.error.message,
+                format!("`{name}` is not a valid variable name")
             );
         }
+
+        let nested = failure("${A:-${B}}");
         assert_eq!(
-            expand_error("${A:-${B}}").1,
+            nested.error.message,
             "the default value of `A` cannot contain `${`"
         );
     }
@@ -311,22 +383,20 @@ mod tests {
     #[test]
     fn file_reference_strips_trailing_newline() {
         let dir = tempfile::tempdir().unwrap();
-        let write = |name: &str, content: &[u8]| {
-            std::fs::File::create(dir.path().join(name))
-                .unwrap()
-                .write_all(content)
-                .unwrap();
-            format!("${{file:{name}}}")
-        };
-        let read = |reference: &str| expand_with(reference, dir.path());
-        assert_eq!(read(&write("unix", b"s3cret\n")).unwrap(), "s3cret");
-        assert_eq!(read(&write("dos", b"s3cret\r\n")).unwrap(), "s3cret");
-        assert_eq!(read(&write("more", b" a\nb\n\n")).unwrap(), " a\nb\n");
-        assert_eq!(read(&write("empty", b"")).unwrap(), "");
-        assert_eq!(
-            read(&format!("${{file:{}}}", dir.path().join("unix").display())).unwrap(),
-            "s3cret"
-        );
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).unwrap();
+        write("unix", "s3cret\n");
+        write("dos", "s3cret\r\n");
+        write("more", " a\nb\n\n");
+        write("empty", "");
+
+        let read = |path: &str| expand_with(&format!("${{file:{path}}}"), dir.path()).unwrap();
+        assert_eq!(read("unix"), "s3cret");
+        assert_eq!(read("dos"), "s3cret");
+        assert_eq!(read("more"), " a\nb\n");
+        assert_eq!(read("empty"), "");
+
+        let absolute_path = dir.path().join("unix");
+        assert_eq!(read(absolute_path.to_str().unwrap()), "s3cret");
     }
 
     #[test]
@@ -334,10 +404,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("bytes"), b"\xff\xfe").unwrap();
         std::fs::write(dir.path().join("large"), vec![b'a'; 65_537]).unwrap();
+        let dir_prefix = format!("{}/", dir.path().display());
         let error_for = |name: &str| {
-            let (_, message) = expand_with(&format!("${{file:{name}}}"), dir.path()).unwrap_err();
-            message.replace(&format!("{}/", dir.path().display()), "")
+            let failure = expand_with(&format!("${{file:{name}}}"), dir.path()).unwrap_err();
+            failure.error.message.replace(&dir_prefix, "")
         };
+
         assert_eq!(
             error_for("bytes"),
             "cannot read the file bytes: it is not UTF-8"
@@ -354,7 +426,10 @@ mod tests {
             error_for("/dev/zero"),
             "cannot read the file /dev/zero: it is larger than 64 KiB"
         );
-        assert_eq!(expand_error("${file:}").1, "`${file:}` requires a path");
+        assert_eq!(
+            failure("${file:}").error.message,
+            "`${file:}` requires a path"
+        );
     }
 
     #[test]
@@ -363,12 +438,8 @@ mod tests {
             env: &|_| None,
             base_dir: Path::new(""),
         };
-        let first = |text: &str| {
-            expand(text, &context)
-                .map_err(|(reference, _)| reference)
-                .unwrap()
-                .first_reference
-        };
+        let first = |text: &str| expand(text, &context).unwrap().first_reference;
+
         assert_eq!(first("${A:-hunter2} ${B:-x}").as_deref(), Some("${A}"));
         assert_eq!(first("$${A}"), None);
     }

@@ -5,15 +5,16 @@
 //! Diagnostics need source text, so each flag and variable is also appended to the file's text as
 //! one line.
 
+mod required_routes;
+mod unknown_variables;
+
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
+    ffi::OsString,
     path::{Path, PathBuf},
-    sync::{Arc, LazyLock},
+    sync::Arc,
 };
 
-use http::Method;
-use oncegate_core::routes::PathTemplate;
-use regex::Regex;
 use toml::{
     Spanned,
     de::{DeTable, DeValue},
@@ -21,16 +22,15 @@ use toml::{
 
 use super::{
     diagnostic::redact::redact,
-    file::ConfigFile,
+    interpolate::refers_to,
     report::Report,
-    route_section::{Route, RouteSelector},
-    suggest::closest_match,
-    value::{FromText, Located, NO_SPAN, ParseError, Span, parse_value},
+    value::{NO_SPAN, Span},
 };
 
 /// The variable that names the configuration file.
 pub(crate) const FILE_VARIABLE: &str = "ONCEGATE_CONFIG";
-/// Selects [`CONTAINER_DEFAULTS`] if it is `container`, as in the image.
+
+/// The variable that selects [`CONTAINER_DEFAULTS`]. The container image sets it to `container`.
 const DEFAULTS_VARIABLE: &str = "ONCEGATE_DEFAULTS";
 
 /// Each variable and the key that it sets.
@@ -49,9 +49,10 @@ const VARIABLES: [(&str, &str); 12] = [
     ("ONCEGATE_LOG", "log.level"),
 ];
 
+/// Each key whose default differs in the container image, and its default there.
 const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
     ("server.listen", "0.0.0.0:8080"),
-    // Fits the 30 seconds that orchestrators usually allow for a stop.
+    // This fits in the 30 seconds that orchestrators usually allow for a stop.
     ("server.shutdown_grace", "25s"),
     ("upstream.url", "http://127.0.0.1:9000"),
     // Health probes come from outside the container.
@@ -61,21 +62,34 @@ const CONTAINER_DEFAULTS: [(&str, &str); 5] = [
 
 /// The directory of a system service's file, to which the service cannot write.
 const SYSTEM_DIR: &str = "/etc/oncegate";
-/// The defaults for a file in [`SYSTEM_DIR`], and in the image.
+
+/// Each key that names a file that oncegate writes, and its default for a configuration file in
+/// [`SYSTEM_DIR`] and in the container image.
 const STATE_DEFAULTS: [(&str, &str); 2] = [
     ("store.url", "file:/var/lib/oncegate/oncegate.db"),
     ("admin.token_file", SYSTEM_TOKEN_FILE),
 ];
+
+/// The default of `admin.token_file` in [`STATE_DEFAULTS`].
 pub(super) const SYSTEM_TOKEN_FILE: &str = "/var/lib/oncegate/oncegate.token";
 
-/// Matches the `NAME=VALUE` pairs that Kubernetes sets for each Service, whose name may start with
-/// `oncegate`.
-static SERVICE_VARIABLE: LazyLock<Regex> = LazyLock::new(|| {
-    let pattern = r"^\w+_(SERVICE_(HOST|PORT\w*)=|PORT_\d+_(TCP|UDP|SCTP)\w*=|PORT=\w+://)";
-    Regex::new(pattern).expect("the pattern is valid")
-});
+/// The key that [`ConfigSource::is_quick_start`] changes, and its default there.
+const QUICK_START_DEFAULTS: [(&str, &str); 1] = [("defaults.anonymous", "share")];
 
-/// The inputs that the configuration is loaded from. Has no `Debug`, because they contain secrets.
+const STORE_NOT_SET_IN_CONTAINER: &str = "`store.url` must be set in a container: with the \
+    default, the records could be lost with the container or hidden from its replicas, and a retry \
+    would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
+    Redis URL. For a single container with a persistent volume, use `-v \
+    oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db`";
+
+const STORE_NOT_SET_IN_KUBERNETES: &str = "`store.url` must be set in Kubernetes: with the \
+    default, each pod would keep its records in its own file, and a retry that reaches another pod \
+    would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
+    Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on a persistent volume if there \
+    is only one replica";
+
+/// The inputs that the configuration is loaded from. They contain secrets, so the type does not
+/// implement `Debug`.
 #[derive(Clone, Default)]
 pub struct ConfigSource {
     /// The configuration file, if there is one.
@@ -127,9 +141,18 @@ pub struct Flags {
     pub require: Vec<String>,
 }
 
+/// A flag or variable that sets a key.
+struct Override<'a> {
+    /// The name of the flag or variable, such as `--listen` or `ONCEGATE_LISTEN`.
+    name: &'static str,
+    /// The key as `SECTION.NAME`.
+    key: &'static str,
+    value: &'a str,
+}
+
 impl Flags {
-    /// Returns the name, key and value of each flag that was given, except `--require`.
-    fn given(&self) -> impl Iterator<Item = (&'static str, &'static str, &str)> {
+    /// Returns each flag that was given, except `--require`.
+    fn given(&self) -> Vec<Override<'_>> {
         let all = [
             ("--upstream", "upstream.url", &self.upstream),
             ("--listen", "server.listen", &self.listen),
@@ -141,18 +164,25 @@ impl Flags {
                 &self.trusted_proxies,
             ),
         ];
-        all.into_iter()
-            .filter_map(|(name, key, value)| Some((name, key, value.as_deref()?)))
+
+        let mut given = Vec::new();
+        for (name, key, value) in all {
+            if let Some(value) = value {
+                given.push(Override { name, key, value });
+            }
+        }
+        given
     }
 }
 
 impl ConfigSource {
     /// Returns a source with `file`, this process's environment and no flags.
     pub fn new(file: Option<PathBuf>) -> Self {
-        let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
+        let to_string = |text: OsString| text.to_string_lossy().into_owned();
         let variables = std::env::vars_os()
-            .map(|(name, value)| (text(name), text(value)))
+            .map(|(name, value)| (to_string(name), to_string(value)))
             .collect();
+
         Self {
             file,
             flags: Flags::default(),
@@ -162,14 +192,11 @@ impl ConfigSource {
 
     /// Returns the name to show in messages.
     pub(crate) fn name(&self) -> String {
-        let without_file = if self.flags.upstream.is_some() {
-            "command line"
-        } else {
-            "environment"
-        };
-        self.file
-            .as_ref()
-            .map_or(without_file.to_owned(), |file| file.display().to_string())
+        match &self.file {
+            Some(file) => file.display().to_string(),
+            None if self.flags.upstream.is_some() => "command line".to_owned(),
+            None => "environment".to_owned(),
+        }
     }
 
     /// Returns a variable, unless it is empty. Compose files and manifests use an empty value to
@@ -183,44 +210,40 @@ impl ConfigSource {
 
     /// Returns whether there is neither a file nor an upstream, which is the one required setting.
     pub(crate) fn is_empty(&self) -> bool {
-        let upstream = self
-            .variable("ONCEGATE_UPSTREAM")
-            .or(self.variable(DEFAULTS_VARIABLE));
-        self.file.is_none() && self.flags.upstream.is_none() && upstream.is_none()
+        // The container's defaults include an upstream.
+        let has_upstream = self.flags.upstream.is_some()
+            || self.variable("ONCEGATE_UPSTREAM").is_some()
+            || self.variable(DEFAULTS_VARIABLE).is_some();
+        self.file.is_none() && !has_upstream
     }
 
-    /// Returns whether `anonymous` defaults to `"share"`. That is unsafe for an API with users, so
-    /// only the quick start gets it.
+    /// Returns whether oncegate runs as in the quick start: with `--upstream` and without a file.
+    ///
+    /// Only then does `anonymous` default to `"share"`, which is unsafe for an API with users.
     pub(crate) fn is_quick_start(&self) -> bool {
         self.file.is_none() && self.flags.upstream.is_some()
     }
 
     /// Checks that an instance may run, given whether any layer sets `store.url`.
+    ///
+    /// # Errors
+    /// Returns a message with a hint if a container would use the default store.
     pub(crate) fn check_store_is_set(&self, has_store_url: bool) -> Result<(), &'static str> {
-        const CONTAINER: &str = "`store.url` must be set in a container: with the default, the \
-             records could be lost with the container or hidden from its replicas, and a retry \
-             would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
-             Redis URL. For a single container with a persistent volume, use `-v \
-             oncegate:/var/lib/oncegate -e ONCEGATE_STORE=file:/var/lib/oncegate/oncegate.db`";
-        const KUBERNETES: &str = "`store.url` must be set in Kubernetes: with the default, each \
-             pod would keep its records in its own file, and a retry that reaches another pod \
-             would execute again\n  hint: set $ONCEGATE_STORE or `store.url` to a PostgreSQL or \
-             Redis URL, or to `file:/var/lib/oncegate/oncegate.db` on a persistent volume if there \
-             is only one replica";
-        let platforms = [
-            ("KUBERNETES_SERVICE_HOST", KUBERNETES),
-            (DEFAULTS_VARIABLE, CONTAINER),
-        ];
-        match platforms
-            .into_iter()
-            .find(|(variable, _)| self.variable(variable).is_some())
-        {
-            Some((_, message)) if !has_store_url => Err(message),
-            _ => Ok(()),
+        if has_store_url {
+            return Ok(());
         }
+
+        if self.variable("KUBERNETES_SERVICE_HOST").is_some() {
+            return Err(STORE_NOT_SET_IN_KUBERNETES);
+        }
+        if self.variable(DEFAULTS_VARIABLE).is_some() {
+            return Err(STORE_NOT_SET_IN_CONTAINER);
+        }
+        Ok(())
     }
 
-    /// Returns the directory that the file's relative paths are resolved against.
+    /// Returns the directory that the file's relative paths are resolved against. It is empty for
+    /// the working directory.
     pub(super) fn base_dir(&self) -> &Path {
         self.file
             .as_deref()
@@ -228,291 +251,210 @@ impl ConfigSource {
             .unwrap_or(Path::new(""))
     }
 
-    /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
-    fn is_system_file(&self) -> bool {
-        // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
-        let resolve = |dir: &Path| {
-            Path::new(".")
-                .join(dir)
-                .canonicalize()
-                .unwrap_or_else(|_| dir.to_owned())
-        };
-        self.file.is_some() && resolve(self.base_dir()) == resolve(Path::new(SYSTEM_DIR))
-    }
-
     /// Merges the other layers into the file's tree, whose references must not have been expanded
     /// yet.
     pub(super) fn merge(&self, root: &mut DeTable<'_>, report: &mut Report) {
+        // Diagnostics quote the variables before the flags, so all variables are read first.
+        self.merge_variables(root, report);
+        self.check_defaults_variable(report);
+
+        for flag in self.flags.given() {
+            let span = append_flag(flag.name, flag.value, report);
+            self.set(root, &flag, span, report);
+        }
+
+        self.merge_defaults(root);
+    }
+
+    /// Sets the key of each variable, unless a flag sets it.
+    fn merge_variables(&self, root: &mut DeTable<'_>, report: &mut Report) {
+        let flags = self.flags.given();
+
         for (name, key) in VARIABLES {
-            let has_flag = self.flags.given().any(|(_, flag_key, _)| flag_key == key);
-            let Some(value) = self.variable(name).filter(|_| !has_flag) else {
+            let Some(value) = self.variable(name) else {
                 continue;
             };
+            if flags.iter().any(|flag| flag.key == key) {
+                continue;
+            }
+
             // Like a `${…}` reference, the variable is shown by name, because its value may be a
             // secret.
             let span = append_variable(name, report);
             report.expanded.insert(span.clone(), name.to_owned());
+
+            // `ConfigSource::new` has put this character in place of invalid bytes.
             if value.contains(char::REPLACEMENT_CHARACTER) {
                 report.reject(span.clone(), format!("the value of {name} is not UTF-8"));
             }
-            self.set(root, key, name, Spanned::new(span, value), report);
+
+            self.set(root, &Override { name, key, value }, span, report);
+
             // A token takes precedence over a token file, but only within one layer.
-            if key == "admin.token_file"
-                && self.variable("ONCEGATE_ADMIN_TOKEN").is_none()
-                && let Some(written) =
-                    section_of(root, "admin.token").and_then(|(admin, token)| admin.remove(token))
-            {
-                warn_overridden(&written, "admin.token", name, report);
-            }
-        }
-        let profile = match self.variable(DEFAULTS_VARIABLE) {
-            None => &[][..],
-            Some("container") => &CONTAINER_DEFAULTS,
-            Some(_) => {
-                let span = append_variable(DEFAULTS_VARIABLE, report);
-                report.error(
-                    Some(span),
-                    format!("{DEFAULTS_VARIABLE} must be `container` or empty"),
-                );
-                &[]
-            }
-        };
-        for (name, key, value) in self.flags.given() {
-            self.set(
-                root,
-                key,
-                name,
-                Spanned::new(append_flag(name, value, report), value),
-                report,
-            );
-        }
-        let state = if !profile.is_empty() || self.is_system_file() {
-            &STATE_DEFAULTS[..]
-        } else {
-            &[]
-        };
-        let anonymous = self
-            .is_quick_start()
-            .then_some(("defaults.anonymous", "share"));
-        for (key, value) in profile.iter().chain(state).copied().chain(anonymous) {
-            if let Some((section, key)) = section_of(root, key) {
-                let value = Spanned::new(NO_SPAN, DeValue::String(value.into()));
-                section
-                    .entry(Spanned::new(NO_SPAN, key.into()))
-                    .or_insert(value);
+            if key == "admin.token_file" && self.variable("ONCEGATE_ADMIN_TOKEN").is_none() {
+                remove_admin_token(root, name, report);
             }
         }
     }
 
-    /// Sets `key` to the `value` of the flag or variable `name`, and warns if that replaces a value
-    /// of the file.
-    fn set(
-        &self,
-        root: &mut DeTable<'_>,
-        key: &'static str,
-        name: &str,
-        value: Spanned<&str>,
-        report: &mut Report,
-    ) {
-        let Some((section, last)) = section_of(root, key) else {
+    fn check_defaults_variable(&self, report: &mut Report) {
+        if let Some(value) = self.variable(DEFAULTS_VARIABLE)
+            && value != "container"
+        {
+            let span = append_variable(DEFAULTS_VARIABLE, report);
+            let message = format!("{DEFAULTS_VARIABLE} must be `container` or empty");
+            report.error(Some(span), message);
+        }
+    }
+
+    /// Adds the defaults that depend on how oncegate is run. `de` applies all others later.
+    fn merge_defaults(&self, root: &mut DeTable<'_>) {
+        let is_container = self.variable(DEFAULTS_VARIABLE) == Some("container");
+
+        if is_container {
+            set_defaults(root, &CONTAINER_DEFAULTS);
+        }
+        if is_container || self.is_system_file() {
+            set_defaults(root, &STATE_DEFAULTS);
+        }
+        if self.is_quick_start() {
+            set_defaults(root, &QUICK_START_DEFAULTS);
+        }
+    }
+
+    /// Returns whether the file is in [`SYSTEM_DIR`], however its path is written.
+    fn is_system_file(&self) -> bool {
+        // Only the directory is resolved: the file may be a link, as in a Kubernetes ConfigMap.
+        self.file.is_some() && resolve_dir(self.base_dir()) == resolve_dir(Path::new(SYSTEM_DIR))
+    }
+
+    /// Writes a flag or variable into the tree, and warns if that replaces a value of the file.
+    /// Diagnostics about the new value point to `span`.
+    fn set(&self, root: &mut DeTable<'_>, setting: &Override<'_>, span: Span, report: &mut Report) {
+        let Some(place) = place_of(root, setting.key) else {
             return;
         };
-        // The value is literal: a password may contain `${`.
-        let text = self
-            .with_absolute_paths(key, value.get_ref())
-            .replace("${", "$${");
-        let value = Spanned::new(value.span(), DeValue::String(text.into()));
-        if let Some(written) = section.insert(Spanned::new(NO_SPAN, last.into()), value) {
-            warn_overridden(&written, key, name, report);
+
+        let text = self.with_absolute_paths(setting.key, setting.value);
+        // The value is literal, because a password may contain `${`.
+        let escaped = text.replace("${", "$${");
+        let value = Spanned::new(span, DeValue::String(escaped.into()));
+
+        let name = Spanned::new(NO_SPAN, place.name.into());
+        let replaced = place.section.insert(name, value);
+        if let Some(written) = replaced {
+            warn_overridden(&written, setting.key, setting.name, report);
         }
     }
 
     /// Resolves the relative paths in a flag or variable against the working directory. Validation
     /// would resolve them against the file's directory.
     fn with_absolute_paths(&self, key: &str, value: &str) -> String {
-        let resolve = |prefix: &str, text: &str| {
-            let path = text
-                .trim_start()
-                .strip_prefix(prefix)
-                .filter(|path| Path::new(path).is_relative())?;
-            Some(format!(
-                "{prefix}{}",
-                std::path::absolute(path).ok()?.display()
-            ))
-        };
-        let resolve_socket = |text: &str| resolve("unix:", text).unwrap_or_else(|| text.to_owned());
-        let resolved = match key {
-            _ if self.base_dir().as_os_str().is_empty() => None,
-            "admin.token_file" => resolve("", value),
-            "store.url" => ["file:", "redis+unix:", "valkey+unix:"]
-                .iter()
-                .find_map(|scheme| resolve(scheme, value)),
-            "server.listen" => resolve("unix:", value),
-            "upstream.url" => Some(
-                value
+        let base_is_working_dir = self.base_dir().as_os_str().is_empty();
+        if base_is_working_dir {
+            return value.to_owned();
+        }
+
+        match key {
+            "admin.token_file" => make_absolute(value, &[""]),
+            "store.url" => make_absolute(value, &["file:", "redis+unix:", "valkey+unix:"]),
+            "server.listen" => make_absolute(value, &["unix:"]),
+            "upstream.url" => {
+                let urls: Vec<_> = value
                     .split(',')
-                    .map(resolve_socket)
-                    .collect::<Vec<_>>()
-                    .join(","),
-            ),
-            _ => None,
+                    .map(|url| make_absolute(url, &["unix:"]))
+                    .collect();
+                urls.join(",")
+            }
+            _ => value.to_owned(),
+        }
+    }
+}
+
+/// Returns the canonical path of `dir`, or `dir` itself if it cannot be resolved.
+fn resolve_dir(dir: &Path) -> PathBuf {
+    // The working directory is written as an empty path, which `canonicalize` refuses.
+    let non_empty = Path::new(".").join(dir);
+    non_empty.canonicalize().unwrap_or_else(|_| dir.to_owned())
+}
+
+/// Makes the path in `text` absolute, if `text` is one of `prefixes` followed by a relative path.
+/// Returns any other text unchanged.
+fn make_absolute(text: &str, prefixes: &[&str]) -> String {
+    for prefix in prefixes {
+        if let Some(path) = text.trim_start().strip_prefix(prefix)
+            && Path::new(path).is_relative()
+            && let Ok(absolute) = std::path::absolute(path)
+        {
+            return format!("{prefix}{}", absolute.display());
+        }
+    }
+    text.to_owned()
+}
+
+/// Gives each key in `defaults` its value, unless a layer has set it.
+fn set_defaults(root: &mut DeTable<'_>, defaults: &[(&'static str, &'static str)]) {
+    for &(key, default) in defaults {
+        let Some(place) = place_of(root, key) else {
+            continue;
         };
-        resolved.unwrap_or_else(|| value.to_owned())
-    }
 
-    /// Reports each `ONCEGATE_*` variable that has no effect. `root` is the file, which may refer
-    /// to any variable.
-    pub(super) fn check_variable_names(&self, root: &DeTable<'_>, report: &mut Report) {
-        let known = || {
-            VARIABLES
-                .iter()
-                .map(|(name, _)| *name)
-                .chain([FILE_VARIABLE, DEFAULTS_VARIABLE])
-        };
-        for (name, value) in &self.variables {
-            let Some(suffix) = name.strip_prefix("ONCEGATE_").filter(|_| !value.is_empty()) else {
-                continue;
-            };
-            let is_used = known().any(|known| known == name)
-                || root.values().any(|value| refers_to(value, name));
-            if is_used || SERVICE_VARIABLE.is_match(&format!("{name}={value}")) {
-                continue;
-            }
-            let span = Some(append_variable(name, report));
-            // Without one of these, oncegate could run with another store or API than the intended
-            // one.
-            if let Some((section @ ("STORE" | "UPSTREAM"), key)) = suffix.split_once('_') {
-                report
-                    .error(span, format!("unknown variable {name}"))
-                    .hint(variable_hint(section, key));
-                continue;
-            }
-            // The common prefix would make all names look similar.
-            let suggestion = closest_match(
-                suffix,
-                known().map(|known| known.trim_start_matches("ONCEGATE_")),
-            );
-            let hint = suggestion.map_or_else(
-                || "see \"Layers\" in docs/reference/configuration.md".to_owned(),
-                |suffix| format!("did you mean ONCEGATE_{suffix}?"),
-            );
-            report
-                .warning(span, format!("unknown variable {name} is ignored"))
-                .hint(hint);
-        }
-    }
-
-    /// Adds a route for each `--require`, unless the file has routes.
-    pub(super) fn require_keys(&self, file: &mut ConfigFile, report: &mut Report) {
-        let has_routes = !file.routes.is_empty();
-        let mut names = BTreeSet::new();
-        for text in &self.flags.require {
-            let span = append_flag("--require", text, report);
-            if has_routes {
-                let hint = "its route would lose the rules of a wider one; set `key.required = \
-                     true` in the file";
-                report
-                    .error(
-                        Some(span),
-                        "--require cannot be used with a file that has routes",
-                    )
-                    .hint(hint);
-                continue;
-            }
-            let parsed =
-                parse_value(text, Some(span.clone())).map_err(|error| report.value_error(error));
-            let Ok(RequiredRoute { method, path }) = parsed else {
-                continue;
-            };
-            let name = format!("{method} {path}");
-            if !names.insert(name.clone()) {
-                continue;
-            }
-            let selector = RouteSelector {
-                name: Some(Located::new(name.as_str().into(), span.clone())),
-                path: Some(Located::new(path, span.clone())),
-                host: Located::new(None, NO_SPAN),
-                ignore_case: Located::new(false, NO_SPAN),
-                when: Located::new(Vec::new(), NO_SPAN),
-            };
-            let mut rules = file.defaults.clone();
-            rules.methods = Located::new(vec![Located::new(method, span.clone())], span.clone());
-            rules.key.required = Located::new(true, span);
-            file.routes.push(Route { selector, rules });
-        }
+        let name = Spanned::new(NO_SPAN, place.name.into());
+        let value = Spanned::new(NO_SPAN, DeValue::String(default.into()));
+        place.section.entry(name).or_insert(value);
     }
 }
 
-/// Names the variable to use instead of `ONCEGATE_{section}_{key}`.
-fn variable_hint(section: &str, key: &str) -> String {
-    let prefix = format!("{}.", section.to_lowercase());
-    let by_key: BTreeMap<_, _> = VARIABLES
-        .iter()
-        .filter_map(|(name, key)| Some((key.strip_prefix(&prefix)?, *name)))
-        .collect();
-    match closest_match(key, by_key.keys().copied()) {
-        Some(key) => format!("did you mean {}?", by_key[key]),
-        None => {
-            let all: Vec<_> = by_key
-                .iter()
-                .map(|(key, name)| format!("{name} for `{prefix}{key}`"))
-                .collect();
-            format!("use {}; set other keys in the file", all.join(", "))
-        }
+/// Removes the file's `admin.token`, with a warning that `variable` overrides it.
+fn remove_admin_token(root: &mut DeTable<'_>, variable: &str, report: &mut Report) {
+    let key = "admin.token";
+    let Some(place) = place_of(root, key) else {
+        return;
+    };
+
+    let removed = place.section.remove(place.name);
+    if let Some(written) = removed {
+        warn_overridden(&written, key, variable, report);
     }
 }
 
-/// Splits `SECTION.KEY`, and returns the section's table, which is created if necessary, and the
-/// key. Returns `None` if the file has another type of value in its place, which is reported later.
-fn section_of<'r, 'i>(
-    root: &'r mut DeTable<'i>,
-    key: &'static str,
-) -> Option<(&'r mut DeTable<'i>, &'static str)> {
-    let (section, key) = key.split_once('.')?;
-    let empty = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
-    let section = root
-        .entry(Spanned::new(NO_SPAN, section.into()))
-        .or_insert(empty);
-    if let DeValue::Table(table) = section.get_mut() {
-        Some((table, key))
-    } else {
-        None
-    }
+/// Where a key belongs in the tree.
+struct Place<'r, 'i> {
+    section: &'r mut DeTable<'i>,
+    /// The name of the key within `section`.
+    name: &'static str,
 }
 
-/// Warns that the flag or variable `name` replaces the file's value of `key`, unless that refers to
-/// it.
+/// Returns the place of `key`, which is `SECTION.NAME`, and creates the section if necessary.
+///
+/// Returns `None` if the section is not a table in the file. A later step reports that.
+fn place_of<'r, 'i>(root: &'r mut DeTable<'i>, key: &'static str) -> Option<Place<'r, 'i>> {
+    let (section_name, name) = key.split_once('.')?;
+
+    let empty_table = Spanned::new(NO_SPAN, DeValue::Table(DeTable::new()));
+    let value = root
+        .entry(Spanned::new(NO_SPAN, section_name.into()))
+        .or_insert(empty_table);
+
+    let DeValue::Table(section) = value.get_mut() else {
+        return None;
+    };
+    Some(Place { section, name })
+}
+
+/// Warns that the flag or variable `name` replaces the value of `key` that is `written` in the
+/// file.
 fn warn_overridden(written: &Spanned<DeValue<'_>>, key: &str, name: &str, report: &mut Report) {
-    if !(written
-        .get_ref()
-        .as_str()
-        .is_some_and(|text| text.starts_with("${"))
-        && refers_to(written, name))
-    {
-        let hint = format!("remove it from the file, or do not set {name}");
-        report
-            .warning(
-                Some(written.span()),
-                format!("`{key}` is overridden by {name}"),
-            )
-            .hint(hint);
+    // A value such as `"${ONCEGATE_LISTEN:-…}"` asks for the variable, so it needs no warning.
+    let text = written.get_ref().as_str();
+    let starts_with_reference = text.is_some_and(|text| text.starts_with("${"));
+    if starts_with_reference && refers_to(written, name) {
+        return;
     }
-}
 
-/// Returns whether a string in `value` contains `${NAME}` or `${NAME:-…}`.
-fn refers_to(value: &Spanned<DeValue<'_>>, name: &str) -> bool {
-    match value.get_ref() {
-        DeValue::String(text) => text
-            .replace("$${", "")
-            .split(&format!("${{{name}"))
-            .skip(1)
-            .any(|rest| rest.starts_with(['}', ':'])),
-        DeValue::Array(list) => list.iter().any(|element| refers_to(element, name)),
-        DeValue::Table(table) => table.values().any(|member| refers_to(member, name)),
-        DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_) | DeValue::Datetime(_) => {
-            false
-        }
-    }
+    let message = format!("`{key}` is overridden by {name}");
+    let hint = format!("remove it from the file, or do not set {name}");
+    report.warning(Some(written.span()), message).hint(hint);
 }
 
 /// Adds a variable's name to the text that diagnostics quote, and returns its span.
@@ -522,31 +464,13 @@ fn append_variable(name: &str, report: &mut Report) -> Span {
 
 /// Adds a flag to the text that diagnostics quote, and returns the span of its value.
 fn append_flag(name: &str, value: &str, report: &mut Report) -> Span {
-    // Keep the value on one line, so that it is masked and quoted as a whole.
-    let line = redact(&format!("{name} {}", value.replace('\n', "␊")));
-    let span = Arc::make_mut(&mut report.source).append("command line", &line);
-    span.start + name.len() + 1..span.end
-}
+    // The value must stay on one line, so that it is masked and quoted as a whole.
+    let value = value.replace('\n', "␊");
+    let line = redact(&format!("{name} {value}"));
+    let line_span = Arc::make_mut(&mut report.source).append("command line", &line);
 
-/// The value of a `--require` flag, such as `POST /path`.
-struct RequiredRoute {
-    method: Method,
-    path: PathTemplate,
-}
-
-impl FromText for RequiredRoute {
-    const EXPECTED: &'static str = "a method and a path like \"POST /payments\"";
-
-    fn parse(text: &str) -> Result<Self, ParseError> {
-        let Some((method, path)) = text.trim().split_once(' ') else {
-            let error = ParseError::new(format!("`{text}` is not a method and a path"));
-            return Err(error.hint("for example --require 'POST /payments'"));
-        };
-        Ok(Self {
-            method: FromText::parse(method)?,
-            path: FromText::parse(path.trim_start())?,
-        })
-    }
+    let value_start = line_span.start + name.len() + " ".len();
+    value_start..line_span.end
 }
 
 #[cfg(test)]

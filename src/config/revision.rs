@@ -20,61 +20,64 @@ pub(crate) struct Key {
 /// may be secrets, so they are not kept.
 #[derive(Clone, Debug, Default)]
 pub struct Revision {
+    /// The hash of the file's text.
     file: u64,
     values: BTreeMap<Key, u64>,
 }
 
 impl Revision {
+    /// Hashes the file's `text`, and each value in the expanded tree `root`.
     pub(super) fn new(text: &str, root: &DeValue<'_>) -> Self {
         let mut revision = Self {
             file: hash(text),
             values: BTreeMap::new(),
         };
-        for (name, section) in root.as_table().into_iter().flatten() {
-            let Some(routes) = section.get_ref().as_array() else {
-                revision.add(None, name.get_ref(), section.get_ref());
-                continue;
-            };
-            for route in routes {
-                revision.add(
-                    route
-                        .get_ref()
-                        .get("name")
-                        .and_then(|name| name.get_ref().as_str()),
-                    "",
-                    route.get_ref(),
-                );
+
+        for (section_name, section) in root.as_table().into_iter().flatten() {
+            // `[[route]]` is the only section that is an array.
+            match section.get_ref().as_array() {
+                Some(routes) => {
+                    for route in routes {
+                        revision.add_route(route.get_ref());
+                    }
+                }
+                None => revision.add(None, section_name.get_ref(), section.get_ref()),
             }
         }
+
         revision
     }
 
+    fn add_route(&mut self, route: &DeValue<'_>) {
+        let name = route.get("name").and_then(|name| name.get_ref().as_str());
+        self.add(name, "", route);
+    }
+
+    /// Adds the hash of `value`, or of each value within it if it is a table. `path` is its dotted
+    /// key, which is empty for the table of a `route`.
     fn add(&mut self, route: Option<&str>, path: &str, value: &DeValue<'_>) {
         let Some(table) = value.as_table() else {
-            self.values.insert(
-                Key {
-                    route: route.map(str::to_owned),
-                    path: path.to_owned(),
-                },
-                hash_value(value),
-            );
+            let key = Key {
+                route: route.map(str::to_owned),
+                path: path.to_owned(),
+            };
+            self.values.insert(key, hash_value(value));
             return;
         };
-        for (key, value) in table {
-            self.add(
-                route,
-                format!("{path}.{}", key.get_ref()).trim_start_matches('.'),
-                value.get_ref(),
-            );
+
+        for (name, member) in table {
+            let joined = format!("{path}.{}", name.get_ref());
+            let member_path = joined.trim_start_matches('.');
+            self.add(route, member_path, member.get_ref());
         }
     }
 
-    /// Returns whether the file has the same text in both.
+    /// Returns whether the file has the same text in both revisions.
     pub(crate) fn has_same_file(&self, other: &Self) -> bool {
         self.file == other.file
     }
 
-    /// Returns the keys that only one of the two sets, or whose values differ.
+    /// Returns the keys that only one of the two revisions sets, or whose values differ.
     pub(crate) fn changed_keys(&self, other: &Self) -> BTreeSet<Key> {
         let keys = self.values.keys().chain(other.values.keys());
         keys.filter(|key| self.values.get(*key) != other.values.get(*key))

@@ -24,12 +24,12 @@ pub(super) struct CredentialTemplates {
 impl CredentialTemplates {
     /// Copies the settings from a tree whose references have not been expanded yet.
     pub(super) fn find(root: &DeValue<'_>, context: &Context<'_>) -> Self {
+        let store = root.get("store");
         let template = |key: &str| {
-            Template::new(
-                root.get("store")?.get_ref().get(key)?.get_ref().as_str()?,
-                context,
-            )
+            let value = store?.get_ref().get(key)?;
+            Template::new(value.get_ref().as_str()?, context)
         };
+
         Self {
             url: template("url"),
             password: template("password"),
@@ -39,57 +39,74 @@ impl CredentialTemplates {
 
     /// Builds the store's credential sources. `store` is the section as it was loaded.
     pub(super) fn into_rotation(self, store: &file::Store) -> Rotation {
-        let Self {
-            url,
-            password,
-            sentinel_auth,
-        } = self;
         let mut rotation = Rotation::default();
-        if url.is_some() || password.is_some() {
-            let (loaded_url, loaded_password) =
-                (store.url.value.clone(), store.password.value.clone());
-            rotation.url = CredentialSource::new(Arc::new(move || {
-                let location: Location = reread("store.url", url.as_ref(), &loaded_url)?;
-                // Credentials for another server must not be sent to this one.
-                if !location.has_same_address(&loaded_url) {
-                    return Err(
-                        "the address in store.url has changed, which requires a restart".to_owned(),
-                    );
-                }
-                let (in_url, password) = (
-                    location.credentials(),
-                    reread("store.password", password.as_ref(), &loaded_password)?,
-                );
-                Ok(Credentials {
-                    password: password.or(in_url.password),
-                    ..in_url
-                })
-            }));
+
+        if self.url.is_some() || self.password.is_some() {
+            let url = Rereadable {
+                key: "store.url",
+                template: self.url,
+                loaded: store.url.value.clone(),
+            };
+            let password = Rereadable {
+                key: "store.password",
+                template: self.password,
+                loaded: store.password.value.clone(),
+            };
+            let reader = move || read_store_credentials(&url, &password);
+            rotation.url = CredentialSource::new(Arc::new(reader));
         }
-        if sentinel_auth.is_some() {
-            rotation.sentinel = CredentialSource::new(Arc::new(move || {
-                Ok(
-                    reread("store.sentinel_auth", sentinel_auth.as_ref(), &None)?
-                        .unwrap_or_default(),
-                )
-            }));
+
+        if self.sentinel_auth.is_some() {
+            let sentinel_auth = Rereadable {
+                key: "store.sentinel_auth",
+                template: self.sentinel_auth,
+                loaded: store.sentinel_auth.value.clone(),
+            };
+            let reader = move || sentinel_auth.current().map(Option::unwrap_or_default);
+            rotation.sentinel = CredentialSource::new(Arc::new(reader));
         }
+
         rotation
     }
 }
 
-/// Expands `template` and parses it, or returns `loaded` without a template. Errors are logged, so
-/// those of `T` must not quote its input.
-fn reread<T: FromText + Clone>(
-    key: &str,
-    template: Option<&Template>,
-    loaded: &T,
-) -> Result<T, String> {
-    let Some(template) = template else {
-        return Ok(loaded.clone());
-    };
-    template
-        .expand()
-        .and_then(|text| T::parse(&text))
-        .map_err(|error| format!("{key}: {}", error.message))
+/// Returns the current credentials in `url`, whose password `password` replaces if it is set.
+fn read_store_credentials(
+    url: &Rereadable<Location>,
+    password: &Rereadable<Option<String>>,
+) -> Result<Credentials, String> {
+    let location = url.current()?;
+    // Credentials for another server must not be sent to this one.
+    if !location.has_same_address(&url.loaded) {
+        return Err("the address in store.url has changed, which requires a restart".to_owned());
+    }
+
+    let mut credentials = location.credentials();
+    if let Some(current_password) = password.current()? {
+        credentials.password = Some(current_password);
+    }
+    Ok(credentials)
+}
+
+/// A setting whose value may come from files that change.
+struct Rereadable<T> {
+    /// The dotted name of the setting, for error messages.
+    key: &'static str,
+    /// The unexpanded setting, or `None` if it refers to no file.
+    template: Option<Template>,
+    /// The value when the configuration was loaded.
+    loaded: T,
+}
+
+impl<T: FromText + Clone> Rereadable<T> {
+    /// Reads the files again and returns the value. Errors are logged, so those of `T` must not
+    /// quote its input.
+    fn current(&self) -> Result<T, String> {
+        let Some(template) = &self.template else {
+            return Ok(self.loaded.clone());
+        };
+
+        let parsed = template.expand().and_then(|text| T::parse(&text));
+        parsed.map_err(|error| format!("{}: {}", self.key, error.message))
+    }
 }

@@ -1,9 +1,12 @@
 //! Snapshot, default-value and property tests for loading a whole configuration.
 
-use std::{collections::BTreeSet, path::Path, time::Duration};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
-use oncegate_core::idempotency::policy::{self, Anonymous, InFlight, StatusClass};
-use proptest::prelude::*;
+use http::{HeaderMap, Method, StatusCode};
+use oncegate_core::idempotency::policy::{
+    self, Anonymous, InFlight, Preset, StatusClass, StatusClasses,
+};
+use proptest::{prelude::*, sample::Index};
 
 use super::*;
 use crate::{
@@ -13,10 +16,10 @@ use crate::{
     upstream,
 };
 
-fn no_env(_: &str) -> Option<String> {
-    None
-}
+/// The smallest valid file.
+const UPSTREAM: &str = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
 
+/// The environment of the fixtures. No diagnostic may show `top-secret`.
 const VARIABLES: [(&str, &str); 6] = [
     ("LISTEN", "top-secret"),
     ("MANY", "top-secret"),
@@ -26,6 +29,7 @@ const VARIABLES: [(&str, &str); 6] = [
     ("TRUE", "true"),
 ];
 
+/// Looks up `name` in [`VARIABLES`].
 fn env(name: &str) -> Option<String> {
     VARIABLES
         .iter()
@@ -33,34 +37,46 @@ fn env(name: &str) -> Option<String> {
         .map(|(_, value)| (*value).to_owned())
 }
 
+/// Loads `file` with [`VARIABLES`] as the environment.
 fn load(file: &Path) -> Result<LoadedConfig, Diagnostics> {
-    let variables = VARIABLES
-        .map(|(name, value)| (name.to_owned(), value.to_owned()))
-        .into();
-    ConfigSource {
+    let variables = VARIABLES.map(|(name, value)| (name.to_owned(), value.to_owned()));
+    let source = ConfigSource {
         file: Some(file.to_owned()),
         flags: Flags::default(),
-        variables,
-    }
-    .load()
+        variables: variables.into(),
+    };
+    source.load()
 }
 
+/// Loads `text` as `/opt/app/test.toml`, with an empty environment.
 fn load_text(text: &str) -> Result<LoadedConfig, Diagnostics> {
-    parse(text, "test.toml", Path::new("/opt/app"), &no_env)
+    parse(text, "test.toml", Path::new("/opt/app"), &|_| None)
 }
 
-fn settings(text: &str) -> Settings {
-    load_text(text)
-        .unwrap_or_else(|diagnostics| panic!("{diagnostics}"))
-        .settings
+fn with_upstream(rest: &str) -> String {
+    format!("{UPSTREAM}{rest}")
 }
 
+/// Returns the settings of `text`, which must be valid.
+fn settings_of(text: &str) -> Settings {
+    match load_text(text) {
+        Ok(loaded) => loaded.settings,
+        Err(diagnostics) => panic!("{diagnostics}"),
+    }
+}
+
+/// Returns the errors and warnings, whether or not the configuration is valid.
+fn diagnostics_of(result: Result<LoadedConfig, Diagnostics>) -> Vec<Diagnostic> {
+    match result {
+        Ok(loaded) => loaded.warnings,
+        Err(Diagnostics(diagnostics)) => diagnostics,
+    }
+}
+
+/// Returns one line for each error and warning of `text`.
 fn messages(text: &str) -> Vec<String> {
-    load_text(text)
-        .map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings)
-        .iter()
-        .map(ToString::to_string)
-        .collect()
+    let diagnostics = diagnostics_of(load_text(text));
+    diagnostics.iter().map(ToString::to_string).collect()
 }
 
 /// Compares the diagnostics for `tests/fixtures/config/NAME.toml` with `NAME.txt`. Set
@@ -68,195 +84,145 @@ fn messages(text: &str) -> Vec<String> {
 #[test]
 fn fixture_diagnostics_match_snapshots() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/config");
+    let folder_prefix = format!("{}/", folder.display());
+
     let mut names = BTreeSet::new();
-    for entry in std::fs::read_dir(&folder).unwrap() {
+    for entry in fs::read_dir(&folder).unwrap() {
         let path = entry.unwrap().path();
         names.insert(path.file_stem().unwrap().to_str().unwrap().to_owned());
     }
     assert!(names.len() > 15, "{names:?}");
+
     for name in names {
         let file = folder.join(format!("{name}.toml"));
-        let diagnostics =
-            load(&file).map_or_else(|diagnostics| diagnostics.0, |loaded| loaded.warnings);
-        let rendered = render(&diagnostics, false).replace(&format!("{}/", folder.display()), "");
+        let diagnostics = diagnostics_of(load(&file));
+        let rendered = render(&diagnostics, false).replace(&folder_prefix, "");
         assert!(
             !rendered.contains("top-secret"),
             "{name} shows a secret:\n{rendered}"
         );
-        let expected = folder.join(format!("{name}.txt"));
+
+        let snapshot = folder.join(format!("{name}.txt"));
         if std::env::var_os("ONCEGATE_BLESS").is_some() {
-            std::fs::write(&expected, &rendered).unwrap();
+            fs::write(&snapshot, &rendered).unwrap();
         }
-        assert_eq!(
-            rendered,
-            std::fs::read_to_string(&expected).unwrap(),
-            "{name}"
-        );
+        assert_eq!(rendered, fs::read_to_string(&snapshot).unwrap(), "{name}");
     }
-}
-
-const UPSTREAM: &str = "[upstream]\nurl = \"http://127.0.0.1:9000\"\n";
-
-fn with_upstream(rest: &str) -> String {
-    format!("{UPSTREAM}{rest}")
 }
 
 #[test]
 fn minimal_config_has_documented_defaults() {
-    let settings = settings(UPSTREAM);
+    let settings = settings_of(UPSTREAM);
+
     let proxy = &settings.proxy;
     assert_eq!(
         proxy.listen,
         ListenAddress::Tcp("127.0.0.1:8080".to_owned())
     );
     assert_eq!(proxy.trusted_proxies, []);
-    assert_eq!(
-        (proxy.max_connections, proxy.max_header_bytes),
-        (10_000, 65_536)
-    );
-    let seconds = Duration::from_secs;
-    assert_eq!(
-        [
-            proxy.header_timeout,
-            proxy.body_timeout,
-            proxy.idle_timeout,
-            proxy.shutdown_delay,
-            proxy.shutdown_grace
-        ],
-        [
-            seconds(10),
-            seconds(60),
-            seconds(75),
-            seconds(0),
-            seconds(60)
-        ]
-    );
-    assert_eq!(
-        (proxy.problem_base.as_str(), proxy.namespace.as_str()),
-        ("urn:oncegate:problem:", "oncegate")
-    );
-    assert_eq!(
-        (proxy.body_memory, proxy.waiters, proxy.waiters_per_key),
-        (256 << 20, 1024, 32)
-    );
+    assert_eq!(proxy.max_connections, 10_000);
+    assert_eq!(proxy.max_header_bytes, 65_536);
+    assert_eq!(proxy.header_timeout, Duration::from_secs(10));
+    assert_eq!(proxy.body_timeout, Duration::from_secs(60));
+    assert_eq!(proxy.idle_timeout, Duration::from_secs(75));
+    assert_eq!(proxy.shutdown_delay, Duration::ZERO);
+    assert_eq!(proxy.shutdown_grace, Duration::from_secs(60));
+    assert_eq!(proxy.problem_base.as_str(), "urn:oncegate:problem:");
+    assert_eq!(proxy.namespace.as_str(), "oncegate");
+    assert_eq!(proxy.body_memory, 256 << 20);
+    assert_eq!(proxy.waiters, 1024);
+    assert_eq!(proxy.waiters_per_key, 32);
     assert_eq!(proxy.store_timeout, Duration::from_millis(250));
 
     let upstream = &settings.upstream;
-    assert_eq!(
-        upstream.targets,
-        [upstream::Target::Tcp {
-            host: "127.0.0.1".to_owned(),
-            port: 9000
-        }]
-    );
-    assert_eq!(
-        [
-            upstream.connect_timeout,
-            upstream.response_timeout,
-            upstream.max_execution,
-            upstream.idle_reuse
-        ],
-        [seconds(2), seconds(60), seconds(900), seconds(1)]
-    );
+    let target = upstream::Target::Tcp {
+        host: "127.0.0.1".to_owned(),
+        port: 9000,
+    };
+    assert_eq!(upstream.targets, [target]);
+    assert_eq!(upstream.connect_timeout, Duration::from_secs(2));
+    assert_eq!(upstream.response_timeout, Duration::from_secs(60));
+    assert_eq!(upstream.max_execution, Duration::from_secs(900));
+    assert_eq!(upstream.idle_reuse, Duration::from_secs(1));
     assert_eq!(upstream.max_connections, 256);
     assert_eq!(upstream.host, upstream::HostPolicy::Preserve);
     assert_eq!(upstream.forwarded, upstream::ForwardedStyle::XForwarded);
 
+    let store = &settings.store;
     assert_eq!(
-        settings.store.location,
+        store.location,
         Location::File("/opt/app/oncegate.db".into())
     );
-    assert_eq!(
-        (
-            settings.store.namespace.as_str(),
-            settings.store.allow_eviction
-        ),
-        ("oncegate", false)
-    );
-    assert_eq!(
-        (settings.store.max_size, settings.store.quarantine),
-        (8 << 30, Duration::from_secs(60))
-    );
-    assert_eq!(settings.store.timeout, Duration::from_millis(250));
-    assert_eq!(
-        (settings.admin.listen.as_deref(), settings.admin.token),
-        (Some("127.0.0.1:9180"), None)
-    );
-    assert_eq!(
-        settings.log,
-        log::Settings {
-            level: tracing::Level::INFO,
-            format: log::Format::Auto
-        }
-    );
+    assert_eq!(store.namespace.as_str(), "oncegate");
+    assert!(!store.allow_eviction);
+    assert_eq!(store.max_size, 8 << 30);
+    assert_eq!(store.quarantine, Duration::from_secs(60));
+    assert_eq!(store.timeout, Duration::from_millis(250));
 
-    assert!(settings.routes.routes.is_empty());
-    let defaults = &settings.routes.defaults;
-    assert_eq!(defaults.name.to_string(), "_defaults");
-    let policy = &defaults.policy;
+    assert_eq!(settings.admin.listen.as_deref(), Some("127.0.0.1:9180"));
+    assert_eq!(settings.admin.token, None);
+
+    assert_eq!(settings.log.level, tracing::Level::INFO);
+    assert_eq!(settings.log.format, log::Format::Auto);
+}
+
+#[test]
+fn minimal_config_has_documented_default_rules() {
+    let table = settings_of(UPSTREAM).routes;
+    assert!(table.routes.is_empty());
+    assert_eq!(table.defaults.name.to_string(), "_defaults");
+
+    let policy = &table.defaults.policy;
     assert_eq!(policy.mode, policy::Mode::Enforce);
-    assert_eq!(policy.methods, [http::Method::POST, http::Method::PATCH]);
-    assert_eq!(
-        (
-            policy.key.headers().next().unwrap().as_str(),
-            policy.key.required,
-            policy.key.max_length
-        ),
-        ("idempotency-key", false, 255)
-    );
-    assert_eq!(policy.key.pattern, None);
-    assert_eq!(policy.key, policy::KeyRules::default());
-    let sources: Vec<_> = policy
-        .scope
-        .sources
-        .iter()
-        .map(ToString::to_string)
-        .collect();
+    assert_eq!(policy.methods, [Method::POST, Method::PATCH]);
+
+    let key = &policy.key;
+    assert_eq!(key.headers().next().unwrap().as_str(), "idempotency-key");
+    assert!(!key.required);
+    assert_eq!(key.max_length, 255);
+    assert_eq!(key.pattern, None);
+    assert_eq!(*key, policy::KeyRules::default());
+
+    let scope = &policy.scope;
+    let sources: Vec<_> = scope.sources.iter().map(ToString::to_string).collect();
     assert_eq!(sources, ["header:authorization", "header:x-api-key"]);
-    assert_eq!(policy.scope.anonymous, Anonymous::Reject);
+    assert_eq!(scope.anonymous, Anonymous::Reject);
+
     assert_eq!(policy.fingerprint.body, policy::BodyFormat::Auto);
-    assert!(policy.fingerprint.ignore.is_empty() && policy.fingerprint.headers.is_empty());
+    assert!(policy.fingerprint.ignore.is_empty());
+    assert!(policy.fingerprint.headers.is_empty());
+
     assert_eq!(policy.in_flight, InFlight::Reject);
-    assert_eq!(
-        (policy.lease, policy.retention),
-        (seconds(30), seconds(86_400))
-    );
-    assert_eq!(
-        (&policy.unknown, policy.store_down),
-        (&policy::OnUnknown::Hold, policy::OnStoreDown::Reject)
-    );
-    assert_eq!(policy.outcome, policy::StatusClasses::default());
-    assert_eq!(
-        policy.mismatch_status,
-        http::StatusCode::UNPROCESSABLE_ENTITY
-    );
-    assert_eq!(
-        (policy.max_request_body, policy.max_response_body),
-        (32 << 20, 1 << 20)
-    );
-    assert!(policy.replay.drop_headers.is_empty() && policy.replay.keep_headers.is_empty());
+    assert_eq!(policy.lease, Duration::from_secs(30));
+    assert_eq!(policy.retention, Duration::from_secs(86_400));
+    assert_eq!(policy.unknown, policy::OnUnknown::Hold);
+    assert_eq!(policy.store_down, policy::OnStoreDown::Reject);
+    assert_eq!(policy.outcome, StatusClasses::default());
+    assert_eq!(policy.mismatch_status, StatusCode::UNPROCESSABLE_ENTITY);
+    assert_eq!(policy.max_request_body, 32 << 20);
+    assert_eq!(policy.max_response_body, 1 << 20);
+
+    assert!(policy.replay.drop_headers.is_empty());
+    assert!(policy.replay.keep_headers.is_empty());
 }
 
 /// Apart from its example route, `config/oncegate.toml` must be equivalent to a minimal file.
 #[test]
 fn reference_config_shows_defaults() {
-    let reference = load_text(include_str!("../../config/oncegate.toml"))
-        .unwrap()
-        .settings;
-    let minimal = settings(UPSTREAM);
+    let reference = settings_of(include_str!("../../config/oncegate.toml"));
+    let minimal = settings_of(UPSTREAM);
+
     assert_eq!(reference.needs_restart(&minimal), Vec::<&str>::new());
-    assert_eq!(
-        (&reference.proxy, &reference.upstream),
-        (&minimal.proxy, &minimal.upstream)
-    );
-    assert_eq!(
-        (&reference.store, &reference.admin, &reference.log),
-        (&minimal.store, &minimal.admin, &minimal.log)
-    );
+    assert_eq!(reference.proxy, minimal.proxy);
+    assert_eq!(reference.upstream, minimal.upstream);
+    assert_eq!(reference.store, minimal.store);
+    assert_eq!(reference.admin, minimal.admin);
+    assert_eq!(reference.log, minimal.log);
     assert_eq!(
         reference.routes.defaults.policy,
         minimal.routes.defaults.policy
     );
+
     let [route] = reference.routes.routes.as_slice() else {
         panic!("one route")
     };
@@ -266,8 +232,7 @@ fn reference_config_shows_defaults() {
 
 #[test]
 fn route_overrides_individual_nested_keys() {
-    let settings = settings(&with_upstream(
-        r#"
+    let text = r#"
 [defaults]
 retention = "2d"
 in_flight = "wait"
@@ -294,94 +259,71 @@ path = "/b"
 methods = ["POST", "POST", "PUT"]
 fingerprint = { body = "raw", ignore = [] }
 outcome = "stripe"
-"#,
-    ));
-    let [a, b] = settings.routes.routes.as_slice() else {
+"#;
+
+    let settings = settings_of(&with_upstream(text));
+    let [first, second] = settings.routes.routes.as_slice() else {
         panic!("two routes")
     };
-    assert_eq!(
-        (a.name.to_string(), a.matcher.path.as_str()),
-        ("a".to_owned(), "/a")
-    );
-    assert_eq!(
-        a.matcher.host.as_ref().map(ToString::to_string),
-        Some("*.example.com".to_owned())
-    );
-    assert!(a.matcher.ignore_case);
-    let policy = &a.policy;
-    assert_eq!(
-        (policy.lease, policy.retention),
-        (Duration::from_secs(10), Duration::from_secs(172_800))
-    );
-    assert_eq!(
-        policy.in_flight,
-        InFlight::Wait {
-            timeout: Duration::from_secs(3)
-        }
-    );
-    assert_eq!((policy.key.required, policy.key.max_length), (true, 10));
+
+    let host = first.matcher.host.as_ref().unwrap();
+    assert_eq!(first.name.to_string(), "a");
+    assert_eq!(first.matcher.path.as_str(), "/a");
+    assert_eq!(host.to_string(), "*.example.com");
+    assert!(first.matcher.ignore_case);
+
+    // The first route sets these.
+    let policy = &first.policy;
+    assert_eq!(policy.lease, Duration::from_secs(10));
+    assert_eq!(policy.key.max_length, 10);
+    assert_eq!(policy.fingerprint.headers.len(), 1);
+    assert_eq!(policy.replay.keep_headers.len(), 0);
+
+    // It inherits these.
+    let timeout = Duration::from_secs(3);
+    assert_eq!(policy.in_flight, InFlight::Wait { timeout });
+    assert_eq!(policy.retention, Duration::from_secs(2 * 86_400));
+    assert!(policy.key.required);
     assert_eq!(policy.fingerprint.body, policy::BodyFormat::Json);
-    assert_eq!(
-        (
-            policy.fingerprint.ignore.as_slice(),
-            policy.fingerprint.headers.len()
-        ),
-        (["/a".to_owned()].as_slice(), 1)
-    );
-    assert_eq!(
-        (
-            policy.replay.drop_headers.len(),
-            policy.replay.keep_headers.len()
-        ),
-        (1, 0)
-    );
-    let class = |status| {
-        policy.outcome.class(
-            http::StatusCode::from_u16(status).unwrap(),
-            &http::HeaderMap::new(),
-        )
-    };
-    assert_eq!(
-        class(404),
-        StatusClass::Store,
-        "inherited from the defaults"
-    );
-    assert_eq!(class(501), StatusClass::Release, "set by the route");
-    assert_eq!(
-        class(500),
-        StatusClass::Store,
-        "a list is replaced as a whole"
-    );
-    assert_eq!(
-        b.policy.outcome,
-        policy::StatusClasses::from(policy::Preset::Stripe)
-    );
-    assert_eq!(b.policy.methods, [http::Method::POST, http::Method::PUT]);
-    assert_eq!(b.policy.fingerprint.body, policy::BodyFormat::Raw);
+    assert_eq!(policy.fingerprint.ignore, ["/a"]);
+    assert_eq!(policy.replay.drop_headers.len(), 1);
+
+    for (status, expected, reason) in [
+        (404, StatusClass::Store, "inherited from the defaults"),
+        (501, StatusClass::Release, "set by the route"),
+        (500, StatusClass::Store, "a list is replaced as a whole"),
+    ] {
+        let status = StatusCode::from_u16(status).unwrap();
+        let class = policy.outcome.class(status, &HeaderMap::new());
+        assert_eq!(class, expected, "{reason}");
+    }
+
+    assert_eq!(second.policy.outcome, StatusClasses::from(Preset::Stripe));
+    assert_eq!(second.policy.methods, [Method::POST, Method::PUT]);
+    assert_eq!(second.policy.fingerprint.body, policy::BodyFormat::Raw);
 }
 
 #[test]
 fn preset_replaces_lists_but_lists_cannot_extend_preset() {
-    let route = "[[route]]\nname = \"a\"\npath = \"/a\"\n";
-    let settings = settings(&with_upstream(&format!(
-        "[defaults]\noutcome = {{ store = [401] }}\n{route}outcome = \"stripe\""
-    )));
+    let file = |in_defaults: &str, in_route: &str| {
+        let route = format!("[[route]]\nname = 'a'\npath = '/a'\n{in_route}");
+        with_upstream(&format!("[defaults]\n{in_defaults}\n{route}"))
+    };
+    let outcome_of = |text: &str| settings_of(text).routes.routes[0].policy.outcome.clone();
+
+    let replacing = file("outcome = { store = [401] }", "outcome = 'stripe'");
+    assert_eq!(outcome_of(&replacing), StatusClasses::from(Preset::Stripe));
+
+    let inheriting = file("outcome = 'success-only'", "");
     assert_eq!(
-        settings.routes.routes[0].policy.outcome,
-        policy::StatusClasses::from(policy::Preset::Stripe)
+        outcome_of(&inheriting),
+        StatusClasses::from(Preset::SuccessOnly)
     );
-    let text = with_upstream(&format!("[defaults]\noutcome = \"success-only\"\n{route}"));
-    assert_eq!(
-        self::settings(&text).routes.routes[0].policy.outcome,
-        policy::StatusClasses::from(policy::Preset::SuccessOnly)
-    );
-    assert_eq!(
-        messages(&format!("{text}outcome = {{ store = [401] }}")),
-        [
-            "test.toml:8:11: status lists cannot extend an inherited `outcome` preset (move the \
-             preset from `[defaults]` to the routes that need it)"
-        ]
-    );
+
+    let extending = file("outcome = 'success-only'", "outcome = { store = [401] }");
+    let expected = "test.toml:8:11: status lists cannot extend an inherited `outcome` preset (move \
+                    the preset from `[defaults]` to the routes that need it)";
+    assert_eq!(messages(&extending), [expected]);
 }
 
 #[test]
@@ -392,7 +334,7 @@ fn conditions_follow_a_preset_and_are_inherited_with_it() {
          [[route]]\nname = 'a'\npath = '/a'\n\
          [[route]]\nname = 'b'\npath = '/b'\noutcome = 'webhook'",
     );
-    let settings = settings(&text);
+    let settings = settings_of(&text);
 
     let inheriting = &settings.routes.routes[0].policy;
     assert!(inheriting.outcome.is_webhook());
@@ -476,20 +418,24 @@ key = { pattern = "^[a-z]+$" }
 mismatch_status = "${STATUS:-409}"
 outcome = { store = ["${S:-404}"] }
 "#;
+
     let settings = parse(text, "a", Path::new(""), &env).unwrap().settings;
+
+    let target = upstream::Target::Tcp {
+        host: "localhost".to_owned(),
+        port: 9001,
+    };
     assert_eq!(settings.proxy.max_connections, 7);
-    assert_eq!(
-        settings.upstream.targets,
-        [upstream::Target::Tcp {
-            host: "localhost".to_owned(),
-            port: 9001
-        }]
-    );
+    assert_eq!(settings.upstream.targets, [target]);
     assert!(settings.store.allow_eviction);
+
     let policy = &settings.routes.defaults.policy;
     assert_eq!(policy.key.pattern.as_ref().unwrap().source(), "^[a-z]+$");
-    assert_eq!(policy.mismatch_status, http::StatusCode::CONFLICT);
-    // A literal string is not converted to a number.
+    assert_eq!(policy.mismatch_status, StatusCode::CONFLICT);
+}
+
+#[test]
+fn literal_string_is_not_converted_to_a_number() {
     assert_eq!(
         messages(&with_upstream("max_connections = \"7\"")),
         ["test.toml:3:19: expected an integer, found string"]
@@ -506,7 +452,9 @@ url = "unix:../app.sock"
 [store]
 url = "redis+unix:redis.sock"
 "#;
-    let settings = settings(text);
+
+    let settings = settings_of(text);
+
     assert_eq!(
         settings.proxy.listen,
         ListenAddress::Unix("/opt/app/proxy.sock".into())
@@ -522,7 +470,8 @@ url = "redis+unix:redis.sock"
         address.endpoint,
         RedisEndpoint::Unix("/opt/app/redis.sock".into())
     );
-    let absolute = self::settings(&with_upstream("[store]\nurl = \"file:/var/lib/a.db\""));
+
+    let absolute = settings_of(&with_upstream("[store]\nurl = \"file:/var/lib/a.db\""));
     assert_eq!(
         absolute.store.location,
         Location::File("/var/lib/a.db".into())
@@ -533,72 +482,71 @@ url = "redis+unix:redis.sock"
 fn debug_output_redacts_secrets() {
     let text =
         with_upstream("[admin]\ntoken = \"hunter2\"\n[store]\nurl = \"redis://:hunter3@redis\"");
+
     let loaded = load_text(&text).unwrap();
     let output = format!("{loaded:?}");
     assert!(output.contains("***"), "{output}");
     assert!(!output.contains("hunter"), "{output}");
     assert_eq!(loaded.settings.admin.token.as_deref(), Some("hunter2"));
-    let diagnostics = load_text(&(text + "x")).unwrap_err();
-    assert!(
-        !format!(
-            "{diagnostics:?} {diagnostics} {}",
-            diagnostics.render(false)
-        )
-        .contains("hunter")
+
+    let with_syntax_error = text + "x";
+    let diagnostics = load_text(&with_syntax_error).unwrap_err();
+    let output = format!(
+        "{diagnostics:?} {diagnostics} {}",
+        diagnostics.render(false)
     );
+    assert!(!output.contains("hunter"), "{output}");
 }
 
 #[test]
 fn only_listeners_and_the_store_need_a_restart() {
-    let old = settings(UPSTREAM);
-    let new = |rest: &str| settings(&with_upstream(rest));
+    let old = settings_of(UPSTREAM);
+    let needs_restart = |change: &str| old.needs_restart(&settings_of(&with_upstream(change)));
+
     assert_eq!(
-        old.needs_restart(&new("[server]\nlisten = \"127.0.0.1:1\"")),
+        needs_restart("[server]\nlisten = '127.0.0.1:1'"),
         ["server.listen"]
     );
-    assert_eq!(
-        old.needs_restart(&new("[admin]\nlisten = \"off\"")),
-        ["admin.listen"]
-    );
-    let key = format!(
-        "encryption_key = \"{0}\"\nhash_key = \"{0}\"",
-        "A".repeat(43)
-    );
-    for store in [
-        "url = \"memory:\"",
-        "namespace = \"x\"",
-        "timeout = \"1s\"",
+    assert_eq!(needs_restart("[admin]\nlisten = 'off'"), ["admin.listen"]);
+
+    // These are 32 bytes in base64.
+    let key = "A".repeat(43);
+    let keys = format!("encryption_key = '{key}'\nhash_key = '{key}'");
+    for line in [
+        "url = 'memory:'",
+        "namespace = 'x'",
+        "timeout = '1s'",
         "allow_eviction = true",
-        &key,
+        &keys,
     ] {
-        assert_eq!(
-            old.needs_restart(&new(&format!("[store]\n{store}"))),
-            ["[store]"],
-            "{store}"
-        );
+        let change = format!("[store]\n{line}");
+        assert_eq!(needs_restart(&change), ["[store]"], "{line}");
     }
-    let all =
-        "[server]\nlisten = \"unix:a\"\n[admin]\nlisten = \"off\"\n[store]\nurl = \"memory:\"";
+
+    let all = "[server]\nlisten = 'unix:a'\n[admin]\nlisten = 'off'\n[store]\nurl = 'memory:'";
     assert_eq!(
-        old.needs_restart(&new(all)),
+        needs_restart(all),
         ["server.listen", "admin.listen", "[store]"]
     );
-    let rest = "[server]\nmax_connections = 1\n[admin]\ntoken = \"x\"\n[log]\nlevel = \"debug\"\n\
-         [defaults]\nmode = \"off\"";
-    assert_eq!(old.needs_restart(&new(rest)), Vec::<&str>::new());
+
+    let reloadable = "[server]\nmax_connections = 1\n\
+                      [admin]\ntoken = 'x'\n\
+                      [log]\nlevel = 'debug'\n\
+                      [defaults]\nmode = 'off'";
+    assert_eq!(needs_restart(reloadable), Vec::<&str>::new());
 }
 
 #[test]
 fn reports_missing_file_and_directory() {
     let dir = tempfile::tempdir().unwrap();
+    let dir_name = dir.path().display().to_string();
     let load_error = |path: &Path| {
         let diagnostics = load(path).unwrap_err();
         assert_eq!(diagnostics.0.len(), 1);
         assert_eq!(diagnostics.0[0].span, None);
-        diagnostics
-            .to_string()
-            .replace(&dir.path().display().to_string(), "DIR")
+        diagnostics.to_string().replace(&dir_name, "DIR")
     };
+
     assert_eq!(
         load_error(&dir.path().join("absent.toml")),
         "DIR/absent.toml: cannot read the file: No such file or directory (os error 2) (check the \
@@ -608,30 +556,41 @@ fn reports_missing_file_and_directory() {
         load_error(dir.path()),
         "DIR: expected a configuration file, found a directory"
     );
-    std::fs::write(dir.path().join("oncegate.toml"), UPSTREAM).unwrap();
+
+    let file = dir.path().join("oncegate.toml");
+    fs::write(&file, UPSTREAM).unwrap();
     assert_eq!(
         load_error(dir.path()),
         "DIR: expected a configuration file, found a directory (did you mean DIR/oncegate.toml?)"
     );
-    assert!(load(&dir.path().join("oncegate.toml")).is_ok());
+    assert!(load(&file).is_ok());
 }
 
 #[test]
 fn inherited_error_is_reported_once() {
-    let route = |name: &str| format!("[[route]]\nname = \"{name}\"\npath = \"/{name}\"\n");
-    let text = with_upstream(&format!(
-        "[defaults]\nretention = \"1m\"\n{}{}",
-        route("a"),
-        route("b")
-    ));
-    assert_eq!(messages(&text).len(), 1, "{:?}", messages(&text));
+    // The retention is shorter than `upstream.max_execution`.
+    let text = with_upstream(
+        "[defaults]\nretention = '1m'\n\
+         [[route]]\nname = 'a'\npath = '/a'\n\
+         [[route]]\nname = 'b'\npath = '/b'\n",
+    );
+
+    let errors = messages(&text);
+
+    assert_eq!(errors.len(), 1, "{errors:?}");
 }
 
 #[test]
 fn missing_key_does_not_hide_other_errors() {
-    let text = "[server]\nlisten = \"127.0.0.1:1\"\n[admin]\nlisten = \"127.0.0.1:1\"\n[store]\n\
-         wait_replicas = 1\n[defaults]\nscope = [\"jwt:sub\"]\n[[route]]\npath = \"/x\"";
-    let messages = messages(text).join("\n");
+    // The file lacks `upstream.url` and the route's `name`.
+    let text = "[server]\nlisten = '127.0.0.1:1'\n\
+                [admin]\nlisten = '127.0.0.1:1'\n\
+                [store]\nwait_replicas = 1\n\
+                [defaults]\nscope = ['jwt:sub']\n\
+                [[route]]\npath = '/x'";
+
+    let errors = messages(text).join("\n");
+
     for part in [
         "upstream",
         "name",
@@ -639,24 +598,26 @@ fn missing_key_does_not_hide_other_errors() {
         "wait_replicas",
         "jwks",
     ] {
-        assert!(messages.contains(part), "{part}: {messages}");
+        assert!(errors.contains(part), "{part}: {errors}");
     }
 }
 
 #[test]
 fn invalid_value_is_not_also_reported_missing() {
+    // Each case has one invalid value, on which another setting depends.
     let cases = [
-        "[defaults]\nprobe = { path = \"/x\" }\nunknown = \"probe\"",
-        "[defaults]\nprobe = { path = \"${UNSET}\" }\n[[route]]\nname = \"a\"\npath = \"/a\"\n\
-         unknown = \"probe\"",
-        "[jwt]\njwks = \"x\"\n[defaults]\nscope = [\"jwt:sub\"]",
-        "[server]\ntrusted_proxies = [\"10.0.0.0/99\"]\n[defaults]\n\
-         scope = [\"trusted-header:X-User\"]",
-        "[server]\ntls = { client_auth = \"requierd\" }\n[defaults]\nscope = [\"client-cert\"]",
-        "[server.tls]\ncert = \"/dev/null\"\nkey = \"${UNSET}\"",
-        "[server]\nlisten = \"0.0.0.0\"",
-        "[store]\nurl = \"redis//redis:6379\"\nwait_replicas = 1",
+        "[defaults]\nprobe = { path = '/x' }\nunknown = 'probe'",
+        "[defaults]\nprobe = { path = '${UNSET}' }\n[[route]]\nname = 'a'\npath = '/a'\n\
+         unknown = 'probe'",
+        "[jwt]\njwks = 'x'\n[defaults]\nscope = ['jwt:sub']",
+        "[server]\ntrusted_proxies = ['10.0.0.0/99']\n[defaults]\n\
+         scope = ['trusted-header:X-User']",
+        "[server]\ntls = { client_auth = 'requierd' }\n[defaults]\nscope = ['client-cert']",
+        "[server.tls]\ncert = '/dev/null'\nkey = '${UNSET}'",
+        "[server]\nlisten = '0.0.0.0'",
+        "[store]\nurl = 'redis//redis:6379'\nwait_replicas = 1",
     ];
+
     for case in cases {
         let errors = messages(&with_upstream(case));
         assert_eq!(errors.len(), 1, "{case}: {errors:#?}");
@@ -667,7 +628,9 @@ fn invalid_value_is_not_also_reported_missing() {
 fn every_invalid_list_element_is_reported() {
     let route =
         "[[route]]\nname = \"a\"\npath = \"/a\"\nmethods = [1, \"post\", \"${UNSET}\", \"TRACE\"]";
-    let diagnostics = load_text(&with_upstream(route)).unwrap_err().0;
+
+    let Diagnostics(diagnostics) = load_text(&with_upstream(route)).unwrap_err();
+
     // There is no warning about an empty `methods` list.
     let positions: Vec<_> = diagnostics
         .iter()
@@ -682,12 +645,10 @@ fn integer_overflow_does_not_hide_other_errors() {
     let text = with_upstream(&format!(
         "max_connections = {huge}\nzzz = {huge}\n[log]\nlevel = \"x\""
     ));
-    let lines: Vec<_> = load_text(&text)
-        .unwrap_err()
-        .0
-        .iter()
-        .map(|diagnostic| diagnostic.line)
-        .collect();
+
+    let Diagnostics(errors) = load_text(&text).unwrap_err();
+
+    let lines: Vec<_> = errors.iter().map(|error| error.line).collect();
     assert_eq!(lines, [3, 4, 6]);
 }
 
@@ -704,76 +665,85 @@ fn expanded_value_of_wrong_type_is_not_quoted() {
     ] {
         for value in ["\"${MANY}\"", "[\"${MANY}\"]", "{ store = [\"${MANY}\"] }"] {
             let text = with_upstream(&format!("[defaults]\n{key} = {value}"));
+
             let diagnostics = parse(&text, "a", Path::new(""), &env).unwrap_err();
+
+            let rendered = diagnostics.render(false).to_lowercase();
             assert_eq!(diagnostics.0.len(), 1, "{diagnostics}");
-            assert!(
-                !diagnostics
-                    .render(false)
-                    .to_lowercase()
-                    .contains("top-secret"),
-                "{diagnostics}"
-            );
+            assert!(!rendered.contains("top-secret"), "{diagnostics}");
         }
     }
 }
 
 /// Generates configurations from randomly selected and corrupted lines of the example files.
 fn mutated_config() -> impl Strategy<Value = String> {
-    let lines: Vec<&'static str> = include_str!("../../config/oncegate.toml")
-        .lines()
-        .chain(include_str!("../../config/payments.toml").lines())
+    let examples = [
+        include_str!("../../config/oncegate.toml"),
+        include_str!("../../config/payments.toml"),
+    ];
+    let example_lines: Vec<&'static str> = examples
+        .into_iter()
+        .flat_map(str::lines)
         .filter(|line| !line.starts_with('#') && !line.is_empty())
         .collect();
-    let line = (
-        prop::sample::select(lines),
-        any::<prop::sample::Index>(),
-        "[\"'\\[\\]{}=.,${}a-z0-9é\\\\ -]{0,3}",
-        0..4u8,
-    )
-        .prop_map(|(line, offset, insert, cut)| {
-            let offset = offset.index(line.len() + 1);
-            if !line.is_char_boundary(offset) || cut == 0 {
-                return line.to_owned();
-            }
-            let rest = line
-                .get(offset + usize::from(cut) - 1..)
-                .unwrap_or_default();
-            format!("{}{insert}{rest}", &line[..offset])
-        });
+
+    let line = prop::sample::select(example_lines).prop_flat_map(|line| {
+        prop_oneof![
+            1 => Just(line.to_owned()),
+            3 => corrupted(line),
+        ]
+    });
     prop::collection::vec(line, 0..25).prop_map(|lines| lines.join("\n"))
 }
 
+/// Generates `line` with up to two bytes replaced by up to three characters.
+fn corrupted(line: &'static str) -> impl Strategy<Value = String> {
+    let position = any::<Index>();
+    let removed_length = 0..=2usize;
+    let inserted = "[\"'\\[\\]{}=.,${}a-z0-9é\\\\ -]{0,3}";
+
+    (position, removed_length, inserted).prop_map(move |(position, removed_length, inserted)| {
+        let offset = position.index(line.len() + 1);
+        let Some(before) = line.get(..offset) else {
+            return line.to_owned();
+        };
+
+        let after = line.get(offset + removed_length..).unwrap_or_default();
+        format!("{before}{inserted}{after}")
+    })
+}
+
+/// Loads `text`, and checks that every diagnostic has a valid location and can be printed.
 fn check_diagnostics(text: &str) -> Result<(), TestCaseError> {
-    let diagnostics = match load_text(text) {
-        Ok(loaded) => loaded.warnings,
-        Err(diagnostics) => {
-            prop_assert!(
-                diagnostics
-                    .0
-                    .iter()
-                    .any(|diagnostic| diagnostic.severity == Severity::Error),
-                "loading failed without an error diagnostic"
-            );
-            diagnostics.0
-        }
-    };
+    let result = load_text(text);
+    let has_failed = result.is_err();
+    let diagnostics = diagnostics_of(result);
+
+    if has_failed {
+        let has_error = diagnostics
+            .iter()
+            .any(|diagnostic| diagnostic.severity == Severity::Error);
+        prop_assert!(has_error, "loading failed without an error diagnostic");
+    }
+
     for diagnostic in &diagnostics {
         prop_assert!(diagnostic.line >= 1 && diagnostic.column >= 1);
-        if let Some(span) = &diagnostic.span {
-            prop_assert!(span.start <= span.end && span.end <= text.len());
-            // The rendered location must match the `line` and `column` fields.
-            let location = format!("test.toml:{}:{}\n", diagnostic.line, diagnostic.column);
-            let rendered = diagnostic.render(false);
-            prop_assert!(
-                rendered.contains(&location),
-                "{location:?} not in {rendered}"
-            );
-        }
+        let Some(span) = &diagnostic.span else {
+            continue;
+        };
+        prop_assert!(span.start <= span.end && span.end <= text.len());
+
+        // The rendered location must match the `line` and `column` fields.
+        let location = format!("test.toml:{}:{}\n", diagnostic.line, diagnostic.column);
+        let rendered = diagnostic.render(false);
+        prop_assert!(
+            rendered.contains(&location),
+            "{location:?} not in {rendered}"
+        );
     }
-    prop_assert_eq!(
-        to_json(&diagnostics).as_array().map(Vec::len),
-        Some(diagnostics.len())
-    );
+
+    let json_length = to_json(&diagnostics).as_array().map(Vec::len);
+    prop_assert_eq!(json_length, Some(diagnostics.len()));
     Ok(())
 }
 

@@ -2,7 +2,8 @@
 //! several.
 //!
 //! Both implement `Deserialize` and `JsonSchema` for any [`FromText`] type, including types from
-//! other crates.
+//! other crates. Every value keeps its *span*, the byte range at which it was written, so that a
+//! diagnostic can point to it.
 
 use std::{borrow::Cow, fmt, ops::Range};
 
@@ -23,10 +24,8 @@ pub(super) const NO_SPAN: Span = usize::MAX..usize::MAX;
 
 /// Returns the later span. A conflict between two keys is reported at the one written last.
 pub(super) fn later_span(one: Option<&Span>, other: Option<&Span>) -> Option<Span> {
-    one.into_iter()
-        .chain(other)
-        .max_by_key(|span| span.start)
-        .cloned()
+    let known_spans = [one, other].into_iter().flatten();
+    known_spans.max_by_key(|span| span.start).cloned()
 }
 
 /// An error from parsing one value. It has no location.
@@ -44,6 +43,8 @@ impl ParseError {
         }
     }
 
+    /// Adds a suggested fix.
+    #[must_use]
     pub(super) fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -59,16 +60,18 @@ pub(super) struct Located<T> {
 }
 
 impl<T> Located<T> {
+    /// Creates a value that was written at `span`, or a built-in default if that is [`NO_SPAN`].
     pub(super) fn new(value: T, span: Span) -> Self {
-        Self {
-            value,
-            span: (span != NO_SPAN).then_some(span),
-        }
+        let span = if span == NO_SPAN { None } else { Some(span) };
+        Self { value, span }
     }
 
     /// Returns the value's position in the file, or `None` if the value was inherited from `base`.
     pub(super) fn span_if_overridden(&self, base: &Self) -> Option<Span> {
-        self.span.clone().filter(|_| self.span != base.span)
+        if self.span == base.span {
+            return None;
+        }
+        self.span.clone()
     }
 }
 
@@ -124,11 +127,12 @@ impl<T: FromText> FromText for Option<T> {
     }
 }
 
-fn expected(description: &str, choices: &[&str]) -> String {
-    if choices.is_empty() {
-        description.to_owned()
+/// Returns the text that completes "expected …" for a `T`.
+fn expected<T: FromText>() -> String {
+    if T::CHOICES.is_empty() {
+        T::EXPECTED.to_owned()
     } else {
-        format!("{description} {}", quoted_list(choices))
+        format!("{} {}", T::EXPECTED, quoted_list(T::CHOICES))
     }
 }
 
@@ -143,7 +147,8 @@ pub(super) struct ValueError {
 }
 
 impl ValueError {
-    /// Converts to a serde error. That can hold only a message, so the fields are encoded as JSON.
+    /// Converts to a serde error. A serde error holds only a message, so the fields are encoded in
+    /// it as JSON.
     pub(super) fn into_serde<E: Error>(self) -> E {
         E::custom(serde_json::to_string(&self).unwrap_or_default())
     }
@@ -151,15 +156,16 @@ impl ValueError {
     /// Reverses [`Self::into_serde`]. Also accepts the errors of toml itself, such as an integer
     /// overflow.
     pub(super) fn from_serde(error: &toml::de::Error) -> Self {
-        let decoded = serde_json::from_str(error.message()).unwrap_or_else(|_| Self {
+        let mut decoded = serde_json::from_str(error.message()).unwrap_or_else(|_| Self {
             span: None,
             error: ParseError::new(error.message()),
             redacted: Some("unexpected type".to_owned()),
         });
-        Self {
-            span: decoded.span.or(error.span()),
-            ..decoded
+
+        if decoded.span.is_none() {
+            decoded.span = error.span();
         }
+        decoded
     }
 }
 
@@ -170,7 +176,7 @@ pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result
         let redacted = if T::ERRORS_OMIT_INPUT {
             None
         } else {
-            Some(format!("expected {}", expected(T::EXPECTED, T::CHOICES)))
+            Some(format!("expected {}", expected::<T>()))
         };
         ValueError {
             span,
@@ -182,9 +188,12 @@ pub(super) fn parse_value<T: FromText>(text: &str, span: Option<Span>) -> Result
 
 impl<'de, T: FromText> Deserialize<'de> for Located<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = Spanned::<Text>::deserialize(deserializer)?;
-        match parse_value(&text.get_ref().0, Some(text.span())) {
-            Ok(value) => Ok(Self::new(value, text.span())),
+        let spanned = Spanned::<Text>::deserialize(deserializer)?;
+        let span = spanned.span();
+        let Text(text) = spanned.into_inner();
+
+        match parse_value(&text, Some(span.clone())) {
+            Ok(value) => Ok(Self::new(value, span)),
             Err(error) => Err(error.into_serde()),
         }
     }
@@ -205,7 +214,7 @@ impl<T: FromText> JsonSchema for Located<T> {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let mut schema = T::schema();
-        schema.insert("title".to_owned(), expected(T::EXPECTED, T::CHOICES).into());
+        schema.insert("title".to_owned(), expected::<T>().into());
         if !T::CHOICES.is_empty() {
             schema.insert("enum".to_owned(), T::CHOICES.into());
         }
@@ -223,7 +232,12 @@ impl<T: FromText> JsonSchema for List<T> {
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let items = Located::<T>::json_schema(generator);
-        json_schema!({ "type": "array", "title": "a list in brackets", "items": items, "default": [] })
+        json_schema!({
+            "type": "array",
+            "title": "a list in brackets",
+            "items": items,
+            "default": [],
+        })
     }
 }
 
@@ -264,7 +278,8 @@ impl<'de> Visitor<'de> for TextVisitor {
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<String, A::Error> {
         let mut text = String::new();
         while let Some(Text(element)) = list.next_element()? {
-            text.extend([LIST_MARK, &element]);
+            text.push_str(LIST_MARK);
+            text.push_str(&element);
         }
         Ok(text)
     }

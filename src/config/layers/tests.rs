@@ -2,87 +2,99 @@
 
 use std::time::Duration;
 
+use http::Method;
 use oncegate_core::idempotency::policy::{Anonymous, Mode};
 
 use super::*;
 use crate::{
-    config::{Diagnostics, LoadedConfig, Severity},
+    config::{Diagnostics, LoadedConfig, Severity, render},
     proxy::ListenAddress,
     store::Location,
     upstream::Target,
 };
 
-const UPSTREAM: (&str, &str) = ("ONCEGATE_UPSTREAM", "http://variable");
-const CONTAINER: (&str, &str) = ("ONCEGATE_DEFAULTS", "container");
+/// The name and value of an environment variable.
+type Variable<'a> = (&'a str, &'a str);
+
+const UPSTREAM: Variable = ("ONCEGATE_UPSTREAM", "http://variable");
+const CONTAINER: Variable = ("ONCEGATE_DEFAULTS", "container");
+
+/// A file that has only a route.
 const ROUTE: &str = "[[route]]\nname = 'pay'\npath = '/pay/{id}'\nretention = '7d'\n";
 
-/// Loads the layers. `text` is the content of `/etc/a.toml`.
+/// Loads the layers. `text` is the content of `/etc/a.toml`, or `None` to run without a file.
 fn load(
     text: Option<&str>,
-    variables: &[(&str, &str)],
+    variables: &[Variable],
     flags: Flags,
 ) -> Result<LoadedConfig, Diagnostics> {
     let variables = variables
         .iter()
         .map(|&(name, value)| (name.to_owned(), value.to_owned()))
         .collect();
-    ConfigSource {
+    let source = ConfigSource {
         file: text.map(|_| "/etc/a.toml".into()),
         flags,
         variables,
-    }
-    .load_text(text.unwrap_or_default())
+    };
+
+    source.load_text(text.unwrap_or_default())
 }
 
+/// Loads a file and variables, without flags.
+fn load_file(text: &str, variables: &[Variable]) -> Result<LoadedConfig, Diagnostics> {
+    load(Some(text), variables, Flags::default())
+}
+
+/// Returns `--upstream` with `url`, and a `--require` for each element of `require`.
 fn upstream_flag(url: &str, require: &[&str]) -> Flags {
-    let require = require.iter().map(|&text| text.to_owned()).collect();
     Flags {
         upstream: Some(url.to_owned()),
-        require,
+        require: require.iter().map(|&text| text.to_owned()).collect(),
         ..Flags::default()
     }
 }
 
 fn warnings(loaded: &LoadedConfig) -> Vec<&str> {
-    let warnings = loaded
+    loaded
         .warnings
         .iter()
-        .filter(|diagnostic| diagnostic.severity == Severity::Warning);
-    warnings
+        .filter(|diagnostic| diagnostic.severity == Severity::Warning)
         .map(|diagnostic| diagnostic.message.as_str())
         .collect()
+}
+
+fn token_file(loaded: &LoadedConfig) -> Option<PathBuf> {
+    let file = loaded.settings.admin.token_file.as_ref()?;
+    Some(file.path.clone())
 }
 
 #[test]
 fn upstream_flag_alone_protects_post_and_patch() {
     let loaded = load(None, &[], upstream_flag("http://127.0.0.1:9000", &[])).unwrap();
+
     let settings = &loaded.settings;
-    assert_eq!(
-        settings.upstream.targets,
-        [Target::Tcp {
-            host: "127.0.0.1".to_owned(),
-            port: 9000
-        }]
-    );
+    let target = Target::Tcp {
+        host: "127.0.0.1".to_owned(),
+        port: 9000,
+    };
+    assert_eq!(settings.upstream.targets, [target]);
     assert_eq!(
         settings.store.location,
         Location::File("oncegate.db".into())
     );
-    assert_eq!(
-        settings.admin.token_file.clone().map(|file| file.path),
-        Some("oncegate.token".into())
-    );
+    assert_eq!(token_file(&loaded), Some("oncegate.token".into()));
     assert_eq!(
         settings.proxy.listen,
         ListenAddress::Tcp("127.0.0.1:8080".to_owned())
     );
+
     let policy = &settings.routes.defaults.policy;
-    assert_eq!(
-        (policy.mode, policy.scope.anonymous),
-        (Mode::Enforce, Anonymous::Share)
-    );
+    assert_eq!(policy.mode, Mode::Enforce);
+    assert_eq!(policy.scope.anonymous, Anonymous::Share);
     assert_eq!(policy.methods, [Method::POST, Method::PATCH]);
-    assert_eq!(warnings(&loaded), [""; 0]);
+
+    assert_eq!(warnings(&loaded), Vec::<&str>::new());
 }
 
 #[test]
@@ -92,81 +104,57 @@ fn anonymous_callers_are_rejected_outside_the_quick_start() {
         load(None, &[CONTAINER], Flags::default()),
         load(Some(""), &[], upstream_flag("http://a", &[])),
     ] {
-        assert_eq!(
-            loaded
-                .unwrap()
-                .settings
-                .routes
-                .defaults
-                .policy
-                .scope
-                .anonymous,
-            Anonymous::Reject
-        );
+        let routes = loaded.unwrap().settings.routes;
+        assert_eq!(routes.defaults.policy.scope.anonymous, Anonymous::Reject);
     }
 }
 
 #[test]
 fn each_layer_overrides_those_below_it() {
-    let listen = |file, variable, flag: Option<&str>| {
+    let literal = "server.listen = 'file:1'";
+    let reference = "server.listen = '${ONCEGATE_LISTEN:-file:1}'";
+    let by_flag = "`server.listen` is overridden by --listen";
+    let by_variable = "`server.listen` is overridden by ONCEGATE_LISTEN";
+
+    for (file, variable, flag, expected_address, expected_warning) in [
+        (literal, "variable:1", Some("flag:1"), "flag:1", by_flag),
+        (literal, "variable:1", None, "variable:1", by_variable),
+        ("", "not used", Some("flag:1"), "flag:1", ""),
+        (literal, "", None, "file:1", ""),
+        ("", "", None, "0.0.0.0:8080", ""),
+        (reference, "variable:1", None, "variable:1", ""),
+    ] {
+        let variables = [CONTAINER, ("ONCEGATE_LISTEN", variable)];
         let flags = Flags {
             listen: flag.map(str::to_owned),
             ..Flags::default()
         };
-        let loaded = load(
-            Some(file),
-            &[CONTAINER, ("ONCEGATE_LISTEN", variable)],
-            flags,
-        )
-        .unwrap();
-        let ListenAddress::Tcp(address) = &loaded.settings.proxy.listen else {
-            panic!("a TCP address")
-        };
-        format!("{address} {}", warnings(&loaded).concat())
-    };
-    let file = "server.listen = 'file:1'";
-    assert_eq!(
-        listen(file, "variable:1", Some("flag:1")),
-        "flag:1 `server.listen` is overridden by --listen"
-    );
-    assert_eq!(
-        listen(file, "variable:1", None),
-        "variable:1 `server.listen` is overridden by ONCEGATE_LISTEN"
-    );
-    assert_eq!(listen("", "not used", Some("flag:1")), "flag:1 ");
-    assert_eq!(listen(file, "", None), "file:1 ");
-    assert_eq!(listen("", "", None), "0.0.0.0:8080 ");
-    assert_eq!(
-        listen(
-            "server.listen = '${ONCEGATE_LISTEN:-file:1}'",
-            "variable:1",
-            None
-        ),
-        "variable:1 "
-    );
+
+        let loaded = load(Some(file), &variables, flags).unwrap();
+
+        let expected_listen = ListenAddress::Tcp(expected_address.to_owned());
+        assert_eq!(loaded.settings.proxy.listen, expected_listen);
+        assert_eq!(warnings(&loaded).concat(), expected_warning);
+    }
 }
 
 #[test]
 fn every_variable_sets_its_key_and_is_never_quoted() {
     for (name, key) in VARIABLES {
         let text = format!("{key} = '${{UNSET}}'");
-        let output = match load(
-            Some(&text),
-            &[CONTAINER, (name, "S3 CRET")],
-            Flags::default(),
-        ) {
-            Ok(loaded) => crate::config::render(&loaded.warnings, false),
+
+        let output = match load_file(&text, &[CONTAINER, (name, "S3 CRET")]) {
+            Ok(loaded) => render(&loaded.warnings, false),
             Err(diagnostics) => diagnostics.render(false),
         };
-        assert!(
-            output.contains(&format!("`{key}` is overridden by {name}")),
-            "{output}"
-        );
+
+        let warning = format!("`{key}` is overridden by {name}");
+        assert!(output.contains(&warning), "{output}");
+
+        // The warning's hint says "do not set", which is not an error about `${UNSET}`.
+        let without_hint = output.replace("do not set", "");
         for unexpected in ["S3", "unknown", "not set"] {
-            assert!(
-                !output.replace("do not set", "").contains(unexpected),
-                "{output}"
-            );
+            assert!(!without_hint.contains(unexpected), "{output}");
         }
     }
 }
@@ -180,27 +168,24 @@ fn overridden_secrets_are_not_quoted() {
         ("ONCEGATE_STORE_PASSWORD", "a@${file:b}/$${c}"),
         ("ONCEGATE_ADMIN_TOKEN", "${d}"),
     ];
-    let loaded = load(Some(text), &variables, Flags::default()).unwrap();
+
+    let loaded = load_file(text, &variables).unwrap();
+
     assert_eq!(warnings(&loaded).len(), 3);
-    assert!(!crate::config::render(&loaded.warnings, false).contains("S3"));
+    assert!(!render(&loaded.warnings, false).contains("S3"));
+
     // References in variables are not expanded.
-    assert_eq!(
-        loaded
-            .settings
-            .store
-            .location
-            .credentials()
-            .password
-            .as_deref(),
-        Some("a@${file:b}/$${c}")
-    );
+    let credentials = loaded.settings.store.location.credentials();
+    assert_eq!(credentials.password.as_deref(), Some("a@${file:b}/$${c}"));
     assert_eq!(loaded.settings.admin.token.as_deref(), Some("${d}"));
 }
 
 #[test]
 fn token_file_variable_overrides_the_token_in_the_file() {
     let variables = [UPSTREAM, ("ONCEGATE_ADMIN_TOKEN_FILE", "t")];
-    let loaded = load(Some("admin.token = 'old'"), &variables, Flags::default()).unwrap();
+
+    let loaded = load_file("admin.token = 'old'", &variables).unwrap();
+
     assert_eq!(loaded.settings.admin.token, None);
     assert_eq!(
         warnings(&loaded),
@@ -210,39 +195,38 @@ fn token_file_variable_overrides_the_token_in_the_file() {
 
 #[test]
 fn container_defaults_complete_a_file_of_routes() {
-    let loaded = load(Some(ROUTE), &[CONTAINER], Flags::default()).unwrap();
+    let loaded = load_file(ROUTE, &[CONTAINER]).unwrap();
+
+    let default_store = Location::File("/var/lib/oncegate/oncegate.db".into());
+    assert_eq!(loaded.settings.store.location, default_store);
     assert_eq!(
-        loaded.settings.store.location,
-        Location::File("/var/lib/oncegate/oncegate.db".into())
-    );
-    assert_eq!(
-        loaded.settings.admin.token_file.map(|file| file.path),
+        token_file(&loaded),
         Some("/var/lib/oncegate/oncegate.token".into())
     );
     assert!(!loaded.has_store_url);
-    let loaded = load(
-        Some("store.url = 'file:a.db'"),
-        &[CONTAINER],
-        Flags::default(),
-    )
-    .unwrap();
+}
+
+#[test]
+fn file_overrides_the_store_of_the_container_defaults() {
+    let loaded = load_file("store.url = 'file:a.db'", &[CONTAINER]).unwrap();
+
     assert_eq!(
-        (loaded.settings.store.location, loaded.has_store_url),
-        (Location::File("/etc/a.db".into()), true)
+        loaded.settings.store.location,
+        Location::File("/etc/a.db".into())
     );
-    assert!(
-        load(
-            Some(ROUTE),
-            &[UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")],
-            Flags::default()
-        )
-        .is_err()
-    );
+    assert!(loaded.has_store_url);
+}
+
+#[test]
+fn unknown_set_of_defaults_is_an_error() {
+    let variables = [UPSTREAM, ("ONCEGATE_DEFAULTS", "docker")];
+
+    assert!(load_file(ROUTE, &variables).is_err());
 }
 
 #[test]
 fn store_and_token_of_a_system_file_are_in_the_state_directory() {
-    for (file, dir) in [
+    for (file, expected_dir) in [
         ("/etc/oncegate/oncegate.toml", "/var/lib/oncegate"),
         ("/etc//oncegate/./other.toml", "/var/lib/oncegate"),
         ("/etc/oncegate-2/oncegate.toml", "/etc/oncegate-2"),
@@ -252,20 +236,19 @@ fn store_and_token_of_a_system_file_are_in_the_state_directory() {
             file: Some(file.into()),
             ..ConfigSource::default()
         };
+        let dir = Path::new(expected_dir);
+
         let loaded = source.load_text("upstream.url = 'http://a'").unwrap();
         assert_eq!(
             loaded.settings.store.location,
-            Location::File(Path::new(dir).join("oncegate.db"))
+            Location::File(dir.join("oncegate.db"))
         );
-        assert_eq!(
-            loaded.settings.admin.token_file.map(|file| file.path),
-            Some(Path::new(dir).join("oncegate.token"))
-        );
+        assert_eq!(token_file(&loaded), Some(dir.join("oncegate.token")));
         assert!(!loaded.has_store_url);
-        let loaded = source
-            .load_text("upstream.url = 'http://a'\nadmin.token_file = ''")
-            .unwrap();
-        assert_eq!(loaded.settings.admin.token_file, None);
+
+        let without_token_file = "upstream.url = 'http://a'\nadmin.token_file = ''";
+        let loaded = source.load_text(without_token_file).unwrap();
+        assert_eq!(token_file(&loaded), None);
     }
 }
 
@@ -275,33 +258,39 @@ fn relative_paths_outside_the_file_start_at_the_working_directory() {
         ("ONCEGATE_STORE", "file:a.db"),
         ("ONCEGATE_ADMIN_TOKEN_FILE", "token"),
     ];
-    let settings = load(Some(""), &variables, upstream_flag("unix:/a, unix:b", &[]))
-        .unwrap()
-        .settings;
+    let flags = upstream_flag("unix:/a, unix:b", &[]);
+
+    let loaded = load(Some(""), &variables, flags).unwrap();
+
     let dir = std::env::current_dir().unwrap();
-    assert_eq!(settings.store.location, Location::File(dir.join("a.db")));
     assert_eq!(
-        settings.admin.token_file.map(|file| file.path),
-        Some(dir.join("token"))
+        loaded.settings.store.location,
+        Location::File(dir.join("a.db"))
     );
+    assert_eq!(token_file(&loaded), Some(dir.join("token")));
     assert_eq!(
-        settings.upstream.targets,
+        loaded.settings.upstream.targets,
         [Target::Unix("/a".into()), Target::Unix(dir.join("b"))]
     );
 }
 
 #[test]
 fn unknown_variables_get_a_warning() {
+    let text = "store.namespace = '${ONCEGATE_NAME}${ONCEGATE_STORE_NAME:-a}'";
     let variables = [
         UPSTREAM,
+        // These are unknown.
         ("ONCEGATE_STORES", "redis://a"),
+        ("ONCEGATE_PORT", "8080"),
+        // These are empty, which means unset.
         ("ONCEGATE_STORE_URL", ""),
+        ("ONCEGATE_EMPTY", ""),
+        // The file refers to these.
         ("ONCEGATE_STORE_NAME", "used-by-the-file"),
+        ("ONCEGATE_NAME", "used-by-the-file"),
+        // Kubernetes sets these for Services.
         ("ONCEGATE_STORE_PORT", "tcp://10.0.0.2:6379"),
         ("ONCEGATE_UPSTREAM_SERVICE_HOST", "10.0.0.3"),
-        ("ONCEGATE_PORT", "8080"),
-        ("ONCEGATE_EMPTY", ""),
-        ("ONCEGATE_NAME", "used-by-the-file"),
         ("ONCEGATE_SERVICE_HOST", "10.0.0.1"),
         ("ONCEGATE_REDIS_SERVICE_PORT", "6379"),
         ("ONCEGATE_REDIS_SERVICE_PORT_REDIS", "6379"),
@@ -309,12 +298,9 @@ fn unknown_variables_get_a_warning() {
         ("ONCEGATE_REDIS_PORT_6379_TCP", "tcp://10.0.0.2:6379"),
         ("ONCEGATE_REDIS_PORT_6379_TCP_ADDR", "10.0.0.2"),
     ];
-    let loaded = load(
-        Some("store.namespace = '${ONCEGATE_NAME}${ONCEGATE_STORE_NAME:-a}'"),
-        &variables,
-        Flags::default(),
-    )
-    .unwrap();
+
+    let loaded = load_file(text, &variables).unwrap();
+
     assert_eq!(
         warnings(&loaded),
         [
@@ -322,23 +308,23 @@ fn unknown_variables_get_a_warning() {
             "unknown variable ONCEGATE_STORES is ignored"
         ]
     );
-    let errors = load(
-        Some(""),
-        &[("ONCEGATE_UPSTRAEM", "http://a")],
-        Flags::default(),
-    )
-    .unwrap_err()
-    .to_string();
-    assert!(
-        errors.ends_with("ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)"),
-        "{errors}"
-    );
+}
+
+#[test]
+fn misspelled_variable_gets_a_suggestion() {
+    let variables = [("ONCEGATE_UPSTRAEM", "http://a")];
+
+    let errors = load_file("", &variables).unwrap_err().to_string();
+
+    let expected = "ONCEGATE_UPSTRAEM is ignored (did you mean ONCEGATE_UPSTREAM?)";
+    assert!(errors.ends_with(expected), "{errors}");
 }
 
 #[test]
 fn unknown_store_and_upstream_variables_are_errors() {
     // Neither a comment nor an escaped reference uses a variable.
     let text = "# url = '${ONCEGATE_STORE_URL}'\nadmin.token = '$${ONCEGATE_UPSTREAM_URL}'";
+
     for (name, hint) in [
         ("ONCEGATE_STORE_URL", "did you mean ONCEGATE_STORE?"),
         ("ONCEGATE_UPSTREAM_URL", "did you mean ONCEGATE_UPSTREAM?"),
@@ -353,102 +339,84 @@ fn unknown_store_and_upstream_variables_are_errors() {
             "ONCEGATE_UPSTREAM for `upstream.url`",
         ),
     ] {
-        let errors = load(Some(text), &[UPSTREAM, (name, "S3")], Flags::default())
-            .unwrap_err()
-            .render(false);
-        assert!(
-            errors.starts_with(&format!("error: unknown variable {name}\n")),
-            "{errors}"
-        );
-        assert!(errors.contains(hint) && !errors.contains("S3"), "{errors}");
+        let diagnostics = load_file(text, &[UPSTREAM, (name, "S3")]).unwrap_err();
+        let errors = diagnostics.render(false);
+
+        let first_line = format!("error: unknown variable {name}\n");
+        assert!(errors.starts_with(&first_line), "{errors}");
+        assert!(errors.contains(hint), "{errors}");
+        assert!(!errors.contains("S3"), "{errors}");
     }
 }
 
 #[test]
 fn list_flags_are_comma_separated() {
-    let load = |networks: &str| {
-        let trusted_proxies = Some(networks.to_owned());
-        load(
-            None,
-            &[],
-            Flags {
-                trusted_proxies,
-                ..upstream_flag("http://a,http://b", &[])
-            },
-        )
+    let flags = |networks: &str| Flags {
+        trusted_proxies: Some(networks.to_owned()),
+        ..upstream_flag("http://a,http://b", &[])
     };
-    let LoadedConfig { settings, .. } = load("10.0.0.0/8, ::1").unwrap();
+
+    let settings = load(None, &[], flags("10.0.0.0/8, ::1")).unwrap().settings;
     assert_eq!(settings.upstream.targets.len(), 2);
     assert_eq!(
         settings.proxy.trusted_proxies,
         ["10.0.0.0/8", "::1/128"].map(|text| text.parse().unwrap())
     );
-    let error = load("10.0.0.0/8,balancer").unwrap_err().to_string();
-    assert!(
-        error.starts_with("command line:2:19: `balancer` is not a network"),
-        "{error}"
-    );
+
+    let error = load(None, &[], flags("10.0.0.0/8,balancer")).unwrap_err();
+    let expected = "command line:2:19: `balancer` is not a network";
+    assert!(error.to_string().starts_with(expected), "{error}");
 }
 
 #[test]
 fn require_flag_adds_route() {
+    // The last two flags differ only in spacing, so they add one route.
     let flags = upstream_flag("http://a", &["POST /payments/{id}", "PUT  /b", "PUT /b"]);
-    let LoadedConfig { settings, .. } = load(None, &[], flags).unwrap();
-    let [payments, put] = settings.routes.routes.as_slice() else {
+
+    let table = load(None, &[], flags).unwrap().settings.routes;
+
+    let [payments, put] = table.routes.as_slice() else {
         panic!("two routes")
     };
     assert_eq!(payments.name.to_string(), "POST /payments/{id}");
     assert_eq!(payments.policy.methods, [Method::POST]);
     assert!(payments.policy.key.required);
     assert_eq!(payments.policy.scope.anonymous, Anonymous::Share);
-    assert_eq!(
-        (put.matcher.path.as_str(), put.policy.methods.as_slice()),
-        ("/b", [Method::PUT].as_slice())
-    );
-    assert!(!settings.routes.defaults.policy.key.required);
-    assert!(
-        settings
-            .routes
-            .candidates(&Method::POST, "x", "/payments/1")[0]
-            .policy
-            .key
-            .required
-    );
+
+    assert_eq!(put.matcher.path.as_str(), "/b");
+    assert_eq!(put.policy.methods, [Method::PUT]);
+
+    let candidates = table.candidates(&Method::POST, "x", "/payments/1");
+    assert!(candidates[0].policy.key.required);
+    assert!(!table.defaults.policy.key.required);
 }
 
 #[test]
 fn require_flag_inherits_the_defaults_of_a_file_but_refuses_its_routes() {
     let flags = || upstream_flag("http://a", &["POST /pay/1"]);
+
     let loaded = load(Some("defaults.retention = '7d'"), &[], flags()).unwrap();
-    let policy = &loaded
-        .settings
-        .routes
-        .candidates(&Method::POST, "x", "/pay/1")[0]
-        .policy;
-    assert_eq!(
-        (policy.key.required, policy.retention),
-        (true, Duration::from_secs(7 * 86_400))
-    );
+    let table = &loaded.settings.routes;
+    let policy = &table.candidates(&Method::POST, "x", "/pay/1")[0].policy;
+    assert!(policy.key.required);
+    assert_eq!(policy.retention, Duration::from_secs(7 * 86_400));
+
     let errors = load(Some(ROUTE), &[], flags()).unwrap_err().to_string();
-    assert!(
-        errors.contains("--require cannot be used with a file that has routes"),
-        "{errors}"
-    );
+    let expected = "--require cannot be used with a file that has routes";
+    assert!(errors.contains(expected), "{errors}");
 }
 
 #[test]
 fn diagnostics_name_the_layer_of_each_invalid_value() {
+    let variables = [("ONCEGATE_ADMIN_TOKEN", "two words")];
     let flags = Flags {
         listen: Some("8080".to_owned()),
         store: Some("redis://:hunter2@".to_owned()),
         ..upstream_flag("ftp://a", &["/a", "post /b"])
     };
-    let diagnostics = load(
-        Some("log.path = 1"),
-        &[("ONCEGATE_ADMIN_TOKEN", "two words")],
-        flags,
-    )
-    .unwrap_err();
+
+    let diagnostics = load(Some("log.path = 1"), &variables, flags).unwrap_err();
+
     let expected = "\
 error: expected true or false, found integer
  --> /etc/a.toml:1:12
@@ -456,7 +424,8 @@ error: expected true or false, found integer
 1 | log.path = 1
   |            ^
 
-error: invalid value from `ONCEGATE_ADMIN_TOKEN`: the token contains characters that are not allowed in a Bearer token
+error: invalid value from `ONCEGATE_ADMIN_TOKEN`: the token contains characters that are not \
+allowed in a Bearer token
  --> environment:1:1
   |
 1 | ONCEGATE_ADMIN_TOKEN
@@ -509,32 +478,25 @@ error: method `post` must be uppercase
 
 #[test]
 fn wait_replicas_is_read_and_reported_once() {
-    let load = |store, replicas| {
-        load(
-            None,
-            &[
-                UPSTREAM,
-                ("ONCEGATE_STORE", store),
-                ("ONCEGATE_WAIT_REPLICAS", replicas),
-            ],
-            Flags::default(),
-        )
+    let load_store = |store, replicas| {
+        let variables = [
+            UPSTREAM,
+            ("ONCEGATE_STORE", store),
+            ("ONCEGATE_WAIT_REPLICAS", replicas),
+        ];
+        load(None, &variables, Flags::default())
     };
-    assert_eq!(
-        load("redis+cluster://localhost", "1")
-            .unwrap()
-            .settings
-            .store
-            .wait_replicas,
-        1
-    );
+
+    let loaded = load_store("redis+cluster://localhost", "1").unwrap();
+    assert_eq!(loaded.settings.store.wait_replicas, 1);
+
     for (store, replicas) in [
         ("redis+cluster://localhost", ""),
         ("redis+cluster://localhost", "two"),
         ("redis+sentinel://localhost/a", "101"),
         ("rediz://a", "1"),
     ] {
-        let errors = load(store, replicas).unwrap_err();
+        let errors = load_store(store, replicas).unwrap_err();
         assert_eq!(errors.0.len(), 1, "{errors}");
     }
 }

@@ -1,0 +1,112 @@
+//! Loads a part of `[admin]` and ignores the rest of the configuration.
+//!
+//! Commands that call the admin API need only its address and token. They must reach a running
+//! instance whatever else is wrong with the file, even if it is not valid TOML.
+
+use std::mem;
+
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use super::{
+    BYTE_ORDER_MARK, ConfigSource, Diagnostic, ParsedTree, de, deserialize, interpolate::Context,
+    parse_tree, validate,
+};
+use crate::admin;
+
+impl ConfigSource {
+    /// Loads only `keys` of `[admin]`.
+    ///
+    /// Also returns the errors for those keys, which then have their defaults, and a warning if the
+    /// file is not valid TOML.
+    pub(crate) fn load_admin(&self, keys: &[&str]) -> (admin::Settings, Vec<Diagnostic>) {
+        let (bytes, read_errors) = match self.read() {
+            Ok(bytes) => (bytes, Vec::new()),
+            Err(errors) => (Vec::new(), errors.0),
+        };
+        let mut text = String::from_utf8_lossy(&bytes);
+        let has_syntax_error = DeTable::parse(text.trim_start_matches(BYTE_ORDER_MARK)).is_err();
+        if has_syntax_error {
+            text = admin_lines(&text).into();
+        }
+
+        let ParsedTree {
+            mut root,
+            mut report,
+            syntax_errors: _,
+        } = parse_tree(&text, &self.name(), self);
+        retain_admin_keys(&mut root, keys);
+
+        // The diagnostics so far may be about other keys, so they are replaced.
+        report.diagnostics = read_errors;
+        if has_syntax_error {
+            let message = "invalid TOML; using the `[admin]` settings that can still be read";
+            let hint = "run `oncegate check` to find the error";
+            report.warning(None, message).hint(hint);
+        }
+
+        let env = |name: &str| self.variables.get(name).cloned();
+        let context = Context {
+            env: &env,
+            base_dir: self.base_dir(),
+        };
+        let file = deserialize(&mut root, &context, &mut report).unwrap_or_else(de::default_file);
+
+        let settings = validate::resolve_admin(&file.admin, self.base_dir());
+        (settings, report.finish())
+    }
+}
+
+/// Returns the valid lines of `text` that may belong to `[admin]`, because the parser can lose the
+/// rest of a file after a syntax error. The other lines become empty, which keeps the line numbers.
+fn admin_lines(text: &str) -> String {
+    let mut lines = Vec::new();
+    // The keys before the first header may start with `admin.`.
+    let mut may_be_in_admin = true;
+
+    for line in text.lines() {
+        let parsed = DeTable::parse(line);
+        let is_header = line.trim_start().starts_with('[');
+        if is_header {
+            may_be_in_admin = parsed
+                .as_ref()
+                .is_ok_and(|header| header.get_ref().contains_key("admin"));
+        }
+
+        if may_be_in_admin && parsed.is_ok() {
+            lines.push(line);
+        } else {
+            lines.push("");
+        }
+    }
+
+    lines.join("\n")
+}
+
+/// Removes everything from `root` except `keys` of `[admin]`.
+fn retain_admin_keys(root: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
+    retain_keys(root, &["admin"]);
+
+    if let DeValue::Table(sections) = root.get_mut()
+        && let Some(admin) = sections.get_mut("admin")
+    {
+        retain_keys(admin, keys);
+    }
+}
+
+/// Removes all keys but `keys` from `value`, if it is a table.
+fn retain_keys(value: &mut Spanned<DeValue<'_>>, keys: &[&str]) {
+    let DeValue::Table(table) = value.get_mut() else {
+        return;
+    };
+
+    let entries = mem::take(table);
+    for (key, entry) in entries {
+        let name: &str = key.get_ref();
+        if keys.contains(&name) {
+            table.insert(key, entry);
+        }
+    }
+}

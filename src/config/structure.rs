@@ -1,0 +1,180 @@
+//! Checks the TOML tree against the JSON Schema, for unknown keys and values of the wrong type.
+//!
+//! serde would detect both, but its messages can quote secrets and do not say where a misplaced key
+//! belongs.
+
+use oncegate_core::idempotency::policy::Preset;
+use serde_json::Value;
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+
+use super::{
+    report::Report,
+    schema::{DeclaredKey, SCHEMA, all_keys, is_integer_or_boolean, keys, with_type},
+    suggest::{closest_match, quoted_list},
+    types::outcome::COMBINATION_HINT,
+};
+
+/// The most keys that a hint lists. A longer list would not be readable.
+const MAX_KEYS_IN_HINT: usize = 8;
+
+/// Reports unknown keys and values of the wrong type, and marks them as rejected so that
+/// deserialization skips them.
+pub(super) fn check(root: &Spanned<DeValue<'_>>, report: &mut Report) {
+    check_value(root, &SCHEMA, "", report);
+}
+
+/// Checks `value` and everything within it. `path` is its dotted name, or empty for the root.
+fn check_value(value: &Spanned<DeValue<'_>>, schema: &Value, path: &str, report: &mut Report) {
+    // A `${…}` reference is a string even if it stands for an integer or boolean, so its type is
+    // not checked. Its span is in `expanded`, or in `rejected` if it could not be expanded.
+    let span = value.span();
+    let is_reference = report.expanded.contains_key(&span) || report.rejected.contains(&span);
+    if is_reference && is_integer_or_boolean(schema) {
+        return;
+    }
+
+    let json_type = match value.get_ref().type_str() {
+        "table" => "object",
+        same_in_json => same_in_json,
+    };
+    let Some(schema) = with_type(schema, json_type) else {
+        reject_wrong_type(value, schema, path, report);
+        return;
+    };
+
+    if let Some(list) = value.get_ref().as_array() {
+        for element in list {
+            check_value(element, &schema["items"], path, report);
+        }
+    } else if let Some(table) = value.get_ref().as_table() {
+        check_table(table, schema, path, report);
+    }
+}
+
+fn reject_wrong_type(
+    value: &Spanned<DeValue<'_>>,
+    schema: &Value,
+    path: &str,
+    report: &mut Report,
+) {
+    let expects_tables = schema["items"]["type"] == "object";
+    if expects_tables && value.get_ref().is_table() {
+        let message = format!("`{path}` must be an array of tables");
+        let hint = format!("use double brackets: `[[{path}]]`");
+        report.reject(value.span(), message).hint(hint);
+        return;
+    }
+
+    let expected = schema["title"].as_str().unwrap_or("a table");
+    let found = value.get_ref().type_str();
+    report.reject(value.span(), format!("expected {expected}, found {found}"));
+}
+
+fn check_table(table: &DeTable<'_>, schema: &Value, path: &str, report: &mut Report) {
+    // Only a table whose keys are data, such as `probe.match`, has a schema for any key.
+    let any_key_schema = schema.get("additionalProperties");
+
+    for (key, value) in table {
+        let name: &str = key.get_ref();
+
+        let Some(key_schema) = schema["properties"].get(name).or(any_key_schema) else {
+            let message = if path.is_empty() {
+                format!("unknown key `{name}`")
+            } else {
+                format!("unknown key `{name}` in `{path}`")
+            };
+            let diagnostic = report.error(Some(key.span()), message);
+            diagnostic.hint = unknown_key_hint(name, schema);
+            report.rejected.insert(value.span());
+            continue;
+        };
+
+        let key_path = if path.is_empty() {
+            name.to_owned()
+        } else {
+            format!("{path}.{name}")
+        };
+        check_value(value, key_schema, &key_path, report);
+    }
+}
+
+/// Suggests a fix for the unknown key `name` in a table with the given schema.
+fn unknown_key_hint(name: &str, table: &Value) -> Option<String> {
+    let valid_names: Vec<_> = keys(table).map(|(valid_name, _)| valid_name).collect();
+
+    let is_outcome_table = valid_names.contains(&"release_if");
+    let names_preset = name == "preset" || name.parse::<Preset>().is_ok();
+    if is_outcome_table && names_preset {
+        return Some(COMBINATION_HINT.to_owned());
+    }
+
+    // The general hint names `[defaults.outcome]`, which a route with a preset would ignore.
+    let is_beside_outcome = valid_names.contains(&"outcome");
+    if is_beside_outcome && matches!(name, "release_if" | "unknown_if") {
+        return Some(format!("`{name}` belongs in `outcome`; {COMBINATION_HINT}"));
+    }
+
+    if let Some(suggestion) = closest_match(name, valid_names.iter().copied()) {
+        return Some(format!("did you mean `{suggestion}`?"));
+    }
+    if let Some(hint) = misplaced_key_hint(name) {
+        return Some(hint);
+    }
+    if valid_names.len() <= MAX_KEYS_IN_HINT {
+        return Some(format!("valid keys are {}", quoted_list(&valid_names)));
+    }
+    None
+}
+
+/// Says which other tables have the key `name`, or a key with a similar name.
+fn misplaced_key_hint(name: &str) -> Option<String> {
+    let declared_keys = all_keys();
+
+    if declared_keys.iter().any(|key| key.name == name) {
+        let tables = tables_with(name, &declared_keys);
+        return Some(format!("`{name}` belongs in {tables}"));
+    }
+
+    let suggestion = closest_match(name, declared_keys.iter().map(|key| key.name))?;
+    let tables = tables_with(suggestion, &declared_keys);
+    Some(format!(
+        "did you mean `{suggestion}`? It belongs in {tables}"
+    ))
+}
+
+/// Lists the headers of the tables that have the key `name`, joined by "or".
+fn tables_with(name: &str, declared_keys: &[DeclaredKey]) -> String {
+    let headers: Vec<_> = declared_keys
+        .iter()
+        .filter(|key| key.name == name)
+        .map(|key| format!("`{}`", key.table))
+        .collect();
+    headers.join(" or ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::schema::defaults_schema;
+
+    #[test]
+    fn hint_names_table_of_misplaced_key() {
+        let hint_in_server = |name: &str| unknown_key_hint(name, &SCHEMA["properties"]["server"]);
+        assert_eq!(hint_in_server("lisen").unwrap(), "did you mean `listen`?");
+        assert_eq!(
+            hint_in_server("url").unwrap(),
+            "`url` belongs in `[upstream]` or `[store]`"
+        );
+        assert_eq!(
+            hint_in_server("retension").unwrap(),
+            "did you mean `retention`? It belongs in `[defaults]`"
+        );
+        assert_eq!(hint_in_server("zzzzzz"), None);
+
+        let hint_in_defaults = unknown_key_hint("name", defaults_schema());
+        assert_eq!(hint_in_defaults.unwrap(), "`name` belongs in `[[route]]`");
+    }
+}
