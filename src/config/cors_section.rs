@@ -14,11 +14,11 @@ use crate::proxy::reply::cors;
 /// The `[cors]` section: access for browser scripts on other origins.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Cors {
-    /// Exact origins, such as `https://shop.example`, whose scripts may send the key header and
-    /// read oncegate's errors and replays. The upstream still sets the CORS headers of its own
-    /// responses.
+    /// Scripts on these origins may send the key header, and read oncegate's errors and replays.
+    /// Each entry is an exact origin, such as `https://shop.example`. The upstream still sets the
+    /// CORS headers of its own responses.
     allow_origins: List<Origin>,
-    /// Also let these origins read the responses to requests with cookies
+    /// With `true`, these origins may also read the responses to requests with cookies
     /// (`credentials: "include"`).
     #[schemars(extend("default" = false))]
     allow_credentials: Located<bool>,

@@ -6,6 +6,8 @@
 //! be in the file, and `de` applies them. An `Option` defaults to `""` and a `List` to `[]`, unless
 //! the field declares another default.
 //!
+//! A link in a field's doc comment is relative to `docs/reference`.
+//!
 //! The parameters of the bounded types are the allowed range: the minimum in milliseconds for a
 //! `BoundedDuration`, and the minimum and maximum for a `BoundedInt` or, in bytes, a `BoundedSize`.
 
@@ -89,43 +91,44 @@ impl ConfigFile {
 /// The `[server]` section: the listener for client requests.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Server {
-    /// Address to listen on: `HOST:PORT` or `unix:PATH`.
+    /// oncegate listens for clients on this address: `HOST:PORT` or `unix:PATH`.
     #[schemars(extend("default" = "127.0.0.1:8080"))]
     pub(super) listen: Located<ListenAddress>,
     /// TLS for client connections. Certificate files are reloaded when they change.
     pub(super) tls: ServerTls,
-    /// Networks allowed to set `Forwarded`, `X-Forwarded-*` and `trusted-header:NAME` headers.
-    /// These headers are removed from all other requests. Example: `"10.0.0.0/8"`. Peers on a Unix
-    /// socket are always trusted.
+    /// Peers in these networks, such as `"10.0.0.0/8"`, may set `Forwarded`, `X-Forwarded-*` and
+    /// `trusted-header:NAME` headers. Peers on a Unix socket are always trusted. oncegate removes
+    /// these headers from all other requests.
     #[schemars(transform = allow_string)]
     pub(super) trusted_proxies: List<IpNet>,
-    /// Maximum concurrent client connections. Further connections wait to be accepted.
+    /// At most this many client connections are open at once. Further connections wait to be
+    /// accepted.
     #[schemars(extend("default" = 10000))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
-    /// Maximum size of the request line and headers. Larger requests, or those with over 100
-    /// headers, get 431 or 414.
+    /// The request line and headers may have this size together. A larger request gets 431 or 414.
+    /// So does a request with over 100 headers.
     #[schemars(extend("default" = "64KiB"))]
     pub(super) max_header_bytes: Located<BoundedSize<1024, { 16 << 20 }>>,
-    /// Time allowed to receive the request headers, from the first byte.
+    /// A client has this long to send the request headers. The time starts at their first byte.
     #[schemars(extend("default" = "10s"))]
     pub(super) header_timeout: Located<BoundedDuration<1>>,
-    /// Time for which the body of a protected request may stall, or fall behind 1 KiB per second,
-    /// before it gets 408.
+    /// A protected request gets 408 if its body stalls for this long. It also gets 408 if its body
+    /// falls this far behind a rate of 1 KiB per second.
     #[schemars(extend("default" = "60s"))]
     pub(super) body_timeout: Located<BoundedDuration<1>>,
-    /// Time before an idle keep-alive connection is closed. A client that reads none of its
-    /// response for four times as long is disconnected.
+    /// oncegate closes a keep-alive connection that has been idle for this long. It disconnects a
+    /// client that reads none of its response for four times as long.
     #[schemars(extend("default" = "75s"))]
     pub(super) idle_timeout: Located<BoundedDuration<1>>,
-    /// Time to keep serving at shutdown while `/readyz` fails, so that load balancers can remove
-    /// the instance.
+    /// At shutdown, oncegate keeps serving for this long while `/readyz` fails. That lets load
+    /// balancers remove the instance.
     #[schemars(extend("default" = "0s"))]
     pub(super) shutdown_delay: Located<BoundedDuration<0>>,
-    /// Time for running requests to finish after the listener closes. Protected requests that are
-    /// still running after that are recorded with an unknown outcome.
+    /// Running requests have this long to finish after the listener closes. A protected request
+    /// that is still running after that is recorded with an unknown outcome.
     #[schemars(extend("default" = "60s"))]
     pub(super) shutdown_grace: Located<BoundedDuration<0>>,
-    /// Prefix of the `type` member in error responses (RFC 9457).
+    /// The `type` member of an error response (RFC 9457) starts with this text.
     #[schemars(extend("default" = "urn:oncegate:problem:"))]
     pub(super) problem_base: Located<ProblemBase>,
 }
@@ -133,41 +136,46 @@ pub(super) struct Server {
 /// The `[upstream]` section: the API that requests are forwarded to.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Upstream {
-    /// Address of the API: `http://HOST:PORT`, `https://HOST:PORT` or `unix:PATH`. Paths are not
-    /// rewritten. With a list, requests are spread over all URLs and their DNS addresses.
+    /// oncegate forwards requests to this address: `http://HOST:PORT`, `https://HOST:PORT` or
+    /// `unix:PATH`. It does not rewrite paths. With a list, it [spreads
+    /// requests](configuration.md#load-balancing) over all URLs and their DNS addresses.
     #[schemars(required, transform = allow_string, transform = remove_defaults)]
     pub(super) url: Option<List<Target>>,
-    /// HTTP version: `auto` (negotiated over TLS, otherwise 1.1), `1.1`, or `2` (with or without
-    /// TLS).
+    /// oncegate uses this HTTP version: `auto`, `1.1` or `2`. `auto` negotiates the version over
+    /// TLS, and uses 1.1 without TLS. `2` works with or without TLS.
     #[schemars(extend("default" = "auto"))]
     pub(super) http: Located<HttpVersion>,
     /// TLS settings for an `https://` upstream.
     pub(super) tls: UpstreamTls,
-    /// Time allowed to connect. Also limits how long a protected request waits for a free
-    /// connection.
+    /// Connecting to the upstream may take this long. A protected request also waits at most this
+    /// long for a free connection.
     #[schemars(extend("default" = "2s"))]
     pub(super) connect_timeout: Located<BoundedDuration<1>>,
-    /// Time to wait for response headers before the client gets 504. A protected request continues
-    /// in the background. At most `max_execution`. A route can override it.
+    /// The client gets 504 if the response headers take longer than this. A protected request then
+    /// continues in the background. The value cannot exceed `max_execution`. A route can override
+    /// it.
     #[schemars(extend("default" = "60s"))]
     pub(super) response_timeout: Located<BoundedDuration<1>>,
-    /// Total time allowed for a protected upstream request. Must be shorter than every `retention`.
+    /// A protected upstream request may take this long in total. The value must be shorter than
+    /// every `retention`.
     #[schemars(extend("default" = "15m"))]
     pub(super) max_execution: Located<BoundedDuration<1>>,
-    /// HTTP/1.1 connections are reused only after the upstream has kept one open and idle for this
-    /// long, and then only within half of this time. `0s` closes each one after its response.
+    /// oncegate reuses HTTP/1.1 connections only after the upstream has kept one open and idle for
+    /// this long. It then reuses a connection only within half of this time. With `0s`, it closes
+    /// each connection after its response.
     #[schemars(extend("default" = "1s"))]
     pub(super) idle_reuse: Located<BoundedDuration<0>>,
-    /// Maximum concurrent protected upstream requests, including those whose outcome is being
-    /// written to the store. Further requests wait up to `connect_timeout`, then get 503. With a
-    /// `[[route]]` and a limit of 10 or more, one route can use three quarters of it, and the rest
-    /// is kept for other routes.
+    /// At most this many protected upstream requests run at once. A request also counts while its
+    /// outcome is being written to the store. A further request waits up to `connect_timeout`, and
+    /// then gets 503. Routes [share the limit](../guides/overload.md#keep-routes-apart), and part
+    /// of it can be reserved for each.
     #[schemars(extend("default" = 256))]
     pub(super) max_connections: Located<BoundedInt<1, 1_000_000>>,
-    /// The `Host` header to send: `preserve` (the client's) or `upstream` (the host in `url`).
+    /// This selects the `Host` header that the upstream gets. `preserve` sends the client's.
+    /// `upstream` sends the host in `url`.
     #[schemars(extend("default" = "preserve"))]
     pub(super) host: Located<HostPolicy>,
-    /// Forwarding headers to add: `x-forwarded`, `forwarded`, `both` or `none`.
+    /// oncegate adds these forwarding headers: `x-forwarded`, `forwarded`, `both` or `none`.
     #[schemars(extend("default" = "x-forwarded"))]
     pub(super) forwarded: Located<ForwardedStyle>,
 }
@@ -175,64 +183,66 @@ pub(super) struct Upstream {
 /// The `[store]` section: storage for idempotency records.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Store {
-    /// Store location: `file:PATH` (embedded, durable), `memory:` (lost on exit), or a
-    /// `postgres://`, `redis://`, `redis+unix:`, `redis+sentinel://` or `redis+cluster://` URL. For
-    /// Redis with TLS, use `rediss://`, `rediss+sentinel://` or `rediss+cluster://`. `valkey` can
-    /// replace `redis` in each scheme. Credentials from `${file:PATH}` are read again for each new
-    /// connection. For a configuration in `/etc/oncegate`, the default is in `/var/lib/oncegate`.
+    /// This URL selects the store, such as `file:PATH`, `memory:`, `postgres://…` or `redis://…`.
+    /// [Store URLs](configuration.md#store-urls) lists every scheme. oncegate reads credentials
+    /// from `${file:PATH}` again for each new connection. The [directory of the default
+    /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "file:oncegate.db"))]
     pub(super) url: Located<Location>,
-    /// Password or token for PostgreSQL or Redis, instead of one in `url`. It is not
-    /// percent-encoded. From `${file:PATH}`, it is read again for each new connection.
+    /// oncegate uses this password or token for PostgreSQL or Redis, instead of one in `url`. The
+    /// value is not percent-encoded. oncegate reads a value from `${file:PATH}` again for each new
+    /// connection.
     pub(super) password: Located<Option<String>>,
-    /// Separates deployments in one store. Instances with the same store and namespace share their
-    /// records. 1 to 64 letters, digits, `.`, `_` or `-`.
+    /// The namespace separates deployments in one store. Instances with the same store and
+    /// namespace share their records. The name has 1 to 64 letters, digits, `.`, `_` or `-`.
     #[schemars(extend("default" = "oncegate"))]
     pub(super) namespace: Located<Namespace>,
-    /// Timeout for one store command. Reserving an idempotency key may take up to four times as
-    /// long.
+    /// One store command may take this long. Reserving an idempotency key may take up to four times
+    /// as long.
     #[schemars(extend("default" = "250ms"))]
     pub(super) timeout: Located<BoundedDuration<1>>,
-    /// Allow a Redis that can evict keys. A retry whose record was evicted is executed again.
+    /// With `true`, oncegate accepts a Redis that can evict keys. A retry whose record was evicted
+    /// executes again. See [Eviction policy](redis.md#eviction-policy).
     #[schemars(extend("default" = false))]
     pub(super) allow_eviction: Located<bool>,
-    /// Confirms that `maxmemory-policy` is `noeviction` on a Redis that does not report it, which
-    /// is otherwise rejected. Has no effect on a Redis that reports its policy.
+    /// oncegate rejects a Redis that does not report its `maxmemory-policy`. With `true`, you
+    /// confirm that the policy is `noeviction`, and oncegate accepts that Redis. The setting has no
+    /// effect on a Redis that reports its policy.
     #[schemars(extend("default" = false))]
     pub(super) assume_noeviction: Located<bool>,
-    /// Confirms that a PostgreSQL with `fsync = off`, which is otherwise rejected, has a storage
-    /// layer that makes commits durable, as Neon does. If it has none, a crash can lose records,
-    /// and their retries execute again.
+    /// oncegate rejects a PostgreSQL with `fsync = off`. With `true`, you confirm that its storage
+    /// layer makes commits durable, as Neon's does, and oncegate accepts it. Without such a layer,
+    /// a crash can lose records, and their retries execute again.
     #[schemars(extend("default" = false))]
     pub(super) assume_durable: Located<bool>,
-    /// How long new keys get 503 after Redis has lost data. Afterwards, a retry of a lost key is
-    /// executed again.
+    /// New keys get 503 for this long after Redis has lost data. Afterwards, a retry of a lost key
+    /// executes again. See [Quarantine](redis.md#quarantine).
     #[schemars(extend("default" = "60s"))]
     pub(super) quarantine: Located<BoundedDuration<1000>>,
-    /// Size limit of the embedded or PostgreSQL store. When it is full, new keys get 503 and
-    /// replays still work. The embedded store also stops when its disk is nearly full, and its
-    /// write-ahead log uses 8 to 32 MiB more. For PostgreSQL, set it well below the server's free
-    /// space, which oncegate cannot see.
+    /// The embedded or PostgreSQL store can grow to this size. [When it is
+    /// full](limits.md#when-the-store-fills), new keys get 503, and replays still work. The
+    /// embedded store also stops when its disk is nearly full. Its write-ahead log uses 8 to 32 MiB
+    /// more. For PostgreSQL, stay well below the server's free space, which oncegate cannot see.
     #[schemars(extend("default" = "8GiB"))]
     pub(super) max_size: Located<BoundedSize<{ 1 << 20 }, UNLIMITED_SIZE>>,
-    /// Key for encrypting stored responses and references: 32 random bytes in base64, preferably
-    /// from `${file:PATH}`. In a list, the first key encrypts, all keys decrypt, and `""` accepts
-    /// unencrypted responses. Generate one with `openssl rand -base64 32`.
+    /// This key encrypts stored responses and references. It is 32 random bytes in base64, such as
+    /// the output of `openssl rand -base64 32`. It should come from `${file:PATH}`. In a list, the
+    /// first key encrypts, and all keys decrypt. An entry `""` accepts unencrypted responses.
     #[schemars(extend("default" = ""))]
     pub(super) encryption_key: EncryptionKeys,
-    /// Key for hashing record IDs, fingerprints and credentials, in the same format. Required with
-    /// `encryption_key`. Changing it changes every record ID, so it is not meant to be rotated.
+    /// oncegate hashes record IDs, fingerprints and credentials with this key. It has the same
+    /// format as one `encryption_key`, and is required if that is set. Changing it changes every
+    /// record ID, so it is not meant to be rotated.
     #[schemars(extend("default" = ""))]
     pub(super) hash_key: Located<SecretKey>,
-    /// Number of Redis replicas that must acknowledge reserving an idempotency key and storing its
-    /// outcome. If too few acknowledge the reservation, the request gets 503. If too few
-    /// acknowledge the outcome, the response has `Idempotency-Status: unrecorded`. With `0`, a
-    /// failover can lose recent records. Required for Sentinel and Cluster; otherwise empty means
-    /// `0`.
+    /// This many Redis replicas must acknowledge the reservation of an idempotency key, and later
+    /// its outcome. With `0`, a failover can lose recent records. Sentinel and Cluster require a
+    /// value. For other URLs, an empty value means `0`. See [what happens when replicas are
+    /// missing](redis.md#when-replicas-are-missing).
     #[schemars(extend("default" = ""))]
     pub(super) wait_replicas: Located<ReplicaCount>,
-    /// Sentinel credentials: `USER:PASS` or `:PASS`. The credentials in `url` are used for Redis
-    /// itself.
+    /// oncegate sends these credentials to the Sentinels: `USER:PASS` or `:PASS`. It uses the
+    /// credentials in `url` for Redis itself.
     pub(super) sentinel_auth: Located<Option<Credentials>>,
     /// TLS settings for PostgreSQL and the `rediss` schemes. For PostgreSQL, Sentinel and Cluster,
     /// setting any key here also enables TLS.
@@ -242,15 +252,16 @@ pub(super) struct Store {
 /// The `[admin]` section: the listener for the admin API, health checks and metrics.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Admin {
-    /// Address of the admin API, health checks and metrics: `HOST:PORT` or `off`.
+    /// oncegate serves the admin API, health checks and metrics on this address: `HOST:PORT` or
+    /// `off`.
     #[schemars(extend("default" = "127.0.0.1:9180"))]
     pub(super) listen: Located<AdminListen>,
-    /// Bearer token for the admin API and the web console. If both this and `token_file` are empty,
-    /// only health checks and `/metrics` work.
+    /// The admin API and the web console require this Bearer token. If both this and `token_file`
+    /// are empty, only health checks and `/metrics` work.
     pub(super) token: Located<Option<AdminToken>>,
-    /// File that holds the token if `token` is empty. `oncegate run` creates a missing file with a
-    /// random token. Empty turns that off. For a configuration in `/etc/oncegate`, the default is
-    /// in `/var/lib/oncegate`.
+    /// If `token` is empty, this file holds the token. `oncegate run` creates a missing file with a
+    /// random token. An empty value turns the file off. The [directory of the default
+    /// file](configuration.md#default-paths) depends on where the configuration is.
     #[schemars(extend("default" = "oncegate.token"))]
     pub(super) token_file: Located<Option<PathBuf>>,
 }
@@ -258,21 +269,21 @@ pub(super) struct Admin {
 /// The `[limits]` section: resource limits for one instance.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Limits {
-    /// Total memory for protected requests, their responses and their buffers. At the limit,
-    /// stalled uploads get 503 first, then large requests. Responses up to 64 KiB are stored even
-    /// at the limit; larger ones are only forwarded, and their retries get 409
-    /// `response-not-stored`. Unread responses are aborted above three quarters of the limit.
+    /// Protected requests, their responses and their buffers share this much memory. At the limit,
+    /// stalled uploads get 503 first, and then large requests do. [When memory runs
+    /// out](limits.md#when-memory-runs-out) says which responses are not stored, and which are
+    /// aborted.
     #[schemars(extend("default" = "256MiB"))]
     pub(super) body_memory: Located<BoundedSize<1024, UNLIMITED_SIZE>>,
-    /// Maximum number of duplicate requests waiting for an original to finish. Further duplicates
-    /// get 409 immediately.
+    /// At most this many duplicate requests wait for an original to finish. Further duplicates get
+    /// 409 immediately.
     #[schemars(extend("default" = 1024))]
     pub(super) waiters: Located<BoundedInt<1, 1_000_000>>,
-    /// Maximum number of duplicate requests waiting on the same idempotency key.
+    /// At most this many duplicate requests wait on the same idempotency key.
     #[schemars(extend("default" = 32))]
     pub(super) waiters_per_key: Located<BoundedInt<1, 1_000_000>>,
-    /// Maximum new keys per credential per second, or `0` for no limit. Further keys get 503.
-    /// Retries are not counted.
+    /// Each credential may use this many new keys per second. Further keys get 503. Retries are not
+    /// counted. `0` means no limit.
     #[schemars(extend("default" = 0))]
     pub(super) new_keys_per_caller: Located<BoundedInt<0, 1_000_000>>,
 }
@@ -280,14 +291,16 @@ pub(super) struct Limits {
 /// The `[log]` section: log level and format.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Log {
-    /// Minimum log level: `error`, `warn`, `info`, `debug` or `trace`.
+    /// oncegate logs messages of this level and above: `error`, `warn`, `info`, `debug` or `trace`.
     #[schemars(extend("default" = "info"))]
     pub(super) level: Located<tracing::Level>,
-    /// Log format: `text`, `json`, or `auto` (text on a terminal, otherwise JSON).
+    /// The log has this format: `text`, `json` or `auto`. `auto` means text on a terminal, and JSON
+    /// elsewhere.
     #[schemars(extend("default" = "auto"))]
     pub(super) format: Located<Format>,
-    /// Log each request's path, without the query, instead of its route's template, and list the
-    /// busiest unmatched paths in `oncegate report`. Paths can contain secrets.
+    /// With `true`, the log has each request's path, without the query, instead of its route's
+    /// template. `oncegate report` then also lists the busiest unmatched paths. Paths can contain
+    /// secrets.
     #[schemars(extend("default" = false))]
     pub(super) path: Located<bool>,
 }
@@ -295,8 +308,8 @@ pub(super) struct Log {
 /// The `[telemetry]` section: OpenTelemetry trace export.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Telemetry {
-    /// OTLP/HTTP collector for traces, such as `http://HOST:4318`; `/v1/traces` is appended. Empty
-    /// disables export. The `OTEL_*` environment variables take precedence. A build from source
-    /// needs the `otlp` feature.
+    /// oncegate exports traces to this OTLP/HTTP collector, such as `http://HOST:4318`. It appends
+    /// `/v1/traces`. An empty value disables the export. The `OTEL_*` environment variables take
+    /// precedence. A build from source needs the `otlp` feature.
     pub(super) otlp_endpoint: Located<Option<OtlpEndpoint>>,
 }

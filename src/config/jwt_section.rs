@@ -22,12 +22,13 @@ use crate::{
 /// The `[jwt]` section: verification of JWT Bearer tokens.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct Jwt {
-    /// Location of the JSON Web Key Set: an `https://` URL, or `file:PATH`. Required if a scope
-    /// uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes, a file every 2 seconds.
+    /// oncegate loads the JSON Web Key Set from here: an `https://` URL, or `file:PATH`. The
+    /// setting is required if a scope uses `jwt:CLAIM`. A URL is refreshed every 1 to 10 minutes. A
+    /// file is refreshed every 2 seconds.
     pub(super) jwks: Located<Option<JwksLocation>>,
-    /// Required value of the `iss` claim. Empty accepts any issuer.
+    /// The `iss` claim must have this value. An empty value accepts any issuer.
     pub(super) issuer: Located<Option<String>>,
-    /// The `aud` claim must contain one of these values. Empty accepts any audience.
+    /// The `aud` claim must contain one of these values. An empty list accepts any audience.
     pub(super) audience: List<String>,
 }
 

@@ -47,44 +47,48 @@ pub(super) struct Route {
 /// The keys that name a `[[route]]` and select its requests.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct RouteSelector {
-    /// Unique route name, used in logs, metrics and records. Up to 100 printable ASCII characters.
+    /// The name identifies the route in logs, metrics and records. It must be unique. It has up to
+    /// 100 printable ASCII characters.
     #[schemars(required)]
     pub(super) name: Option<Located<RouteName>>,
-    /// Path template, such as `/payments`, `/accounts/{id}/transfers` or `/files/{*rest}`.
+    /// The request's path must match this template, such as `/payments`, `/accounts/{id}/transfers`
+    /// or `/files/{*rest}`.
     #[schemars(required)]
     pub(super) path: Option<Located<PathTemplate>>,
-    /// Host to match, such as `api.example.com` or `*.example.com`. Empty matches any host.
+    /// The request's host must match this pattern, such as `api.example.com` or `*.example.com`. An
+    /// empty value matches any host.
     pub(super) host: Located<Option<HostPattern>>,
-    /// Match the path case-insensitively. Set this if the upstream does.
+    /// With `true`, the path is matched case-insensitively. Set this if the upstream ignores case.
     #[schemars(extend("default" = false))]
     pub(super) ignore_case: Located<bool>,
-    /// Conditions on the request, which must all hold: `FIELD` if it is present, or `FIELD=VALUE`.
-    /// A field is `json:/POINTER`, `xml:/PATH`, `form:NAME`, `query:NAME` or `header:NAME`.
+    /// All of these conditions must hold for the request. `FIELD` holds if the field is present.
+    /// `FIELD=VALUE` holds if it has that value. A field is `json:/POINTER`, `xml:/PATH`,
+    /// `form:NAME`, `query:NAME` or `header:NAME`.
     pub(super) when: List<Condition>,
 }
 
 /// The keys that are valid in both `[defaults]` and `[[route]]`.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Rules {
-    /// `enforce` protects requests, `shadow` forwards them and counts what `enforce` would have
-    /// done, and `off` only forwards.
+    /// `enforce` protects requests. `shadow` forwards them, and counts what `enforce` would have
+    /// done. `off` only forwards them.
     #[schemars(extend("default" = "enforce"))]
     pub(super) mode: Located<Mode>,
-    /// Methods to protect. A route matches only these methods.
+    /// oncegate protects requests with these methods. A route matches only these methods.
     #[schemars(extend("default" = ["POST", "PATCH"]))]
     pub(super) methods: List<Method>,
     /// Location and format of the idempotency key.
     pub(super) key: Key,
-    /// Credentials that identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
+    /// These credentials identify the caller: `header:NAME`, `cookie:NAME`, `query:NAME`,
     /// `jwt:CLAIM` (needs `[jwt]`), `client-cert` (needs `server.tls`), `trusted-header:NAME`
     /// (needs `server.trusted_proxies`) or `forward-auth` (needs `forward_auth`). If a request has
     /// several of them, they identify the caller together. With an empty list, all callers share
     /// their keys.
     #[schemars(extend("default" = ["header:Authorization", "header:X-API-Key"]))]
     pub(super) scope: List<ScopeSource>,
-    /// Handling of a request that has an idempotency key but none of the credentials listed in
-    /// `scope`: `reject` (400) or `share` (treat such requests as coming from one caller). Requests
-    /// with cookies are never shared.
+    /// This applies to a request that has an idempotency key but none of the credentials in
+    /// `scope`. With `reject`, it gets 400. With `share`, all such requests count as one caller.
+    /// Requests with cookies are never shared.
     #[schemars(extend("default" = "reject"))]
     pub(super) anonymous: Located<Anonymous>,
     /// The upstream lookup used by `scope = ["forward-auth"]`.
@@ -94,66 +98,68 @@ pub(super) struct Rules {
     pub(super) caller_headers: CallerHeaders,
     /// Parts of a retry that must match the original request.
     pub(super) fingerprint: Fingerprint,
-    /// Handling of a duplicate while the original is running: `reject` (409) or `wait` for its
-    /// response.
+    /// This applies to a duplicate that arrives while the original is running. With `reject`, it
+    /// gets 409. With `wait`, it waits for the original's response.
     #[schemars(extend("default" = "reject"))]
     pub(super) in_flight: Located<WhenInFlight>,
-    /// Maximum wait with `in_flight = "wait"`.
+    /// With `in_flight = "wait"`, a duplicate waits at most this long.
     #[schemars(extend("default" = "10s"))]
     pub(super) wait_timeout: Located<BoundedDuration<1>>,
-    /// Replaces `upstream.response_timeout` for the requests of this route, with or without a key.
-    /// Empty keeps it.
+    /// This replaces `upstream.response_timeout` for the route's requests, with or without a key.
+    /// An empty value keeps that timeout.
     pub(super) response_timeout: Located<Option<BoundedDuration<1>>>,
-    /// Time a running request's idempotency key stays reserved unless its instance renews the
-    /// reservation. A crashed instance is detected after this time. At least 1s and four times
-    /// `store.timeout`.
+    /// A running request's idempotency key stays reserved for this long, unless its instance renews
+    /// the reservation. A crashed instance is detected after this time. The value must be at least
+    /// 1s. It must also be at least four times `store.timeout`.
     #[schemars(extend("default" = "30s"))]
     pub(super) lease: Located<BoundedDuration<1000>>,
-    /// Time a record is retained. After that, the same key executes again. Make it longer than your
-    /// clients keep retrying.
+    /// A record is kept for this long. After that, the same key executes again. Make it longer than
+    /// your clients keep retrying.
     #[schemars(extend("default" = "24h"))]
     pub(super) retention: Located<BoundedDuration<1>>,
-    /// Handling of a retry when the outcome is unknown: `hold` (409), `retry` (execute again) or
-    /// `probe` (query the upstream).
+    /// This applies to a retry of a request whose outcome is unknown. With `hold`, it gets 409.
+    /// With `retry`, it executes again. With `probe`, oncegate [queries the upstream](probes.md).
     #[schemars(extend("default" = "hold"))]
     pub(super) unknown: Located<WhenUnknown>,
     /// The upstream lookup used by `unknown = "probe"`.
     pub(super) probe: Probe,
-    /// Field in which a random UUID is added to each forwarded request that has a key, so that a
-    /// probe or an operator can find its operation: `json:/POINTER` or `form:NAME`. Empty adds
-    /// nothing.
+    /// oncegate adds a random UUID in this field to each forwarded request that has a key:
+    /// `json:/POINTER` or `form:NAME`. A probe or an operator can then find the request's
+    /// operation. An empty value adds nothing.
     pub(super) stamp: Located<Option<StampField>>,
-    /// Request values to store so that operators can identify a record: up to 8 of `json:/POINTER`,
-    /// `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`, `path` and `key`. Each value is
-    /// limited to 255 bytes. Credentials are not allowed.
+    /// oncegate stores these values of the request, so that operators can identify a record. The
+    /// list has up to 8 of `json:/POINTER`, `xml:/PATH`, `header:NAME`, `form:NAME`, `query:NAME`,
+    /// `path` and `key`. Each value is limited to 255 bytes. Credentials are not allowed.
     pub(super) reference: List<ReferenceSource>,
-    /// Store the request path, without the query, until the record is completed. It is encrypted
-    /// like a reference, and omitted if `reference` has 8 entries. Set to `false` if paths contain
-    /// secrets.
+    /// With `true`, a record holds the request's path, without the query, until it is completed.
+    /// The path is encrypted like a reference. It is omitted if `reference` has 8 entries. Set this
+    /// to `false` if paths contain secrets.
     #[schemars(extend("default" = true))]
     pub(super) keep_path: Located<bool>,
     /// Which upstream statuses mean that the request was executed, was not executed, or has an
     /// unknown outcome: a table of status lists, or the preset `stripe`, `success-only` or
     /// `webhook`. Conditions can follow a preset: `["webhook", { release_if = ["body=fail"] }]`.
     pub(super) outcome: OutcomeSetting,
-    /// Status returned when a key is reused for a different request: 422 or 409.
+    /// A request gets this status if it reuses the key of a different request: 422 or 409.
     #[schemars(extend("default" = 422))]
     pub(super) mismatch_status: Located<MismatchStatus>,
-    /// Maximum body size of a protected request. Larger requests get 413.
+    /// The body of a protected request may have this size. A larger request gets 413.
     #[schemars(extend("default" = "32MiB"))]
     pub(super) max_request_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
-    /// Maximum response body size to store. A larger response is forwarded, and retries get 409.
+    /// oncegate stores a response body of up to this size. It only forwards a larger response, and
+    /// retries then get 409.
     #[schemars(extend("default" = "1MiB"))]
     pub(super) max_response_body: Located<BoundedSize<0, MAX_BODY_BYTES>>,
     /// Header filtering and authorization for replayed responses.
     pub(super) replay: Replay,
-    /// Maximum concurrent executions per route, or `0` for no limit. Further requests get 503.
-    /// Probes, `forward-auth` lookups, `replay.authorize` requests and bypassed requests count too.
-    /// `"auto"` is 512 on a `[[route]]`, and no limit for requests that match no route.
+    /// At most this many executions run at once on a route. Further requests get 503. Probes,
+    /// `forward-auth` lookups, `replay.authorize` requests and bypassed requests count too. `0`
+    /// means no limit. `"auto"` means 512 on a `[[route]]`. It means no limit for requests that
+    /// match no route.
     #[schemars(extend("default" = "auto"))]
     pub(super) max_executions: Located<Auto<BoundedInt<0, 1_000_000>>>,
-    /// Handling of requests while the store is unreachable: `reject` (503) or `bypass` (forward
-    /// unprotected).
+    /// This applies to a request that arrives while the store is unreachable. With `reject`, it
+    /// gets 503. With `bypass`, oncegate forwards it unprotected.
     #[schemars(extend("default" = "reject"))]
     pub(super) store_down: Located<OnStoreDown>,
 }
@@ -161,36 +167,39 @@ pub(super) struct Rules {
 /// A route's `key` table: the location and format of the idempotency key.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Key {
-    /// Name of the request header that carries the key. Shorthand for `sources = ["header:NAME"]`.
+    /// This request header carries the key. The setting is shorthand for
+    /// `sources = ["header:NAME"]`.
     #[schemars(extend("default" = "Idempotency-Key"))]
     pub(super) header: Located<HeaderName>,
-    /// Places to look for the key: `header:NAME`, `json:/POINTER`, `xml:/PATH`, `form:NAME`,
-    /// `query:NAME` or, as the last entry on a `[[route]]`, `request-hash`. The first one present
-    /// is used. A nested list combines several fields into one key. Set either this or `header`.
+    /// oncegate looks for the key in these places: `header:NAME`, `json:/POINTER`, `xml:/PATH`,
+    /// `form:NAME` or `query:NAME`. It uses the first one that is present. On a `[[route]]`, the
+    /// last entry can be `request-hash`. A nested list combines several fields into one key. Set
+    /// either this or `header`.
     #[schemars(extend("default" = ["header:Idempotency-Key"]))]
     pub(super) sources: List<KeySource>,
-    /// With `request-hash`, how long after a request ends an identical one is a duplicate, even if
-    /// it is intentional.
+    /// With `request-hash`, an identical request counts as a duplicate for this long after a
+    /// request ends. That holds even if the repetition is intentional.
     #[schemars(extend("default" = "10s"))]
     pub(super) window: Located<BoundedDuration<100>>,
-    /// Reject requests without a key with 400.
+    /// With `true`, a request without a key gets 400.
     #[schemars(extend("default" = false))]
     pub(super) required: Located<bool>,
-    /// Send the key header to the upstream. Set to `false` if Caddy, Traefik or another Go proxy is
-    /// in front of the application, because it may resend such requests. Applies in `enforce` mode.
+    /// With `true`, oncegate sends the key header to the upstream. Set this to `false` if Caddy,
+    /// Traefik or another Go proxy is in front of the application, because it may resend such
+    /// requests. The setting applies in `enforce` mode.
     #[schemars(extend("default" = true))]
     pub(super) forward: Located<bool>,
-    /// Maximum key length in bytes.
+    /// A key may have at most this many bytes.
     #[schemars(extend("default" = 255))]
     pub(super) max_length: Located<BoundedInt<1, 4096>>,
-    /// Regular expression that the whole key must match. Empty disables the check.
+    /// The whole key must match this regular expression. An empty value disables the check.
     pub(super) pattern: Located<Option<KeyPattern>>,
-    /// `caller` gives each caller separate keys. With `global`, the key alone names the record and
-    /// any other credential gets 409 `caller-changed`; keys must then be random.
+    /// With `caller`, each caller has separate keys. With `global`, the key alone names the record,
+    /// so keys must be random. A request with any other credential then gets 409 `caller-changed`.
     #[schemars(extend("default" = "caller"))]
     pub(super) uniqueness: Located<Uniqueness>,
-    /// Put the request path into the record ID, so that one key can be used on several paths. A
-    /// path with a dot segment or `%2F` then gets 400. `"auto"` is `true` only with
+    /// With `true`, the request's path is part of the record ID, so one key can be used on several
+    /// paths. A path with a dot segment or `%2F` then gets 400. `"auto"` means `true` only with
     /// `outcome = "webhook"`.
     #[schemars(extend("default" = "auto"))]
     pub(super) per_path: Located<Auto<bool>>,
@@ -199,13 +208,14 @@ pub(super) struct Key {
 /// A route's `fingerprint` table: the parts of a retry that must match the original request.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Fingerprint {
-    /// Body comparison mode: `auto`, `raw`, `json`, `xml`, `form`, `multipart` or `none`.
+    /// This selects [how bodies are compared](configuration.md#how-bodies-are-compared): `auto`,
+    /// `raw`, `json`, `xml`, `form`, `multipart` or `none`.
     #[schemars(extend("default" = "auto"))]
     pub(super) body: Located<BodyFormat>,
-    /// Body parts to exclude from the comparison: JSON Pointers for `json`, paths for `xml`, field
-    /// names for `form`.
+    /// The comparison ignores these parts of the body. They are JSON Pointers for `json`, paths for
+    /// `xml`, and field names for `form`.
     pub(super) ignore: List<String>,
-    /// Headers to compare in addition to `Content-Type` and `Content-Encoding`.
+    /// oncegate compares these headers in addition to `Content-Type` and `Content-Encoding`.
     pub(super) headers: List<HeaderName>,
 }
 
@@ -213,48 +223,53 @@ pub(super) struct Fingerprint {
 /// executed.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Probe {
-    /// Lookup service that gets the probe's requests instead of your API: `http://HOST:PORT` or
-    /// `unix:PATH`. It receives the caller's credentials. Empty asks your API.
+    /// The probe's requests go to this lookup service instead of your API: `http://HOST:PORT` or
+    /// `unix:PATH`. The service receives the caller's credentials. With an empty value, the probe
+    /// asks your API.
     pub(super) upstream: Located<Option<LookupService>>,
-    /// Path and query to `GET` with the caller's credentials, such as
-    /// `/payments?reference={stamp}`. The placeholders are `{stamp}`, `{since}`, `{key}`,
-    /// `{record_id}`, the route's parameters, `{json:/POINTER}`, `{xml:/PATH}`, `{form:NAME}`,
-    /// `{query:NAME}` and `{header:NAME}`.
+    /// The probe sends a `GET` for this path and query, such as `/payments?reference={stamp}`. It
+    /// uses the caller's credentials. The value can contain [placeholders](probes.md#placeholders).
     pub(super) path: Located<Option<ProbePath>>,
-    /// If the response is a list, its array: `json:/POINTER`, or `json:` for the whole body.
+    /// If the response is a list, this selects its array: `json:/POINTER`, or `json:` for the whole
+    /// body.
     pub(super) results: Located<Option<JsonPointer>>,
-    /// The members that identify the operation's element, or its object if there is no `results`,
-    /// such as `{ "/reference" = "{stamp}" }`. Required with `results`, with `timestamp`, and with
-    /// a placeholder in the query unless `upstream` is set.
+    /// These members identify the operation's element, such as `{ "/reference" = "{stamp}" }`.
+    /// Without `results`, they identify its object. See [When `match` is
+    /// required](probes.md#when-match-is-required).
     #[serde(rename = "match")]
     #[schemars(extend("default" = {}, "x-type" = "table"))]
     pub(super) conditions: BTreeMap<String, Located<Template>>,
-    /// The member that tells when an element was created or changed, such as `/created_at`, in
-    /// RFC 3339 format or Unix seconds. An element from before the first attempt is then not taken
-    /// for the operation.
+    /// This member tells when an element was created or changed, such as `/created_at`. Its value
+    /// is in RFC 3339 format or in Unix seconds. An element from before the first attempt is then
+    /// not taken for the operation.
     pub(super) timestamp: Located<Option<MemberPointer>>,
-    /// The number of results on all pages: `header:NAME` or `json:/POINTER`. With it, a complete
-    /// list without the operation means not executed. Without it, only an empty list does.
+    /// This field holds the number of results on all pages: `header:NAME` or `json:/POINTER`. If it
+    /// is set, a complete list without the operation means "not executed". Otherwise, only an empty
+    /// list means that.
     pub(super) total: Located<Option<ResponseField>>,
-    /// Path whose response is replayed instead of the element, such as `/payments/{result:/id}`.
+    /// oncegate replays the response to this path instead of the element. An example is
+    /// `/payments/{result:/id}`.
     pub(super) fetch: Located<Option<ProbePath>>,
-    /// Status to replay, from 200 to 203, or `0` to keep the status of the probe's response. With
-    /// 201, the path of `fetch` is sent in `Location`.
+    /// The replay has this status, from 200 to 203. With `0`, it has the status of the probe's
+    /// response. With 201, its `Location` is the path of `fetch`.
     #[schemars(extend("default" = 0))]
     pub(super) status: Located<BoundedInt<0, 599>>,
-    /// Statuses that mean the operation was executed, or with `match` that the lookup succeeded.
+    /// Without `match`, these statuses mean that the operation was executed. With `match`, they
+    /// mean that the lookup succeeded.
     #[schemars(extend("default" = [200]))]
     pub(super) executed: List<StatusPattern>,
-    /// Statuses that mean the operation was not executed. Not used with `match`.
+    /// These statuses mean that the operation was not executed. They are not used with `match`.
     #[schemars(extend("default" = [404]))]
     pub(super) not_executed: List<StatusPattern>,
-    /// Lets a retry execute if the probe reports "not executed" and the outcome has been unknown
-    /// for this long. It must outlast the upstream's longest request. If empty, a probe only
-    /// confirms executions.
+    /// After the verdict "not executed", a [retry can
+    /// execute](probes.md#when-a-retry-executes-again) once the outcome has been unknown for this
+    /// long. The time must outlast the upstream's longest request. With an empty value, a probe
+    /// only confirms executions.
     pub(super) settle: Located<Option<BoundedDuration<0>>>,
-    /// Test the probe. "Executed" counts only if a control with random values does not get it too.
-    /// "Not executed" counts only if a check, at most every 10 seconds, has found a just executed
-    /// operation on this instance, and none has missed in the last hour.
+    /// With `true`, oncegate tests the probe. "Executed" then counts only if a
+    /// [control](probes.md#the-control) with random values does not get that verdict too. "Not
+    /// executed" counts only if this instance's [checks allow
+    /// it](probes.md#when-checks-let-a-retry-execute).
     #[schemars(extend("default" = true))]
     pub(super) verify: Located<bool>,
 }
@@ -262,31 +277,32 @@ pub(super) struct Probe {
 /// A route's `replay` table: how stored responses are filtered, authorized and adapted.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct Replay {
-    /// Additional headers to omit from replays. Per-response headers such as `Set-Cookie` are
-    /// omitted by default.
+    /// Replays omit these headers too. By default, they omit per-response headers such as
+    /// `Set-Cookie`.
     pub(super) drop_headers: List<HeaderName>,
-    /// Headers to replay even though they are omitted by default, such as `Set-Cookie`.
+    /// Replays keep these headers, even if they are omitted by default, like `Set-Cookie`.
     pub(super) keep_headers: List<HeaderName>,
-    /// Request sent upstream with the caller's credentials before each replay, such as `GET /me`. A
-    /// non-2xx response is returned instead of the replay. Empty disables the check.
+    /// Before each replay, oncegate sends this request upstream with the caller's credentials, such
+    /// as `GET /me`. If the response is not 2xx, the client gets it instead of the replay. An empty
+    /// value disables the check.
     pub(super) authorize: Located<Option<AuthorizeRequest>>,
-    /// JSON field that may differ in a retry and is copied into its replay, such as `json:/id` for
-    /// JSON-RPC. Empty disables this.
+    /// This JSON field may differ in a retry, such as `json:/id` for JSON-RPC. oncegate copies it
+    /// from the retry into the replay. An empty value disables this.
     pub(super) echo: Located<Option<EchoField>>,
 }
 
 /// A route's `forward_auth` table: how to ask the upstream who the caller is.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct ForwardAuth {
-    /// Request sent upstream with the caller's credentials, such as `GET /me`.
+    /// oncegate sends this request upstream with the caller's credentials, such as `GET /me`.
     pub(super) request: Located<Option<AuthorizeRequest>>,
-    /// Location of the caller's ID in a 2xx response: `json:/POINTER`, `xml:/PATH` or
+    /// This field of a 2xx response holds the caller's ID: `json:/POINTER`, `xml:/PATH` or
     /// `header:NAME`.
     pub(super) identity: Located<Option<ResponseField>>,
-    /// Credential headers that this request verifies, besides `Authorization` and `Cookie`. They
-    /// are sent with it and may change between attempts.
+    /// The request verifies these credential headers, besides `Authorization` and `Cookie`. They
+    /// are sent with it. They may change between attempts.
     pub(super) headers: List<HeaderName>,
-    /// Time for which an ID is reused for identical credentials. `0s` disables the cache.
+    /// oncegate reuses an ID for identical credentials for this long. `0s` disables the cache.
     #[schemars(extend("default" = "5s"))]
     pub(super) cache_ttl: Located<BoundedDuration<0>>,
 }
@@ -295,9 +311,10 @@ pub(super) struct ForwardAuth {
 /// headers by name.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct CallerHeaders {
-    /// Additional headers that must not differ in a retry. A difference gets 409 `caller-changed`.
+    /// These additional headers must not differ in a retry. A retry in which one differs gets 409
+    /// `caller-changed`.
     pub(super) include: List<HeaderName>,
-    /// Headers that may differ in a retry, although they are named like a tenant or credential
+    /// These headers may differ in a retry, although they are named like a tenant or credential
     /// header.
     pub(super) exclude: List<HeaderName>,
 }

@@ -20,28 +20,30 @@ use crate::tls::{
 /// The `store.tls` table: TLS for connections to PostgreSQL or Redis.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ClientTls {
-    /// PEM file with the CAs that verify the server. Empty uses the system CAs.
+    /// This PEM file holds the CAs that verify the server. An empty value selects the system's CAs.
     pub(super) ca: Pem,
-    /// PEM file with the client certificate chain, for mutual TLS.
+    /// This PEM file holds the client certificate chain, for mutual TLS.
     pub(super) cert: Pem,
-    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(super) key: Pem,
-    /// Name expected in the server's certificate. Empty uses the host being connected to.
+    /// The server's certificate must have this name. An empty value selects the host that oncegate
+    /// connects to.
     pub(super) server_name: Located<Option<String>>,
 }
 
 /// The `upstream.tls` table: TLS for connections to the upstream.
 #[derive(Clone, Deserialize, JsonSchema)]
 pub(super) struct UpstreamTls {
-    /// PEM file with the CAs that verify the upstream. Empty uses the system CAs.
+    /// This PEM file holds the CAs that verify the upstream. An empty value selects the system's
+    /// CAs.
     pub(super) ca: Pem,
-    /// PEM file with the client certificate chain, for mutual TLS.
+    /// This PEM file holds the client certificate chain, for mutual TLS.
     pub(super) cert: Pem,
-    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(super) key: Pem,
-    /// Name expected in the upstream's certificate. Empty uses the host in `url`.
+    /// The upstream's certificate must have this name. An empty value selects the host in `url`.
     pub(super) server_name: Located<Option<String>>,
-    /// Verify the upstream's certificate. Disabling this is insecure.
+    /// With `true`, oncegate verifies the upstream's certificate. `false` is insecure.
     #[schemars(extend("default" = true))]
     pub(super) verify: Located<bool>,
 }
@@ -49,13 +51,14 @@ pub(super) struct UpstreamTls {
 /// The `server.tls` table: TLS for connections from clients.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ServerTls {
-    /// PEM file with the server certificate chain. Empty disables TLS.
+    /// This PEM file holds the server's certificate chain. An empty value disables TLS.
     pub(super) cert: Pem,
-    /// Private key for `cert`: a PEM file path, or `${file:/run/secrets/key}`.
+    /// This is the private key for `cert`: the path of a PEM file, or `${file:/run/secrets/key}`.
     pub(super) key: Pem,
-    /// PEM file with the CAs that verify client certificates.
+    /// This PEM file holds the CAs that verify client certificates.
     pub(super) client_ca: Pem,
-    /// Client certificate authentication: `none`, `optional` or `required`.
+    /// This selects whether clients authenticate with a certificate: `none`, `optional` or
+    /// `required`.
     #[schemars(extend("default" = "none"))]
     pub(super) client_auth: Located<ClientAuth>,
 }
