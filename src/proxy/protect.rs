@@ -1,4 +1,7 @@
 //! Handles a protected request: one with an idempotency key on an enforcing route.
+//!
+//! `identify` determines the caller, and `operation` reads the request. `acquire` then looks at the
+//! store, and its result decides whether the request is executed, cancelled or replayed.
 
 mod acquire;
 pub(super) mod auth_request;
@@ -52,8 +55,12 @@ pub(super) async fn protect(
     let identified = identify(context, route, access).await;
     let caller = match identified.map_err(|cause| context.cancel.on_unidentified(cause))? {
         Identified::Caller(caller) => caller,
-        Identified::Denied(response) => return Ok(Box::pin(deny(context, *response, upload)).await),
+        Identified::Denied(response) => {
+            let denial = Box::pin(deny(context, *response, upload)).await;
+            return Ok(denial);
+        }
     };
+
     let operation = Operation::read(context, route, key, &caller, upload, buffered, access).await?;
 
     let mut acquirer = Acquirer::new(&operation);
@@ -62,12 +69,13 @@ pub(super) async fn protect(
             Acquired::Stored(response) => return replay(&operation, response, access).await,
             Acquired::Bypass => return Box::pin(bypass(&operation, access)).await,
             Acquired::Claim(guard) if operation.intent == Intent::Cancel => {
-                return Err(Box::pin(cancel(guard, access)).await.into());
+                let answer = Box::pin(cancel(guard, access)).await;
+                return Err(answer.into());
             }
             Acquired::Claim(guard) => match execute(&operation, guard, access).await? {
                 Executed::Reply(reply) => return Ok(*reply),
-                // The lease was too old to send the request, so claim again. `acquire` limits the
-                // restarts.
+                // The lease was too old to send the request, so the loop claims the key again.
+                // `acquire` limits the number of these restarts.
                 Executed::StaleLease => {}
             },
         }
@@ -77,30 +85,25 @@ pub(super) async fn protect(
 /// Passes on the upstream's refusal to identify the caller.
 async fn deny(context: &RequestContext, response: AuthResponse, upload: &mut impl Upload) -> Reply {
     let mut reply = response.into_denial(context);
-    discard_upload(
-        &context.inbound.parts,
-        upload,
-        UnreadBody::Drain,
-        reply.response.headers_mut(),
-    )
-    .await;
+
+    let request = &context.inbound.parts;
+    let reply_headers = reply.response.headers_mut();
+    discard_upload(request, upload, UnreadBody::Drain, reply_headers).await;
+
     reply
 }
 
 /// Forwards the request without a claim, because the store is down and the route has
 /// `store_down = "bypass"`.
 async fn bypass(operation: &Operation<'_>, access: &mut AccessLog) -> Result<Reply, ProxyError> {
-    let _permit = operation.context.route_permit(operation.route)?;
-    let head = operation.context.outbound_head(RequestKind::Protected)?;
+    let context = operation.context;
+    let _permit = context.route_permit(operation.route)?;
+
+    let head = context.outbound_head(RequestKind::Protected)?;
     let body = body::full(operation.body.clone());
-    let (mut response, _) = passthrough::call_upstream(
-        operation.context,
-        head,
-        body,
-        OnDisconnect::KeepWaiting,
-        access,
-    )
-    .await;
+    let (mut response, _) =
+        passthrough::call_upstream(context, head, body, OnDisconnect::KeepWaiting, access).await;
+
     reply::strip_idempotency_headers(response.headers_mut());
     Ok(Reply {
         response,

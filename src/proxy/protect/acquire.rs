@@ -18,7 +18,7 @@ use super::{
     claim::{self, ClaimGuard},
     inflight::{ClaimKind, Waiter},
     operation::Operation,
-    probe::{self, ProbeGuard},
+    probe::{self, ProbeGuard, ProbeResult},
 };
 use crate::{
     proxy::{
@@ -33,6 +33,7 @@ use crate::{
 };
 
 /// The result of [`Acquirer::acquire`].
+#[must_use]
 pub(super) enum Acquired {
     /// The request holds the claim and must now be executed or cancelled.
     Claim(Box<ClaimGuard>),
@@ -52,9 +53,10 @@ pub(super) struct Acquirer<'a> {
     key_quota: KeyQuota,
 }
 
-/// How a request stands with `limits.new_keys_per_caller`.
+/// Whether a request must still be counted towards `limits.new_keys_per_caller`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyQuota {
+    /// The key is counted if it turns out to be new.
     Due,
     /// The key was counted before a restart, or was not new.
     Exempt,
@@ -73,11 +75,15 @@ impl<'a> Acquirer<'a> {
     /// Runs the state machine to a result. Dropping this future releases any claim that it has
     /// written.
     pub(super) async fn acquire(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
-        let (started, external_before) = (Instant::now(), access.timings.external());
+        let started = Instant::now();
+        let external_before = access.timings.external();
+
         let result = self.run(access).await;
+
         // Waits and probes record their own time. The remainder was spent on the store.
         let waits_and_probes = access.timings.external() - external_before;
         access.timings.store += started.elapsed().saturating_sub(waits_and_probes);
+
         let label = match &result {
             Ok(Acquired::Claim(_)) => "won",
             Ok(Acquired::Stored(_)) => "replay",
@@ -86,31 +92,30 @@ impl<'a> Acquirer<'a> {
             Err(_) => "rejected",
         };
         access.span.as_parent().record_step("claim", started, label);
+
         result
     }
 
-    // Rare steps are boxed to keep the per-request future small.
     async fn run(&mut self, access: &mut AccessLog) -> Result<Acquired, ProxyError> {
-        let (operation, mut event) = (self.operation, Event::Start);
-        let read_started = self.last_transition;
-        let mut io = RecordIo {
-            operation,
-            read_started,
-            held: None,
-            waiter: None,
-            probe_guard: None,
-        };
+        let mut io = RecordIo::new(self.operation, self.last_transition);
+        let mut event = Event::Start;
+        // This is how long the outcome had been unknown at the latest read.
         let mut unknown_for = None;
+
         loop {
             if let Event::Found(current) = &event {
                 unknown_for = current.as_ref().and_then(|current| current.unknown_for());
                 access.age = current.as_ref().map(|current| current.idle);
-            }
-            if let (Event::Found(Some(_)), Some(followed)) = (&event, &operation.followed) {
-                followed.record_repeated_key();
+
+                if current.is_some()
+                    && let Some(followed) = &self.operation.followed
+                {
+                    followed.record_repeated_key();
+                }
             }
 
-            event = match self.next(event) {
+            // Rare steps are boxed to keep the per-request future small.
+            event = match self.next_step(event) {
                 Step::Claim { expect, previous } => io.claim(expect, previous).await?,
                 Step::Read => io.read().await,
                 Step::Renew => Box::pin(io.renew_local_claim()).await,
@@ -130,57 +135,64 @@ impl<'a> Acquirer<'a> {
         }
     }
 
-    fn next(&mut self, event: Event) -> Step {
-        let (proxy, request) = (&self.operation.context.proxy, &self.operation.claim_request);
+    /// Reports `event` and the current situation to the state machine, and returns its next step.
+    fn next_step(&mut self, event: Event) -> Step {
+        let now = BootTime::now();
+        let elapsed = now.since(self.last_transition);
+        self.last_transition = now;
+
+        let request = &self.operation.claim_request;
+        let in_flight = &self.operation.context.proxy.in_flight;
         let situation = Situation {
-            elapsed: self.take_elapsed(),
+            elapsed,
             policy: &self.operation.route.policy,
             request,
-            local: proxy.in_flight.local_execution(&request.id),
+            local: in_flight.local_execution(&request.id),
             exceeded_limit: self.exceeded_limit(),
         };
-        let is_absent = event == Event::Found(None);
+
+        let is_record_absent = event == Event::Found(None);
         let step = self.machine.next(event, &situation);
+
+        // The state machine cannot log, and the client's 503 does not show these two causes.
         if self.machine.is_exhausted() {
             tracing::error!(
                 record_id = %request.id,
                 "record changed during every claim attempt; rejecting the request with 503"
             );
-        } else if is_absent && step == Step::Reject(Rejection::StoreUnavailable) {
+        } else if is_record_absent && step == Step::Reject(Rejection::StoreUnavailable) {
             tracing::warn!(
                 record_id = %request.id,
                 "record disappeared while a retry was being handled; rejecting the retry with 503"
             );
         }
-        step
-    }
 
-    fn take_elapsed(&mut self) -> Duration {
-        let now = BootTime::now();
-        now.since(std::mem::replace(&mut self.last_transition, now))
+        step
     }
 
     /// Returns the limit that a new execution would exceed, if any.
     fn exceeded_limit(&self) -> Option<Overload> {
-        let Operation {
-            context: RequestContext { proxy, config, .. },
-            route,
-            ..
-        } = *self.operation;
-        let caller = self.operation.claim_request.caller;
-        if proxy
-            .executions
-            .is_full(&route.name, route.policy.max_executions)
-        {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let route = self.operation.route;
+
+        let max_executions = route.policy.max_executions;
+        if proxy.executions.is_full(&route.name, max_executions) {
             return Some(Overload::Executions);
         }
+
         if limits::refuses_new_keys(&proxy.store, &config.routes, route) {
             return Some(Overload::StoreSpace);
         }
+
+        let caller = self.operation.claim_request.caller;
         let limit = config.settings.new_keys_per_caller;
-        let has_capacity = self.key_quota == KeyQuota::Exempt
-            || proxy.new_keys.has_capacity(caller, limit, Instant::now());
-        (!has_capacity).then_some(Overload::NewKeys)
+        if self.key_quota == KeyQuota::Due
+            && !proxy.new_keys.has_capacity(caller, limit, Instant::now())
+        {
+            return Some(Overload::NewKeys);
+        }
+
+        None
     }
 }
 
@@ -189,66 +201,102 @@ struct RecordIo<'a> {
     operation: &'a Operation<'a>,
     /// When the latest claim or read was sent to the store. A claim also reads any existing record.
     read_started: BootTime,
-    /// A claim that is in the store, and the precondition that it was written under.
-    held: Option<(Box<ClaimGuard>, Expect)>,
-    /// Set by the first wait. The permit counts this request among the waiters of its route.
-    waiter: Option<(Waiter<'a>, ExecutionPermit)>,
+    held: Option<HeldClaim>,
+    /// Set by the first wait.
+    waiting: Option<Waiting<'a>>,
     /// Held until the next claim or read, so that requests waiting for the probe find its result in
     /// the store.
     probe_guard: Option<ProbeGuard<'a>>,
 }
 
-impl RecordIo<'_> {
+/// A claim that is in the store, and has not yet been executed or released.
+struct HeldClaim {
+    guard: Box<ClaimGuard>,
+    /// The precondition that the claim was written under.
+    expect: Expect,
+}
+
+/// The registration of a request that waits for another one with the same key.
+struct Waiting<'a> {
+    waiter: Waiter<'a>,
+    /// Counts this request among the waiters of its route.
+    _permit: ExecutionPermit,
+}
+
+impl<'a> RecordIo<'a> {
+    fn new(operation: &'a Operation<'a>, read_started: BootTime) -> Self {
+        Self {
+            operation,
+            read_started,
+            held: None,
+            waiting: None,
+            probe_guard: None,
+        }
+    }
+
     fn id(&self) -> &RecordId {
         &self.operation.claim_request.id
     }
 
+    /// Writes a claim with a new token. `previous` is the record that a takeover replaces.
     async fn claim(
         &mut self,
         expect: Expect,
         previous: Option<Box<Record>>,
     ) -> Result<Event, Overload> {
         let Operation { context, route, .. } = *self.operation;
-        let claim = self
-            .operation
-            .claim_request
-            .to_claim(claim::random_token(), previous);
+        let token = claim::random_token();
+        let claim = self.operation.claim_request.to_claim(token, previous);
         let mut guard = Box::new(ClaimGuard::new(context, route, claim));
-        // Get the `max_executions` permit before replacing an existing record. Undoing the
+
+        // A takeover gets its `max_executions` permit before it replaces the record. Undoing the
         // replacement for lack of a permit would reset the record's age.
         if expect != Expect::Absent {
             guard.ensure_permit(route)?;
         }
-        // `UnknownFor` is the precondition for replacing an unknown outcome that a probe found to
-        // be not executed.
-        if let Expect::UnknownFor(..) = expect {
-            let action = match self.operation.intent {
-                Intent::Execute => "execute",
-                Intent::Cancel => "cancel",
-            };
-            tracing::info!(
-                record_id = %self.id(), route = %route.name,
-                "probe found that the operation was not executed; the retry will {action} it"
-            );
+
+        if is_takeover_after_probe(expect) {
+            self.log_takeover_after_probe();
         }
+
         self.read_started = BootTime::now();
         let event = guard.write(expect).await;
+
         // `UnsafeClaim` means that the claim was written but must not be used, because the store
-        // may have lost an earlier record of the key. Keep such a claim too, for the `Release` step
-        // that follows.
+        // may have lost an earlier record of the key. Such a claim is held too, for the `Release`
+        // step that follows.
         let is_written = matches!(
             event,
             Event::Done | Event::StoreFailed(StoreFailure::UnsafeClaim)
         );
-        self.held = is_written.then_some((guard, expect));
+        if is_written {
+            self.held = Some(HeldClaim { guard, expect });
+        } else {
+            drop(guard);
+            self.held = None;
+        }
+
         self.probe_guard = None;
         Ok(event)
+    }
+
+    fn log_takeover_after_probe(&self) {
+        let action = match self.operation.intent {
+            Intent::Execute => "execute",
+            Intent::Cancel => "cancel",
+        };
+
+        tracing::info!(
+            record_id = %self.id(), route = %self.operation.route.name,
+            "probe found that the operation was not executed; the retry will {action} it"
+        );
     }
 
     async fn read(&mut self) -> Event {
         self.read_started = BootTime::now();
         let result = self.operation.context.proxy.store.read(self.id()).await;
         self.probe_guard = None;
+
         match result {
             Ok(current) => Event::Found(current.map(Box::new)),
             Err(error) => {
@@ -262,128 +310,141 @@ impl RecordIo<'_> {
     /// that was lost.
     async fn renew_local_claim(&self) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
+
         if let Some(holder) = proxy.in_flight.holder(self.id()) {
-            holder.renew_now(config.settings.store_timeout * 2).await;
+            // The holder may have to finish another renewal first.
+            let max_wait = config.settings.store_timeout * 2;
+            holder.renew_now(max_wait).await;
         }
+
         Event::Done
     }
 
-    /// Waits for the record to change. The first call only registers the waiter: the execution may
-    /// have finished before that, so the state machine must check the record once more before
-    /// waiting.
+    /// Waits for the record to change.
+    ///
+    /// The first call only registers the waiter. The execution may have finished before that, so
+    /// the state machine must check the record once more before waiting.
     async fn wait(
         &mut self,
         timeout: Duration,
         access: &mut AccessLog,
     ) -> Result<Event, ProxyError> {
-        let RequestContext {
-            proxy,
-            config,
-            client,
-            ..
-        } = self.operation.context;
-        let route = self.operation.route;
-        let Some((waiter, _)) = &mut self.waiter else {
-            return Ok(self.register_waiter());
+        let Some(Waiting { waiter, .. }) = &mut self.waiting else {
+            let event = self.register_waiter();
+            return Ok(event);
         };
-        let _gauge = GaugeGuard::increment(&config.route_metrics(route).waiting);
+
+        let RequestContext { proxy, client, .. } = self.operation.context;
+        let _gauge = GaugeGuard::increment(&self.operation.metrics().waiting);
         let wait_started = Instant::now();
+
         tokio::select! {
             () = waiter.changed(timeout) => {}
-            // Stop waiting when memory is low, to free the buffered request body.
+            // When memory is low, the request gives up so that its buffered body is freed.
             () = proxy.memory.pressure() => {
                 proxy.metrics.limits_reached.inc(Limit::Waiters);
                 return Ok(Event::WaitRefused);
             }
             () = client.disconnected() => {
-                return Err(ProxyError::ClientDisconnected { started_at: self.operation.claim_request.started_at });
+                let started_at = self.operation.claim_request.started_at;
+                return Err(ProxyError::ClientDisconnected { started_at });
             }
         }
+
         access.timings.waited += wait_started.elapsed();
         Ok(Event::Done)
     }
 
     fn register_waiter(&mut self) -> Event {
+        let Some(waiting) = self.try_start_waiting() else {
+            let metrics = &self.operation.context.proxy.metrics;
+            metrics.limits_reached.inc(Limit::Waiters);
+            return Event::WaitRefused;
+        };
+
+        self.waiting = Some(waiting);
+        Event::Done
+    }
+
+    /// Returns `None` if the route, the key or the whole process has too many waiters.
+    fn try_start_waiting(&self) -> Option<Waiting<'a>> {
         let RequestContext { proxy, config, .. } = self.operation.context;
-        let (route, settings) = (self.operation.route, &config.settings);
+        let route = self.operation.route;
+        let max_total = config.settings.waiters;
+        let max_per_key = config.settings.waiters_per_key;
+
         // Once half of `limits.waiters` is in use, the rest is for routes with fewer waiters than
         // `max_executions`.
-        let route_limit = if proxy.in_flight.waiters() < settings.waiters / 2 {
+        let max_per_route = if proxy.in_flight.waiters() < max_total / 2 {
             UNLIMITED
         } else {
             route.policy.max_executions
         };
-        if let Some(permit) = proxy.waiting.try_acquire(&route.name, route_limit)
-            && let Some(waiter) =
-                proxy
-                    .in_flight
-                    .add_waiter(*self.id(), settings.waiters_per_key, settings.waiters)
-        {
-            self.waiter = Some((waiter, permit));
-            return Event::Done;
-        }
-        proxy.metrics.limits_reached.inc(Limit::Waiters);
-        Event::WaitRefused
+
+        let permit = proxy.waiting.try_acquire(&route.name, max_per_route)?;
+        let waiter = proxy
+            .in_flight
+            .add_waiter(*self.id(), max_per_key, max_total)?;
+        Some(Waiting {
+            waiter,
+            _permit: permit,
+        })
     }
 
+    /// Rewrites an expired claim as an unknown outcome.
     async fn mark_expired(&self, record: &Record) -> Event {
-        let Operation { context, route, .. } = *self.operation;
-        let event = self
-            .replace_unknown(record, Write::MarkUnknown(record.with_lease_expired()))
-            .await;
+        let write = Write::MarkUnknown(record.with_lease_expired());
+        let event = self.replace_unknown(record, write).await;
+
         if event == Event::Done {
-            context
-                .config
-                .route_metrics(route)
-                .unknown
-                .inc(UnknownReason::LeaseExpired);
+            let metrics = self.operation.metrics();
+            metrics.unknown.inc(UnknownReason::LeaseExpired);
             tracing::warn!(
                 record_id = %self.id(), route = %record.route,
                 "outcome unknown: the lease expired before an outcome was stored"
             );
         }
+
         event
     }
 
+    /// Probes the upstream. The probe counts towards the route's `max_executions`.
     async fn probe(&mut self, attempt: FirstAttempt, access: &mut AccessLog) -> Event {
         let _permit = match self.operation.context.route_permit(self.operation.route) {
             Ok(permit) => permit,
             Err(limit) => return Event::Probed(ProbeOutcome::Overloaded(limit)),
         };
+
         let started = Instant::now();
-        let (event, guard) = probe::probe(self.operation, attempt, self.read_started).await;
+        let ProbeResult { event, guard } =
+            probe::probe(self.operation, attempt, self.read_started).await;
         self.probe_guard = guard;
         access.timings.upstream += started.elapsed();
+
         event
     }
 
+    /// Completes `record` with the `response` of a probe that found the operation.
     async fn resolve(&self, record: &Record, response: StoredResponse) -> Event {
-        let Operation { context, route, .. } = *self.operation;
+        let token = claim::resolution_token(Resolver::Probe);
+        let mut resolved = record.resolved(token, response);
+
         // As after any execution, a `request-hash` key must be free for an intentional repeat once
         // its window is over.
-        let retention = self
-            .operation
-            .claim_request
-            .window
-            .unwrap_or(record.retention);
-        let resolved = Record {
-            retention,
-            ..record.resolved(claim::resolution_token(Resolver::Probe), response)
-        };
-        let event = self
-            .replace_unknown(record, Write::Complete(resolved))
-            .await;
+        let window = self.operation.claim_request.window;
+        resolved.retention = window.unwrap_or(record.retention);
+
+        let write = Write::Complete(resolved);
+        let event = self.replace_unknown(record, write).await;
+
         if event == Event::Done {
-            context
-                .config
-                .route_metrics(route)
-                .resolved
-                .inc(ResolvedBy::Probe);
+            self.operation.metrics().resolved.inc(ResolvedBy::Probe);
             tracing::info!(
-                record_id = %self.id(), route = %route.name,
+                record_id = %self.id(), route = %self.operation.route.name,
                 "probe found that the operation was executed; stored the probe's response"
             );
         }
+
         event
     }
 
@@ -391,19 +452,18 @@ impl RecordIo<'_> {
     async fn replace_unknown(&self, record: &Record, write: Write) -> Event {
         let RequestContext { proxy, config, .. } = self.operation.context;
         let expect = Expect::OutcomeUnknown(record.token);
-        match swap_with_retry(
-            &proxy.store,
-            self.id(),
-            expect,
-            &write,
-            config.settings.store_timeout,
-        )
-        .await
-        {
-            Ok(reply) if matches!(reply.swapped, SwapResult::Conflict { .. }) => Event::Conflict,
-            Ok(_) => Event::Done,
+        let timeout = config.settings.store_timeout;
+
+        match swap_with_retry(&proxy.store, self.id(), expect, &write, timeout).await {
+            Ok(reply) => match reply.swapped {
+                SwapResult::Applied | SwapResult::Recreated => Event::Done,
+                SwapResult::Conflict { .. } => Event::Conflict,
+            },
             Err(error) => {
-                tracing::warn!(record_id = %self.id(), %error, "failed to update a record with an unknown outcome");
+                tracing::warn!(
+                    record_id = %self.id(), %error,
+                    "failed to update a record with an unknown outcome"
+                );
                 Event::StoreFailed(error.failure())
             }
         }
@@ -412,95 +472,122 @@ impl RecordIo<'_> {
     /// Returns the held claim, ready to execute. If it must not be executed, keeps it for the
     /// `Release` step and returns the event that says why.
     fn take_claim(&mut self, key_quota: &mut KeyQuota) -> Result<Box<ClaimGuard>, Event> {
-        let (mut guard, expect) = self.held.take().ok_or(Event::Conflict)?;
-        if let Err(refusal) = self.register_claim(&mut guard, expect, key_quota) {
-            self.held = Some((guard, expect));
-            return Err(refusal);
+        let Some(mut held) = self.held.take() else {
+            return Err(Event::Conflict);
+        };
+
+        match self.register_claim(&mut held, key_quota) {
+            Ok(()) => Ok(held.guard),
+            Err(refusal) => {
+                self.held = Some(held);
+                Err(refusal)
+            }
         }
-        Ok(guard)
+    }
+
+    /// Adds the claim to the in-flight table. The error says why it must not be executed.
+    ///
+    /// This first checks the limits on executions and new keys again, because other requests may
+    /// have reached them while the claim was being written.
+    fn register_claim(&self, held: &mut HeldClaim, key_quota: &mut KeyQuota) -> Result<(), Event> {
+        held.guard
+            .ensure_permit(self.operation.route)
+            .map_err(Event::LimitReached)?;
+
+        // A takeover makes the request exempt too. After a restart it may find the record deleted,
+        // but its key is still not new.
+        let is_quota_due = *key_quota == KeyQuota::Due;
+        *key_quota = KeyQuota::Exempt;
+
+        let kind = if held.expect == Expect::Absent {
+            if is_quota_due {
+                self.count_new_key().map_err(Event::LimitReached)?;
+            }
+            ClaimKind::New
+        } else {
+            self.count_takeover(held.expect);
+            ClaimKind::Takeover
+        };
+
+        // Registration fails if this process is already executing the key, which means that the
+        // store has lost its record.
+        let is_registered = held.guard.register(kind);
+        if !is_registered {
+            return Err(Event::Conflict);
+        }
+        Ok(())
+    }
+
+    /// Counts the key towards `limits.new_keys_per_caller`, or fails if the caller has reached it.
+    fn count_new_key(&self) -> Result<(), Overload> {
+        let RequestContext { proxy, config, .. } = self.operation.context;
+        let caller = self.operation.claim_request.caller;
+        let limit = config.settings.new_keys_per_caller;
+
+        let is_within_limit = proxy.new_keys.try_consume(caller, limit, Instant::now());
+        if !is_within_limit {
+            return Err(Overload::NewKeys);
+        }
+        Ok(())
+    }
+
+    /// Counts the unknown outcome that a claim with the precondition `expect` has replaced.
+    fn count_takeover(&self, expect: Expect) {
+        let resolver = if is_takeover_after_probe(expect) {
+            ResolvedBy::Probe
+        } else {
+            ResolvedBy::Retry
+        };
+        self.operation.metrics().resolved.inc(resolver);
     }
 
     async fn release(&mut self) -> Event {
-        if let Some((guard, _)) = self.held.take() {
+        if let Some(HeldClaim { guard, .. }) = self.held.take() {
             guard.release().await;
         }
         Event::Done
     }
 
-    /// Adds the claim to the in-flight table. Checks the execution and new-key limits again first,
-    /// because other requests may have reached them while the claim was being written. The error
-    /// says why it must not be executed.
-    fn register_claim(
-        &self,
-        guard: &mut ClaimGuard,
-        expect: Expect,
-        key_quota: &mut KeyQuota,
-    ) -> Result<(), Event> {
-        let Operation {
-            context: RequestContext { proxy, config, .. },
-            route,
-            ..
-        } = *self.operation;
-        let caller = self.operation.claim_request.caller;
-        guard.ensure_permit(route).map_err(Event::LimitReached)?;
-        // Set this for a takeover too: a restart may find the record deleted, but the key is still
-        // not new.
-        let is_due = std::mem::replace(key_quota, KeyQuota::Exempt) == KeyQuota::Due;
-        let kind = if expect == Expect::Absent {
-            let limit = config.settings.new_keys_per_caller;
-            if is_due && !proxy.new_keys.try_consume(caller, limit, Instant::now()) {
-                return Err(Event::LimitReached(Overload::NewKeys));
-            }
-            ClaimKind::New
-        } else {
-            let is_after_probe = matches!(expect, Expect::UnknownFor(..));
-            let resolver = if is_after_probe {
-                ResolvedBy::Probe
-            } else {
-                ResolvedBy::Retry
-            };
-            config.route_metrics(route).resolved.inc(resolver);
-            ClaimKind::Takeover
-        };
-        // This fails if this process is already executing the key, which means that the store has
-        // lost its record.
-        if guard.register(kind) {
-            Ok(())
-        } else {
-            Err(Event::Conflict)
-        }
-    }
-
     /// Converts the final rejection. `unknown_for` is how long the outcome had been unknown at the
     /// latest read.
     fn reject(&mut self, rejection: Rejection, unknown_for: Option<Duration>) -> ProxyError {
-        // Tell the requests that wait for this request's probe that the outcome is still unknown.
-        if let (Rejection::OutcomeUnknown { .. }, Some(probe_guard)) =
-            (&rejection, self.probe_guard.take())
-        {
+        let probe_guard = self.probe_guard.take();
+
+        let Rejection::OutcomeUnknown { .. } = rejection else {
+            return rejection.into();
+        };
+
+        // The requests that wait for this request's probe need not probe again.
+        if let Some(probe_guard) = probe_guard {
             probe_guard.finish_inconclusive();
         }
-        // The upstream may still be processing the first request until `probe.settle` has passed,
-        // so a probe that finds nothing cannot allow an execution before then. Tell the client how
-        // long to wait.
-        match (
-            &rejection,
-            self.operation
-                .route
-                .policy
-                .probe()
-                .and_then(|plan| plan.settle),
-            unknown_for,
-        ) {
-            (Rejection::OutcomeUnknown { .. }, Some(settle), Some(time)) if time < settle => {
-                ProxyError::Settling(
-                    rejection,
-                    settle.saturating_sub(time + self.read_started.elapsed()),
-                )
-            }
-            _ => rejection.into(),
+
+        match self.time_until_settled(unknown_for) {
+            Some(remaining) => ProxyError::Settling(rejection, remaining),
+            None => rejection.into(),
         }
     }
+
+    /// Returns how much of `probe.settle` remains, if it had not passed at the latest read.
+    ///
+    /// Until then, the upstream may still be processing the first request, so a probe that finds
+    /// nothing cannot allow an execution. The client is told to wait for this long.
+    fn time_until_settled(&self, unknown_for: Option<Duration>) -> Option<Duration> {
+        let settle = self.operation.route.policy.probe()?.settle?;
+        let unknown_at_read = unknown_for?;
+        if unknown_at_read >= settle {
+            return None;
+        }
+
+        let unknown_now = unknown_at_read + self.read_started.elapsed();
+        Some(settle.saturating_sub(unknown_now))
+    }
+}
+
+/// Returns whether a claim with the precondition `expect` replaces an unknown outcome that a probe
+/// has found to be not executed.
+fn is_takeover_after_probe(expect: Expect) -> bool {
+    matches!(expect, Expect::UnknownFor(..))
 }
 
 #[cfg(test)]
@@ -513,11 +600,15 @@ mod tests {
     #[tokio::test]
     async fn request_that_lost_the_claim_neither_executes_nor_changes_it() {
         let fixture = Fixture::new(head()).await;
-        let (context, route) = (&fixture.context, fixture.route());
-        let operation = &Operation {
-            context,
+        let winner = claim::tests::written(&fixture).await;
+        let winning_record = winner.claim().record(State::Claimed);
+
+        let route = fixture.route();
+        let key = IdempotencyKey::parse(b"k1", &route.policy.key).unwrap();
+        let operation = Operation {
+            context: &fixture.context,
             route,
-            key: &IdempotencyKey::parse(b"k1", &route.policy.key).unwrap(),
+            key: &key,
             intent: Intent::Execute,
             claim_request: samples::claim_request(&route.policy),
             body: bytes::Bytes::new(),
@@ -527,26 +618,19 @@ mod tests {
             request_hash: None,
             followed: None,
         };
-        let winner = claim::tests::written(&fixture).await;
-        let mut io = RecordIo {
-            operation,
-            read_started: BootTime::now(),
-            held: None,
-            waiter: None,
-            probe_guard: None,
-        };
-        assert!(matches!(
-            io.claim(Expect::Absent, None).await,
-            Ok(Event::Found(Some(_)))
-        ));
-        assert_eq!(
-            io.take_claim(&mut KeyQuota::Due).err(),
-            Some(Event::Conflict)
-        );
-        assert_eq!(io.release().await, Event::Done);
-        assert_eq!(io.renew_local_claim().await, Event::Done);
-        let running = winner.claim().record(State::Claimed);
-        assert_eq!(io.mark_expired(&running).await, Event::Conflict);
-        assert!(matches!(io.read().await, Event::Found(Some(found)) if found.record == running));
+        let mut loser = RecordIo::new(&operation, BootTime::now());
+
+        let claimed = loser.claim(Expect::Absent, None).await;
+        assert!(matches!(claimed, Ok(Event::Found(Some(_)))));
+
+        let taken = loser.take_claim(&mut KeyQuota::Due);
+        assert_eq!(taken.err(), Some(Event::Conflict));
+
+        assert_eq!(loser.release().await, Event::Done);
+        assert_eq!(loser.renew_local_claim().await, Event::Done);
+        assert_eq!(loser.mark_expired(&winning_record).await, Event::Conflict);
+
+        let read = loser.read().await;
+        assert!(matches!(read, Event::Found(Some(found)) if found.record == winning_record));
     }
 }

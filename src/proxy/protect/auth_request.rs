@@ -21,11 +21,13 @@ use crate::{
     },
     runtime::shutdown::Phase,
     telemetry::metrics::RequestOutcome,
-    upstream::{UpstreamBody, headers},
+    upstream::{RequestBody, UpstreamBody, headers},
 };
 
 /// How much of an unused body is read and discarded so that the connection can be reused.
-const MAX_DRAIN_BYTES: u64 = 64 << 10;
+const MAX_DRAIN_BYTES: u64 = 64 * 1024;
+
+/// How long discarding an unused body may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// The reason a request produced no usable response.
@@ -64,9 +66,12 @@ impl AuthResponse {
             body,
             reservation,
         } = self;
+
         reply::strip_idempotency_headers(&mut head.headers);
         let body = reservation.attach_to(body);
-        let response = reply::buffered(head, body, &Vec::new(), &context.inbound.parts.method);
+        let no_trailers = Vec::new();
+        let response = reply::buffered(head, body, &no_trailers, &context.inbound.parts.method);
+
         Reply {
             response,
             status: IdempotencyStatus::NotExecuted,
@@ -87,13 +92,12 @@ pub(super) fn build(
         inbound,
         ..
     } = context;
-    with_credentials(&inbound.parts, policy, endpoint)
-        .and_then(|head| {
-            inbound
-                .rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected)
-                .ok()
-        })
-        .ok_or_else(|| AuthError::failed("the client's credentials cannot be forwarded"))
+    let cannot_forward = || AuthError::failed("the client's credentials cannot be forwarded");
+
+    let head = with_credentials(&inbound.parts, policy, endpoint).ok_or_else(cannot_forward)?;
+    inbound
+        .rewrite_for_upstream(proxy, config, head, headers::RequestKind::Protected)
+        .map_err(|_| cannot_forward())
 }
 
 /// Returns a request for `endpoint` with only the credentials, cookies, tenant headers and
@@ -105,15 +109,17 @@ pub(super) fn with_credentials(
 ) -> Option<request::Parts> {
     let mut head = client.clone();
     head.method = endpoint.method.clone();
+
     let query = client.uri.query().unwrap_or_default();
-    head.uri = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query)
-        .parse()
-        .ok()?;
+    let target = caller::with_query_credentials(&policy.scope, endpoint.target.as_str(), query);
+    head.uri = target.parse().ok()?;
+
     let credentials = caller::credential_headers(policy, &head.headers);
     let is_included = |name: &HeaderName| {
         *name == header::COOKIE || credentials.contains_key(name) || headers::is_forwarding(name)
     };
     head.headers = filter_headers(&head.headers, is_included);
+
     Some(head)
 }
 
@@ -129,55 +135,57 @@ pub(super) async fn send(
     limit: u64,
     needs_body: impl Fn(StatusCode) -> bool,
 ) -> Result<AuthResponse, AuthError> {
-    let upstream = &context.config.upstream;
-    let call = async {
-        let permit = upstream
-            .acquire_permit(context.config.permit_share(route))
-            .await
-            .ok_or(AuthError::Overloaded)?;
-        let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-        let response = passthrough::send(upstream, Some(&permit), request)
-            .await
-            .map_err(AuthError::failed)?;
-        let limit = needs_body(response.status()).then_some(limit);
-        read(context, response, limit).await
-    };
+    let response_timeout = context.config.upstream.settings().response_timeout;
+    let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+    let call = call_upstream(context, route, request, limit, needs_body);
+
     tokio::select! {
-        result = timeout(upstream.settings().response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
+        result = timeout(response_timeout, call) => result.unwrap_or(Err(AuthError::TimedOut)),
         () = context.proxy.shutdown.reached(Phase::GraceExpired) => Err(AuthError::Draining),
     }
 }
 
-/// Buffers up to `limit` bytes of the body, or discards the body if `limit` is `None`.
-async fn read(
+/// Does the work of [`send`], without a time limit.
+async fn call_upstream(
+    context: &RequestContext,
+    route: &RouteName,
+    request: Box<Request<RequestBody>>,
+    limit: u64,
+    needs_body: impl Fn(StatusCode) -> bool,
+) -> Result<AuthResponse, AuthError> {
+    let upstream = &context.config.upstream;
+    let permit = upstream
+        .acquire_permit(context.config.permit_share(route))
+        .await
+        .ok_or(AuthError::Overloaded)?;
+
+    let response = passthrough::send(upstream, Some(&permit), request)
+        .await
+        .map_err(AuthError::failed)?;
+
+    let status = response.status();
+    if status.is_informational() {
+        let cause = format!("unexpected informational status {}", status.as_u16());
+        return Err(AuthError::failed(cause));
+    }
+
+    if needs_body(status) {
+        read_body(context, response, limit).await
+    } else {
+        Ok(discard_body(context, response).await)
+    }
+}
+
+/// Buffers a body of up to `limit` bytes.
+async fn read_body(
     context: &RequestContext,
     response: Response<UpstreamBody>,
-    limit: Option<u64>,
+    limit: u64,
 ) -> Result<AuthResponse, AuthError> {
     let (head, body) = response.into_parts();
-    if head.status < StatusCode::OK {
-        return Err(AuthError::failed(format!(
-            "unexpected informational status {}",
-            head.status.as_u16()
-        )));
-    }
-    let memory = &context.proxy.memory;
-    let Some(limit) = limit else {
-        drop(
-            timeout(
-                DRAIN_TIMEOUT,
-                ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory).read_to_end(DRAIN_TIMEOUT),
-            )
-            .await,
-        );
-        return Ok(AuthResponse {
-            head,
-            body: Bytes::new(),
-            reservation: memory.reserve(),
-        });
-    };
     let stall_timeout = context.config.upstream.settings().response_timeout;
-    let mut buffer = ResponseBuffer::new(body, limit, memory);
+
+    let mut buffer = ResponseBuffer::new(body, limit, &context.proxy.memory);
     match buffer.read_to_end(stall_timeout).await {
         Ok(()) => Ok(AuthResponse {
             head,
@@ -185,8 +193,26 @@ async fn read(
             reservation: buffer.reservation,
         }),
         Err(NotStored::Broken) => Err(AuthError::failed("response body was truncated")),
-        Err(_) => Err(AuthError::failed(format!(
-            "response body exceeds {limit} bytes or limits.body_memory"
-        ))),
+        Err(_) => {
+            let cause = format!("response body exceeds {limit} bytes or limits.body_memory");
+            Err(AuthError::failed(cause))
+        }
+    }
+}
+
+/// Reads and discards a short body, so that the connection can be reused.
+async fn discard_body(context: &RequestContext, response: Response<UpstreamBody>) -> AuthResponse {
+    let (head, body) = response.into_parts();
+    let memory = &context.proxy.memory;
+
+    // A failure costs only the connection.
+    let mut buffer = ResponseBuffer::new(body, MAX_DRAIN_BYTES, memory);
+    let _ = timeout(DRAIN_TIMEOUT, buffer.read_to_end(DRAIN_TIMEOUT)).await;
+    drop(buffer);
+
+    AuthResponse {
+        head,
+        body: Bytes::new(),
+        reservation: memory.reserve(),
     }
 }

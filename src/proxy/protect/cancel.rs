@@ -13,11 +13,12 @@ use crate::proxy::{access_log::AccessLog, reply::IdempotencyStatus};
 pub(super) async fn cancel(guard: Box<ClaimGuard>, access: &mut AccessLog) -> Rejection {
     let started = Instant::now();
     let disposition = Disposition::Complete(StoredResponse::cancellation());
-    let is_acknowledged = guard.finish(disposition, None).await == IdempotencyStatus::Executed;
+    let status = guard.finish(disposition, None).await;
     access.timings.store += started.elapsed();
 
     // Until the store has the outcome, the claim can expire, and a retry can then take it over and
     // execute. The client repeats the cancellation to learn which of the two happened.
+    let is_acknowledged = status == IdempotencyStatus::Executed;
     if is_acknowledged {
         Rejection::Cancelled
     } else {

@@ -52,6 +52,7 @@ use crate::{
 /// [`dispatch`](Self::dispatch) and [`finish`](Self::finish). Dropping the guard before `dispatch`
 /// releases the claim, or restores the record that it took over. Dropping it between `dispatch` and
 /// the end of `finish` stores an unknown outcome.
+#[must_use]
 pub(super) struct ClaimGuard {
     proxy: Arc<Proxy>,
     route_metrics: Arc<RouteMetrics>,
@@ -62,8 +63,8 @@ pub(super) struct ClaimGuard {
     permit: Option<ExecutionPermit>,
     /// Whether the claim is in the store, or a delayed write could still put it there.
     needs_cleanup: bool,
-    /// Whether the request may have been executed. Atomic because renewals borrow the guard during
-    /// the upstream call.
+    /// Whether the request may have been executed. This is atomic because renewals borrow the guard
+    /// during the upstream call.
     is_dispatched: AtomicBool,
 }
 
@@ -90,49 +91,49 @@ impl ClaimGuard {
     /// Writes the claim, resending the same token after transient errors. Returns [`Event::Done`]
     /// if it is now held.
     pub(super) async fn write(&mut self, expect: Expect) -> Event {
-        // Set this first: if the request is cancelled during the swap, the claim may still be
-        // written.
+        // If the request is cancelled during the swap, the claim may still be written.
         self.needs_cleanup = true;
+
         match self.swap(expect, &self.claim.acquire()).await {
-            Ok(RetriedSwap {
-                swapped,
-                delayed_write,
-            }) => {
-                let event = Event::from_claim(&self.claim, swapped);
+            Ok(reply) => {
+                let event = Event::from_claim(&self.claim, reply.swapped);
+
                 // Even after a conflict, a delayed copy of a resent write could still create the
                 // claim.
-                self.needs_cleanup = event == Event::Done || delayed_write;
-                if delayed_write {
+                self.needs_cleanup = event == Event::Done || reply.delayed_write;
+                if reply.delayed_write {
                     self.lease.set_delayed_write();
                 }
+
                 event
             }
             Err(error) => {
                 log_failed_claim(&self.claim, &error);
-                // `UnsafeClaim`: the claim was written but must not be used, as the store may have
-                // lost a prior record.
-                self.needs_cleanup = matches!(
-                    error.failure(),
-                    StoreFailure::Indeterminate | StoreFailure::UnsafeClaim
-                );
+
+                let failure = error.failure();
+                self.needs_cleanup = may_have_written_claim(failure);
                 // The error does not show whether an earlier attempt is still in transit.
                 if self.needs_cleanup {
                     self.lease.set_delayed_write();
                 }
-                Event::StoreFailed(error.failure())
+
+                Event::StoreFailed(failure)
             }
         }
     }
 
     /// Acquires a `max_executions` permit, unless the guard has one.
     pub(super) fn ensure_permit(&mut self, route: &Route) -> Result<(), Overload> {
-        if self.permit.is_none() {
-            let permit = self
-                .proxy
-                .executions
-                .try_acquire(&route.name, route.policy.max_executions);
-            self.permit = Some(permit.ok_or(Overload::Executions)?);
+        if self.permit.is_some() {
+            return Ok(());
         }
+
+        let permit = self
+            .proxy
+            .executions
+            .try_acquire(&route.name, route.policy.max_executions)
+            .ok_or(Overload::Executions)?;
+        self.permit = Some(permit);
         Ok(())
     }
 
@@ -143,6 +144,7 @@ impl ClaimGuard {
 
     /// Adds the in-flight entry. Returns `false` if another execution in this process holds the
     /// key.
+    #[must_use]
     pub(super) fn register(&mut self, kind: ClaimKind) -> bool {
         self.in_flight = self.proxy.in_flight.register(self.claim.id, kind);
         self.in_flight.is_some()
@@ -154,22 +156,15 @@ impl ClaimGuard {
         let Some(in_flight) = &self.in_flight else {
             return work.await;
         };
-        let Self {
-            proxy,
-            claim,
-            lease,
-            route_metrics,
-            ..
-        } = self;
-        Renewer {
-            store: &proxy.store,
-            claim,
-            lease,
-            route_metrics,
+
+        let renewer = Renewer {
+            store: &self.proxy.store,
+            claim: &self.claim,
+            lease: &self.lease,
+            route_metrics: &self.route_metrics,
             in_flight,
-        }
-        .renew_during(work)
-        .await
+        };
+        renewer.renew_during(work).await
     }
 
     /// Returns whether enough of the lease remains to send the request. If so, marks the request as
@@ -177,10 +172,15 @@ impl ClaimGuard {
     ///
     /// Call this after connection checkout, just before each send. Checkout can be slow, and an
     /// expired claim may have been taken over by another request.
+    #[must_use]
     pub(super) fn dispatch(&self) -> bool {
         let may_send = self.in_flight.is_some() && self.lease.is_fresh();
-        // Never reset the flag: a refused second attempt does not undo the first dispatch.
-        self.is_dispatched.fetch_or(may_send, Relaxed);
+
+        // The flag is never reset, because a refused second attempt does not undo the first.
+        if may_send {
+            self.is_dispatched.store(true, Relaxed);
+        }
+
         may_send
     }
 
@@ -189,9 +189,11 @@ impl ClaimGuard {
     pub(super) async fn release(mut self: Box<Self>) {
         // Other requests may use the permit while this one waits for the store.
         self.permit = None;
-        let released = self
-            .swap(Expect::HeldBy(self.claim.token), &self.claim.release())
-            .await;
+
+        let expect = Expect::HeldBy(self.claim.token);
+        let released = self.swap(expect, &self.claim.release()).await;
+
+        // If the claim may still exist or reappear, dropping the guard repeats the release.
         self.needs_cleanup = released.is_err() || self.lease.may_have_delayed_write();
     }
 
@@ -202,28 +204,35 @@ impl ClaimGuard {
         disposition: Disposition,
         reservation: Option<Arc<Reservation>>,
     ) -> IdempotencyStatus {
-        let (if_stored, otherwise) = match disposition {
-            Disposition::Complete(_) => {
-                (IdempotencyStatus::Executed, IdempotencyStatus::Unrecorded)
-            }
-            Disposition::Release => (IdempotencyStatus::Released, IdempotencyStatus::Unrecorded),
-            Disposition::Unknown { reason, .. } => {
-                self.route_metrics.unknown.inc(reason);
-                (IdempotencyStatus::Unknown, IdempotencyStatus::Unknown)
-            }
+        let status_if_stored = match disposition {
+            Disposition::Complete(_) => IdempotencyStatus::Executed,
+            Disposition::Release => IdempotencyStatus::Released,
+            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
         };
-        // Tell duplicates in this process before the write, because a release may delete the
-        // record.
+        let status_if_not_stored = match disposition {
+            Disposition::Complete(_) | Disposition::Release => IdempotencyStatus::Unrecorded,
+            Disposition::Unknown { .. } => IdempotencyStatus::Unknown,
+        };
+
+        if let Disposition::Unknown { reason, .. } = disposition {
+            self.route_metrics.unknown.inc(reason);
+        }
+
+        // Duplicates in this process must be told before the write, because a release may delete
+        // the record.
         if let Some(in_flight) = &self.in_flight {
             in_flight.state().mark_persisting();
         }
+
         let write = self.claim.finish(disposition);
         let result = self.swap(Expect::HeldBy(self.claim.token), &write).await;
         self.needs_cleanup = false;
-        // Repeat a release if it failed, or if a delayed claim or renewal could undo it.
+
+        // A release is repeated if it failed, or if a delayed claim or renewal could undo it.
         if write.is_release() && (result.is_err() || self.lease.may_have_delayed_write()) {
             release_in_background(&self.proxy, self.claim.clone());
         }
+
         let is_stored = match result {
             Ok(reply) => self.check_stored(&write, reply),
             Err(error) => {
@@ -237,7 +246,12 @@ impl ClaimGuard {
                 false
             }
         };
-        if is_stored { if_stored } else { otherwise }
+
+        if is_stored {
+            status_if_stored
+        } else {
+            status_if_not_stored
+        }
     }
 
     /// Returns whether the outcome `write` took effect, and reports a record that was missing or
@@ -262,24 +276,18 @@ impl ClaimGuard {
     /// Retries `write` in a background task. The key stays in the in-flight table until that task
     /// ends, so that `store_down = "bypass"` does not forward a duplicate request.
     fn persist_in_background(&mut self, write: Write, reservation: Option<Arc<Reservation>>) {
-        let already_reserved = reservation.as_deref().map_or(0, Reservation::bytes);
-        let overhead = self
-            .proxy
-            .memory
-            .reserve_for_retry(write.response_size().saturating_sub(already_reserved));
-        let guards = (reservation, overhead, self.in_flight.take());
+        let reserved_bytes = reservation.as_deref().map_or(0, Reservation::bytes);
+        let unreserved_bytes = write.response_size().saturating_sub(reserved_bytes);
+        let retry_reservation = self.proxy.memory.reserve_for_retry(unreserved_bytes);
+
+        let in_flight = self.in_flight.take();
+        let guards = (reservation, retry_reservation, in_flight);
         persist::retry_in_background(&self.proxy, self.claim.clone(), write, guards);
     }
 
     async fn swap(&self, expect: Expect, write: &Write) -> Result<RetriedSwap, StoreError> {
-        swap_with_retry(
-            &self.proxy.store,
-            &self.claim.id,
-            expect,
-            write,
-            self.store_timeout,
-        )
-        .await
+        let store = &self.proxy.store;
+        swap_with_retry(store, &self.claim.id, expect, write, self.store_timeout).await
     }
 }
 
@@ -288,35 +296,53 @@ impl Drop for ClaimGuard {
         if !self.needs_cleanup {
             return;
         }
-        if *self.is_dispatched.get_mut() {
-            let reason = UnknownReason::InternalError;
-            self.route_metrics.unknown.inc(reason);
-            self.persist_in_background(
-                self.claim.finish(Disposition::Unknown {
-                    reason,
-                    response: None,
-                }),
-                None,
-            );
-        } else {
+
+        let is_dispatched = *self.is_dispatched.get_mut();
+        if !is_dispatched {
             release_in_background(&self.proxy, self.claim.clone());
+            return;
         }
+
+        let reason = UnknownReason::InternalError;
+        self.route_metrics.unknown.inc(reason);
+
+        let write = self.claim.finish(Disposition::Unknown {
+            reason,
+            response: None,
+        });
+        self.persist_in_background(write, None);
+    }
+}
+
+/// Returns whether a claim may be in the store although its write ended with `failure`.
+fn may_have_written_claim(failure: StoreFailure) -> bool {
+    match failure {
+        // An unsafe claim was written but must not be used, because the store may have lost an
+        // earlier record of the key.
+        StoreFailure::Indeterminate | StoreFailure::UnsafeClaim => true,
+        StoreFailure::Unreachable
+        | StoreFailure::Refused
+        | StoreFailure::Unreadable
+        | StoreFailure::MemoryLimit => false,
     }
 }
 
 fn log_failed_claim(claim: &Claim, error: &StoreError) {
     let record_id = &claim.id;
+
     match error.failure() {
-        StoreFailure::Indeterminate => {
-            tracing::warn!(%record_id, %error, "store did not confirm a claim; releasing it in the background");
-        }
-        StoreFailure::Unreadable => {
-            tracing::warn!(%record_id, %error, "cannot claim the key because its existing record is unreadable");
-        }
+        StoreFailure::Indeterminate => tracing::warn!(
+            %record_id, %error,
+            "store did not confirm a claim; releasing it in the background"
+        ),
+        StoreFailure::Unreadable => tracing::warn!(
+            %record_id, %error,
+            "cannot claim the key because its existing record is unreadable"
+        ),
         StoreFailure::MemoryLimit => {
             tracing::debug!(%record_id, "stored response exceeds available `limits.body_memory`");
         }
-        // Debug level only: the store logs the cause once, instead of once per request.
+        // The store logs these causes once, so a warning for each request would add nothing.
         StoreFailure::Unreachable | StoreFailure::Refused | StoreFailure::UnsafeClaim => {
             tracing::debug!(%record_id, %error, "store did not accept a claim");
         }
@@ -328,7 +354,7 @@ fn log_failed_claim(claim: &Claim, error: &StoreError) {
 /// # Panics
 /// Panics if the OS random number generator fails, since claims are unsafe without unique tokens.
 pub(crate) fn random_token() -> ClaimToken {
-    // Read from the OS on every call. With buffered randomness, two VMs cloned from one snapshot
+    // Every call reads from the OS. With buffered randomness, two VMs cloned from one snapshot
     // would generate the same tokens, and each would treat the other's claims as its own.
     let mut token = [0; 16];
     getrandom::fill(&mut token).expect("the OS provides random bytes");
@@ -344,7 +370,10 @@ pub(super) fn resolution_token(resolver: Resolver) -> ClaimToken {
 
 /// Returns a random name for this process in the `Via` header (RFC 9110 §7.6.3).
 pub(crate) fn random_pseudonym() -> String {
-    format!("oncegate-{}", hex::encode(&random_token().0[..6]))
+    const RANDOM_BYTES: usize = 6;
+
+    let suffix = hex::encode(&random_token().0[..RANDOM_BYTES]);
+    format!("oncegate-{suffix}")
 }
 
 #[cfg(test)]
@@ -359,7 +388,9 @@ pub(super) mod tests {
     /// Returns the guard of a claim that is in the store.
     pub(in crate::proxy::protect) async fn written(fixture: &Fixture) -> ClaimGuard {
         let route = fixture.route();
-        let mut guard = ClaimGuard::new(&fixture.context, route, samples::claim(1, &route.policy));
+        let claim = samples::claim(1, &route.policy);
+
+        let mut guard = ClaimGuard::new(&fixture.context, route, claim);
         assert_eq!(guard.write(Expect::Absent).await, Event::Done);
         guard
     }
@@ -371,28 +402,25 @@ pub(super) mod tests {
         guard
     }
 
-    async fn state(fixture: &Fixture) -> Option<State> {
+    /// Returns the state of the record that [`written`] claims.
+    async fn stored_state(fixture: &Fixture) -> Option<State> {
         let id = samples::claim(1, &fixture.route().policy).id;
-        fixture
-            .context
-            .proxy
-            .store
-            .read(&id)
-            .await
-            .unwrap()
-            .map(|stored| stored.record.state)
+
+        let stored = fixture.context.proxy.store.read(&id).await.unwrap()?;
+        Some(stored.record.state)
     }
 
     #[tokio::test]
     async fn unregistered_claim_is_never_dispatched() {
         let fixture = Fixture::new(head()).await;
         let guard = Box::new(written(&fixture).await);
-        assert!(!guard.renew_during(pin!(async { guard.dispatch() })).await);
-        assert_eq!(
-            guard.finish(Disposition::Release, None).await,
-            IdempotencyStatus::Released
-        );
-        assert_eq!(state(&fixture).await, None);
+
+        let may_send = guard.renew_during(pin!(async { guard.dispatch() })).await;
+        assert!(!may_send);
+
+        let status = guard.finish(Disposition::Release, None).await;
+        assert_eq!(status, IdempotencyStatus::Released);
+        assert_eq!(stored_state(&fixture).await, None);
     }
 
     #[tokio::test]
@@ -400,10 +428,15 @@ pub(super) mod tests {
         for is_dispatched in [false, true] {
             let fixture = Fixture::new(head()).await;
             let mut guard = written(&fixture).await;
-            assert!(!is_dispatched || (guard.register(ClaimKind::New) && guard.dispatch()));
+            if is_dispatched {
+                assert!(guard.register(ClaimKind::New));
+                assert!(guard.dispatch());
+            }
+
             std::thread::spawn(|| drop(guard)).join().unwrap();
+
             assert!(fixture.context.proxy.outcome_tasks.is_empty());
-            assert_eq!(state(&fixture).await, Some(State::Claimed));
+            assert_eq!(stored_state(&fixture).await, Some(State::Claimed));
         }
     }
 }

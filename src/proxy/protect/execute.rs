@@ -22,8 +22,8 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, respon
 use http_body::Body as _;
 use oncegate_core::{
     idempotency::{
-        Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection, StoredBody,
-        StoredResponse, UnknownReason,
+        Claim, Disposition, HeaderList, NotStored, Outcome, Overload, RecordId, Rejection,
+        StoredBody, StoredResponse, UnknownReason,
         policy::response_conditions::ResponseFields,
         probe::shape::Sample,
         protocol::decide,
@@ -38,8 +38,8 @@ use tokio::{sync::oneshot, time::Instant};
 
 use self::{
     recording::Recipient,
-    streaming::{RunningGuard, StreamingBody},
-    upstream_call::{BufferedRequest, NotSent, UpstreamCall, UpstreamResult},
+    streaming::StreamingBody,
+    upstream_call::{BufferedRequest, NotSent, StampText, UpstreamCall, UpstreamResult},
 };
 use super::{
     claim::ClaimGuard,
@@ -52,7 +52,7 @@ use crate::{
         ConfigSnapshot, Proxy,
         access_log::{AccessLog, Timings},
         error::ProxyError,
-        limits,
+        limits::{self, ExecutionPermit},
         new_key_retries::FollowedRequest,
         reply::{self, IdempotencyStatus, Reply, content_coding},
         report,
@@ -65,13 +65,14 @@ use crate::{
     },
     runtime::memory_budget::with_guard,
     telemetry::{
-        metrics::{self, RouteEvent},
+        metrics::{self, RouteEvent, RouteMetrics},
         otlp::SpanParent,
     },
     upstream::{UpstreamPermit, headers::RequestKind},
 };
 
 /// The result of [`execute`].
+#[must_use]
 pub(super) enum Executed {
     /// The upstream's response, whose body may still be streaming.
     Reply(Box<Reply>),
@@ -80,7 +81,28 @@ pub(super) enum Executed {
     StaleLease,
 }
 
-type ReplySender = oneshot::Sender<(Result<Executed, ProxyError>, Timings)>;
+/// What the execution task sends to the request that started it.
+struct Answer {
+    result: Result<Executed, ProxyError>,
+    /// How long the task has waited for the upstream and the store.
+    timings: Timings,
+}
+
+/// Counts an execution towards `max_executions` and the gauge of running executions until dropped.
+#[must_use]
+struct RunningGuard {
+    _permit: Option<ExecutionPermit>,
+    _gauge: metrics::GaugeGuard,
+}
+
+/// The result of [`Execution::call_upstream`].
+struct FinishedCall {
+    result: UpstreamResult,
+    /// How long the call took, without the time spent on recording a slow response.
+    upstream_time: Duration,
+    /// The `upstream.max_connections` permit, if the call still has it.
+    upstream_permit: Option<UpstreamPermit>,
+}
 
 /// Spawns the execution task and waits for its reply. Dropping this future does not cancel the
 /// task.
@@ -90,20 +112,8 @@ pub(super) async fn execute(
     access: &mut AccessLog,
 ) -> Result<Executed, ProxyError> {
     let context = operation.context;
-    // The claim has the stamp to send, which after a takeover is that of the first attempt.
-    let stamp = operation.insertion.as_ref().zip(
-        guard
-            .claim()
-            .details
-            .as_ref()
-            .and_then(|details| details.stamp),
-    );
-    if stamp.is_none() && operation.route.policy.stamp.is_some() {
-        context
-            .config
-            .route_metrics(operation.route)
-            .record(RouteEvent::Unstamped);
-    }
+
+    let stamp = stamp_text(operation, guard.claim());
     let request = match context.outbound_head(RequestKind::Protected) {
         Ok(head) => BufferedRequest::new(head, &context.inbound, &operation.body, stamp),
         Err(error) => {
@@ -111,61 +121,70 @@ pub(super) async fn execute(
             return Err(error.into());
         }
     };
-    let execution = Execution {
-        proxy: Arc::clone(&context.proxy),
-        config: Arc::clone(&context.config),
-        route: Arc::clone(operation.route),
-        record_id: guard.claim().id,
-        parent_span: access.span.as_parent(),
-        wants_trailers: operation.wants_trailers(),
-        inbound: Arc::clone(&context.inbound),
-        body_hash: operation.body_hash.clone(),
-        echo_hash: operation.echo_hash(),
-        request_hash: operation.request_hash,
-        followed: operation.followed.clone(),
-        probe_check: probe::check::prepare(operation, guard.claim()),
-    };
+
+    let execution = Execution::new(operation, guard.claim(), access);
     let release_check = ReleaseCheck::prepare(operation, guard.claim());
-
     let (sender, receiver) = oneshot::channel();
-    // Boxed because spawning moves the future several times.
-    context.proxy.outcome_tasks.spawn(Box::pin(execution.run(
-        guard,
-        request,
-        release_check,
-        sender,
-    )));
 
-    // The channel closes if the task panics. The guard then cleans up the record.
+    // The future is boxed because spawning moves it several times.
+    let task = Box::pin(execution.run(guard, request, release_check, sender));
+    context.proxy.outcome_tasks.spawn(task);
+
     let awaited = client::await_response(&*context.client, receiver).await;
-    let (mut result, timings) = awaited
-        .response
-        .map_err(|_| ProxyError::NoResponse(UnknownReason::InternalError))?;
+    // The channel closes if the task panics. The guard then cleans up the record.
+    let Ok(Answer { result, timings }) = awaited.response else {
+        return Err(ProxyError::NoResponse(UnknownReason::InternalError));
+    };
     access.timings.upstream += timings.upstream;
     access.timings.store += timings.store;
 
-    let is_delivered = matches!(result, Ok(Executed::Reply(_))) && !awaited.has_client_left;
-    if is_delivered && let Some(followed) = &operation.followed {
+    let mut reply = match result? {
+        Executed::Reply(reply) => reply,
+        Executed::StaleLease => return Ok(Executed::StaleLease),
+    };
+
+    if !awaited.has_client_left
+        && let Some(followed) = &operation.followed
+    {
         followed.record_delivery();
     }
-
-    if let Ok(Executed::Reply(reply)) = &mut result {
-        if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
-            operation.count_fields();
-        }
-
-        key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
-        let body = reply.response.body_mut();
-        // A body of unknown length may still be streaming, and may never be stored for replay.
-        if body.size_hint().exact().is_none() {
-            *body =
-                context.abort_on_disconnect(std::mem::take(body), HalfCloseGrace::ResponseTimeout);
-        }
+    if reply.status == IdempotencyStatus::Executed && is_success(reply.response.status()) {
+        operation.count_fields();
     }
-    result
+    key_forwarding::warn_about_resending_proxy(operation.route, reply.response.headers());
+
+    // A body of unknown length may still be streaming, and may never be stored for replay.
+    let body = reply.response.body_mut();
+    if body.size_hint().exact().is_none() {
+        let stream = std::mem::take(body);
+        *body = context.abort_on_disconnect(stream, HalfCloseGrace::ResponseTimeout);
+    }
+
+    Ok(Executed::Reply(reply))
+}
+
+/// Returns the text that adds the stamp to the request. Counts a request that is sent without a
+/// stamp although its route has one.
+fn stamp_text(operation: &Operation<'_>, claim: &Claim) -> Option<StampText> {
+    // The claim has the stamp to send, which after a takeover is that of the first attempt.
+    if let Some(insertion) = &operation.insertion
+        && let Some(details) = &claim.details
+        && let Some(stamp) = details.stamp
+    {
+        return Some(StampText {
+            text: insertion.text(stamp),
+            from_end: insertion.from_end,
+        });
+    }
+
+    if operation.route.policy.stamp.is_some() {
+        operation.metrics().record(RouteEvent::Unstamped);
+    }
+    None
 }
 
 /// The request data that an execution task needs after its client has disconnected.
+/// [`Operation`] describes the fields that are copied from it.
 struct Execution {
     proxy: Arc<Proxy>,
     config: Arc<ConfigSnapshot>,
@@ -183,114 +202,97 @@ struct Execution {
 }
 
 impl Execution {
+    fn new(operation: &Operation<'_>, claim: &Claim, access: &AccessLog) -> Self {
+        let context = operation.context;
+
+        Self {
+            proxy: Arc::clone(&context.proxy),
+            config: Arc::clone(&context.config),
+            route: Arc::clone(operation.route),
+            record_id: claim.id,
+            parent_span: access.span.as_parent(),
+            wants_trailers: operation.wants_trailers(),
+            inbound: Arc::clone(&context.inbound),
+            body_hash: operation.body_hash.clone(),
+            echo_hash: operation.echo_hash(),
+            request_hash: operation.request_hash,
+            followed: operation.followed.clone(),
+            probe_check: probe::check::prepare(operation, claim),
+        }
+    }
+
+    /// Calls the upstream, stores the outcome, and then answers the client through `sender`.
     async fn run(
         mut self,
         mut guard: Box<ClaimGuard>,
         request: BufferedRequest,
         mut release_check: Option<ReleaseCheck>,
-        sender: ReplySender,
+        sender: oneshot::Sender<Answer>,
     ) {
-        // Counts towards `max_executions` and the gauge of running executions until dropped.
-        let gauge =
-            metrics::GaugeGuard::increment(&self.config.route_metrics(&self.route).executing);
-        let running = (guard.take_permit(), gauge);
-        let mut recipient = Recipient {
-            reply: Some(sender),
-            tail: None,
-            sent: 0,
+        let running = RunningGuard {
+            _gauge: metrics::GaugeGuard::increment(&self.metrics().executing),
+            _permit: guard.take_permit(),
         };
-        let (result, upstream_time, upstream_permit) = guard
-            .renew_during(pin!(self.call_upstream(
-                &guard,
-                request,
-                &mut recipient,
-                &mut release_check
-            )))
-            .await;
+        let mut recipient = Recipient::new(sender);
+
+        let FinishedCall {
+            result,
+            upstream_time,
+            upstream_permit,
+        } = {
+            let call =
+                pin!(self.call_upstream(&guard, request, &mut recipient, &mut release_check));
+            guard.renew_during(call).await
+        };
         failpoint::hit(Point::ResponseRead);
 
         let mut disposition = self.disposition(&result);
         if let Some(followed) = self.followed.take() {
             followed.record_execution(&disposition);
         }
-
         self.start_checks(&result, &disposition, release_check);
-
-        // If the store is short of space, a large response may be stored as only its status.
-        let is_omitted = limits::omit_response(
-            &self.proxy.store,
-            &self.config.routes,
-            &self.route,
-            &mut disposition,
-        );
-        if is_omitted {
-            self.proxy
-                .metrics
-                .limits_reached
-                .inc(metrics::Limit::StoredResponse);
-        }
-        if let Some(request) = self.request_hash {
-            self.proxy.recent_executions.record(
-                &self.config,
-                &self.route,
-                request,
-                guard.claim(),
-                &disposition,
-            );
-        }
+        self.omit_response_if_short_of_space(&mut disposition);
+        self.record_for_duplicate_detection(guard.claim(), &disposition);
 
         let stores_success = disposition.stores_success();
-        let started = Instant::now();
+        let write_started = Instant::now();
         let status = guard.finish(disposition, result.reservation()).await;
         if stores_success && status == IdempotencyStatus::Executed {
             report::count_success(&self.config, &self.route);
         }
 
-        // Held until now, so that responses cannot pile up in memory when the store is slower than
-        // the upstream.
+        // The permit was held until now, so that responses cannot pile up in memory when the store
+        // is slower than the upstream.
         drop(upstream_permit);
+
         self.parent_span
-            .record_step("finish", started, status.as_str());
+            .record_step("finish", write_started, status.as_str());
         let timings = Timings {
             upstream: upstream_time,
-            store: started.elapsed(),
+            store: write_started.elapsed(),
             ..Timings::default()
         };
-
-        let is_complete = matches!(result, UpstreamResult::Complete { .. });
-        let reply = self.build_reply(result, recipient.sent, status, running);
-        // The client has so far received nothing, the start of a recorded response, or a 504.
-        // Sending fails only if it has disconnected.
-        if let Some(sender) = recipient.reply {
-            let _ = sender.send((reply, timings));
-        } else if let Some(tail) = recipient.tail {
-            // The head already said `executed`, so send the tail only if the store acknowledged the
-            // outcome. Dropping `tail` aborts the response. A body too large or slow to store
-            // continues anyway, as it is the only copy.
-            if let Ok(Executed::Reply(reply)) = reply
-                && (status == IdempotencyStatus::Executed || !is_complete)
-            {
-                let _ = tail.send(reply.response.into_body());
-            }
-        } else if status == IdempotencyStatus::Executed {
-            tracing::info!(
-                record_id = %self.record_id, route = %self.route.name,
-                "stored a late response that arrived after response_timeout"
-            );
-        }
+        self.respond(recipient, result, status, timings, running);
     }
 
-    /// Returns the upstream's result, the time it took, and the call's permit. If
-    /// `response_timeout` passes first, sends the client a 504 and keeps waiting. If the response
-    /// is slow, records it while streaming it to the client.
+    fn metrics(&self) -> &RouteMetrics {
+        self.config.route_metrics(&self.route)
+    }
+
+    /// Sends the request and waits for the response.
+    ///
+    /// If `response_timeout` passes first, this sends the client a 504 and keeps waiting. If the
+    /// response is slow, this records it while streaming it to the client.
     async fn call_upstream(
         &self,
         guard: &ClaimGuard,
         outgoing: BufferedRequest,
         recipient: &mut Recipient,
         release_check: &mut Option<ReleaseCheck>,
-    ) -> (UpstreamResult, Duration, Option<UpstreamPermit>) {
-        let (started, method) = (Instant::now(), &self.inbound.parts.method);
+    ) -> FinishedCall {
+        let started = Instant::now();
+        let method = &self.inbound.parts.method;
+        let address = || self.config.upstream.settings().address();
         let mut call = UpstreamCall {
             proxy: &self.proxy,
             config: &self.config,
@@ -298,55 +300,61 @@ impl Execution {
             outgoing,
             route: &self.route.name,
             policy: &self.route.policy,
-            span: self
-                .parent_span
-                .start_upstream(method, || self.config.upstream.settings().address()),
+            span: self.parent_span.start_upstream(method, address),
             execution_deadline: None,
             permit: None,
         };
-        let on_timeout = || {
-            if let Some(sender) = recipient.reply.take() {
-                let timings = Timings {
-                    upstream: started.elapsed(),
-                    ..Timings::default()
-                };
-                let _ = sender.send((Err(ProxyError::StillRunning), timings));
-            }
-        };
-        let result = call.run(on_timeout).await;
-        let elapsed = started.elapsed();
-        result.record_on_span(&mut call.span);
-        self.record_upstream_metrics(&result, elapsed);
-        // Record a slow response (`Streamed`) only if it completes the operation. A release or an
-        // unknown outcome must be written before the head is sent, since the client may act on the
-        // head at once.
-        let is_recorded = matches!(
-            result,
-            UpstreamResult::Streaming {
-                reason: NotStored::Streamed,
-                ..
-            }
-        ) && matches!(self.disposition(&result), Disposition::Complete(_));
-        if is_recorded && let UpstreamResult::Streaming { head, buffer, .. } = result {
-            let deadline = call.execution_deadline.unwrap_or(started);
-            // A long stream must not hold the request's body or a connection permit.
-            drop(call);
-            *release_check = None;
 
-            let timings = Timings {
-                upstream: elapsed,
-                ..Timings::default()
-            };
-            let recording = Box::pin(recording::record(
-                self,
-                (head, buffer),
-                deadline,
-                recipient,
-                timings,
-            ));
-            return (recording.await, elapsed, None);
+        let on_timeout = || recipient.answer(Err(ProxyError::StillRunning), started.elapsed());
+        let result = call.run(on_timeout).await;
+        let upstream_time = started.elapsed();
+
+        result.record_on_span(&mut call.span);
+        self.record_upstream_metrics(&result, upstream_time);
+
+        match result {
+            // A release or an unknown outcome must be stored before the head is sent, since the
+            // client may act on the head at once. Such a response is therefore not recorded.
+            UpstreamResult::Streaming {
+                head,
+                buffer,
+                reason: NotStored::Streamed,
+            } if self.slow_response_completes_operation(&head) => {
+                let deadline = call.execution_deadline.unwrap_or(started);
+
+                // A long stream must not hold the request's body or a connection permit.
+                drop(call);
+                *release_check = None;
+
+                let recording =
+                    recording::record(self, head, buffer, deadline, recipient, upstream_time);
+                FinishedCall {
+                    result: Box::pin(recording).await,
+                    upstream_time,
+                    upstream_permit: None,
+                }
+            }
+            UpstreamResult::NotSent(_)
+            | UpstreamResult::Lost(_)
+            | UpstreamResult::Complete { .. }
+            | UpstreamResult::Streaming { .. }
+            | UpstreamResult::Truncated { .. } => FinishedCall {
+                result,
+                upstream_time,
+                upstream_permit: call.permit,
+            },
         }
-        (result, elapsed, call.permit)
+    }
+
+    /// Returns whether the response `head`, whose body is still arriving, completes the operation.
+    fn slow_response_completes_operation(&self, head: &response::Parts) -> bool {
+        let body = StoredBody::NotStored(NotStored::Streamed);
+        let outcome = self.response_outcome(head, body, None);
+
+        match decide::on_outcome(&self.route.policy, &request_head(&self.inbound), outcome) {
+            Disposition::Complete(_) => true,
+            Disposition::Release | Disposition::Unknown { .. } => false,
+        }
     }
 
     /// Decides how the claim ends: completed, released or unknown.
@@ -384,7 +392,8 @@ impl Execution {
                 // After a 202, the operation may not have happened yet.
                 let has_happened = head.status.is_success() && head.status != StatusCode::ACCEPTED;
                 if has_happened && let Some(check) = probe_check {
-                    let _ = check.send(Sample::new(head.status, &head.headers, result.content()));
+                    let sample = Sample::new(head.status, &head.headers, result.content());
+                    let _ = check.send(sample);
                 }
             }
             Disposition::Release => {
@@ -394,10 +403,31 @@ impl Execution {
                         headers: &head.headers,
                         content: content.as_deref(),
                     };
-                    check.start(self.route.policy.release_cause(head.status, response));
+                    let cause = self.route.policy.release_cause(head.status, response);
+                    check.start(cause);
                 }
             }
             Disposition::Unknown { .. } => {}
+        }
+    }
+
+    /// Reduces a large response in `disposition` to its status, if the store is short of space.
+    fn omit_response_if_short_of_space(&self, disposition: &mut Disposition) {
+        let proxy = &self.proxy;
+
+        let is_omitted =
+            limits::omit_response(&proxy.store, &self.config.routes, &self.route, disposition);
+        if is_omitted {
+            let limit = metrics::Limit::StoredResponse;
+            proxy.metrics.limits_reached.inc(limit);
+        }
+    }
+
+    /// Remembers the execution, so that a repeat of it with other credentials is noticed.
+    fn record_for_duplicate_detection(&self, claim: &Claim, disposition: &Disposition) {
+        if let Some(request_hash) = self.request_hash {
+            let executions = &self.proxy.recent_executions;
+            executions.record(&self.config, &self.route, request_hash, claim, disposition);
         }
     }
 
@@ -409,18 +439,15 @@ impl Execution {
             | UpstreamResult::Streaming { head, .. }
             | UpstreamResult::Truncated { head } => Some(head.status),
         };
-        self.config
-            .route_metrics(&self.route)
-            .upstream
-            .get(status.into())
-            .observe(elapsed);
+
+        self.metrics().upstream.get(status.into()).observe(elapsed);
     }
 
-    /// Converts the result into an [`Outcome`], keeping only the headers that may be replayed.
+    /// Converts the result into an [`Outcome`]. `content` is the decoded body, for the conditions.
     fn outcome<'r>(&self, result: &'r UpstreamResult, content: Option<&'r [u8]>) -> Outcome<'r> {
-        let (head, body) = match result {
-            UpstreamResult::NotSent(_) => return Outcome::NotSent,
-            UpstreamResult::Lost(reason) => return Outcome::Lost(*reason),
+        match result {
+            UpstreamResult::NotSent(_) => Outcome::NotSent,
+            UpstreamResult::Lost(reason) => Outcome::Lost(*reason),
             UpstreamResult::Complete {
                 head,
                 bytes,
@@ -433,20 +460,28 @@ impl Execution {
                     .filter(|(name, _)| is_replayable(name, rules))
                     .cloned()
                     .collect();
-                (
-                    head,
-                    StoredBody::Full {
-                        bytes: bytes.clone(),
-                        trailers,
-                    },
-                )
+                let body = StoredBody::Full {
+                    bytes: bytes.clone(),
+                    trailers,
+                };
+                self.response_outcome(head, body, content)
             }
             UpstreamResult::Streaming { head, reason, .. } => {
-                (head, StoredBody::NotStored(*reason))
+                self.response_outcome(head, StoredBody::NotStored(*reason), content)
             }
-            UpstreamResult::Truncated { head } => (head, StoredBody::NotStored(NotStored::Broken)),
-        };
+            UpstreamResult::Truncated { head } => {
+                self.response_outcome(head, StoredBody::NotStored(NotStored::Broken), content)
+            }
+        }
+    }
 
+    /// Returns the [`Outcome`] for a response, keeping only the headers that may be replayed.
+    fn response_outcome<'r>(
+        &self,
+        head: &'r response::Parts,
+        body: StoredBody,
+        content: Option<&'r [u8]>,
+    ) -> Outcome<'r> {
         let mut headers = replayable_headers(&head.headers, &self.route.policy.replay);
         // A HEAD response has no body from which a replay could derive `Content-Length`.
         if self.inbound.parts.method == Method::HEAD
@@ -488,85 +523,120 @@ impl Execution {
         }
     }
 
-    /// Builds the client's reply, without the first `offset` bytes of its body, which `recording`
-    /// has already sent. The `max_executions` permit in `running` is released here, before the
-    /// client can send its next request. A streaming response instead holds the permit until its
-    /// body ends.
+    /// Sends the client what it has not received yet. So far it has received nothing, the start of
+    /// a recorded response, or a 504.
+    fn respond(
+        &self,
+        recipient: Recipient,
+        result: UpstreamResult,
+        status: IdempotencyStatus,
+        timings: Timings,
+        running: RunningGuard,
+    ) {
+        let is_acknowledged = status == IdempotencyStatus::Executed;
+        let is_fully_buffered = matches!(result, UpstreamResult::Complete { .. });
+        let result = self.build_reply(result, recipient.sent_bytes, status, running);
+
+        // Both channels fail only if the client has disconnected.
+        if let Some(sender) = recipient.answer_sender {
+            let _ = sender.send(Answer { result, timings });
+        } else if let Some(tail_sender) = recipient.tail_sender {
+            // The head already said `executed`, so the tail is sent only if the store acknowledged
+            // the outcome. Otherwise, dropping the sender aborts the response. A body that is too
+            // large or too slow to store continues anyway, because it is the only copy.
+            let may_send_tail = is_acknowledged || !is_fully_buffered;
+            if let Ok(Executed::Reply(reply)) = result
+                && may_send_tail
+            {
+                let _ = tail_sender.send(reply.response.into_body());
+            }
+        } else if is_acknowledged {
+            tracing::info!(
+                record_id = %self.record_id, route = %self.route.name,
+                "stored a late response that arrived after response_timeout"
+            );
+        }
+    }
+
+    /// Builds the client's reply, without the first `sent_bytes` of its body, which `recording` has
+    /// already sent.
+    ///
+    /// This drops `running`, so that its `max_executions` permit is free before the client can send
+    /// its next request. A streaming response instead holds it until its body ends.
     fn build_reply(
         &self,
         result: UpstreamResult,
-        offset: usize,
+        sent_bytes: usize,
         status: IdempotencyStatus,
         running: RunningGuard,
     ) -> Result<Executed, ProxyError> {
-        let (record_id, route) = (&self.record_id, &self.route.name);
         let response = match result {
             UpstreamResult::Complete {
                 head,
-                bytes,
-                trailers,
+                mut bytes,
+                mut trailers,
                 reservation,
             } => {
-                let trailers = if self.wants_trailers {
-                    trailers
-                } else {
-                    Vec::new()
-                };
-                let bytes = with_guard(
-                    if offset == 0 {
-                        bytes
-                    } else {
-                        bytes.slice(offset..)
-                    },
-                    reservation,
-                );
-                reply::buffered(head, bytes, &trailers, &self.inbound.parts.method)
+                if !self.wants_trailers {
+                    trailers.clear();
+                }
+                if sent_bytes > 0 {
+                    bytes = bytes.slice(sent_bytes..);
+                }
+
+                let body = with_guard(bytes, reservation);
+                reply::buffered(head, body, &trailers, &self.inbound.parts.method)
             }
             UpstreamResult::Streaming {
                 mut head,
                 buffer,
                 reason,
             } => {
-                // Tells `server` how much memory the stream holds. The argument is the part already
-                // reserved.
-                head.extensions.insert(StreamingBody::memory(0));
-                Response::from_parts(
-                    head,
-                    StreamingBody::boxed(self, buffer, offset, reason, running),
-                )
+                // This extension tells `server` how much memory the stream holds.
+                let reserved_bytes = 0;
+                head.extensions
+                    .insert(StreamingBody::memory(reserved_bytes));
+
+                let body = StreamingBody::boxed(self, buffer, sent_bytes, reason, running);
+                Response::from_parts(head, body)
             }
-            UpstreamResult::NotSent(NotSent::StaleLease) => return Ok(Executed::StaleLease),
-            UpstreamResult::NotSent(NotSent::Overloaded) => {
-                return Err(Overload::UpstreamConnections.into());
-            }
-            UpstreamResult::NotSent(NotSent::Draining) => return Err(Rejection::Draining.into()),
-            UpstreamResult::NotSent(NotSent::Unreachable) => {
-                return Err(ProxyError::UpstreamUnreachable);
+            UpstreamResult::NotSent(reason) => {
+                return match reason {
+                    NotSent::StaleLease => Ok(Executed::StaleLease),
+                    NotSent::Overloaded => Err(Overload::UpstreamConnections.into()),
+                    NotSent::Draining => Err(Rejection::Draining.into()),
+                    NotSent::Unreachable => Err(ProxyError::UpstreamUnreachable),
+                };
             }
             UpstreamResult::Lost(reason) => {
                 tracing::warn!(
-                    %record_id, %route, reason = reason.label(),
+                    record_id = %self.record_id, route = %self.route.name, reason = reason.label(),
                     "outcome unknown: the request was sent to the upstream but no response arrived"
                 );
                 return Err(ProxyError::NoResponse(reason));
             }
             UpstreamResult::Truncated { head } => {
-                self.proxy
-                    .metrics
-                    .upstream_failures
-                    .inc(metrics::UpstreamPhase::Body);
-                tracing::warn!(
-                    %record_id, %route, status = head.status.as_u16(),
-                    "upstream response body was truncated"
-                );
+                self.report_truncated_body(head.status);
                 return Err(ProxyError::ResponseTruncated(head.status, status));
             }
         };
-        Ok(Executed::Reply(Box::new(Reply {
+
+        let reply = Reply {
             response,
             status,
             outcome: metrics::RequestOutcome::Executed,
-        })))
+        };
+        Ok(Executed::Reply(Box::new(reply)))
+    }
+
+    fn report_truncated_body(&self, status: StatusCode) {
+        let phase = metrics::UpstreamPhase::Body;
+        self.proxy.metrics.upstream_failures.inc(phase);
+
+        tracing::warn!(
+            record_id = %self.record_id, route = %self.route.name, status = status.as_u16(),
+            "upstream response body was truncated"
+        );
     }
 }
 
@@ -581,7 +651,9 @@ mod tests {
     #[tokio::test]
     async fn call_without_a_recipient_continues_after_the_response_timeout() {
         let fixture = Fixture::new(head()).await;
-        let (context, guard) = (&fixture.context, registered(&fixture).await);
+        let context = &fixture.context;
+        let guard = registered(&fixture).await;
+
         let mut route = Route::clone(fixture.route());
         route.policy.response_timeout = Duration::ZERO;
         let execution = Execution {
@@ -598,26 +670,30 @@ mod tests {
             followed: None,
             probe_check: None,
         };
+
         let request = BufferedRequest::new(head(), &context.inbound, &Bytes::new(), None);
         let mut recipient = Recipient {
-            reply: None,
-            tail: None,
-            sent: 0,
+            answer_sender: None,
+            tail_sender: None,
+            sent_bytes: 0,
         };
         let mut release_check = None;
-        let ((result, elapsed, _), _peer) = tokio::join!(
-            execution.call_upstream(&guard, request, &mut recipient, &mut release_check),
-            async {
-                let (peer, _) = fixture.upstream.accept().await.unwrap();
-                peer.readable().await.unwrap();
-                tokio::time::pause();
-                peer
-            }
-        );
+
+        // The upstream never responds. Once it has the request, the clock skips to each timeout.
+        let silent_upstream = async {
+            let (peer, _) = fixture.upstream.accept().await.unwrap();
+            peer.readable().await.unwrap();
+            tokio::time::pause();
+            peer
+        };
+        let call = execution.call_upstream(&guard, request, &mut recipient, &mut release_check);
+        let (finished, _peer) = tokio::join!(call, silent_upstream);
+
         assert!(matches!(
-            result,
+            finished.result,
             UpstreamResult::Lost(UnknownReason::UpstreamTimeout)
         ));
-        assert!(elapsed >= context.config.upstream.settings().max_execution);
+        let max_execution = context.config.upstream.settings().max_execution;
+        assert!(finished.upstream_time >= max_execution);
     }
 }

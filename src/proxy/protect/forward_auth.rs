@@ -22,9 +22,13 @@ use super::auth_request::{self, AuthError, AuthResponse};
 use crate::{proxy::request::RequestContext, runtime::boot_time::BootTime};
 
 /// The largest response body that is searched for an ID or passed on as a refusal.
-const MAX_BODY_BYTES: u64 = 1 << 20;
+const MAX_BODY_BYTES: u64 = 1024 * 1024;
+
+/// The number of callers that the cache can hold.
+const MAX_ENTRIES: usize = 10_000;
 
 /// The upstream's answer.
+#[must_use]
 pub(super) enum Lookup {
     /// The caller's ID, or `None` for a request without credentials.
     Accepted(Option<UpstreamIdentity>),
@@ -39,120 +43,163 @@ pub(super) async fn look_up(
     settings: &ForwardAuth,
 ) -> Result<Lookup, Rejection> {
     let unavailable = |error: AuthError| {
-        tracing::warn!(endpoint = %settings.request, %error, "forward_auth.request did not identify the caller");
+        tracing::warn!(
+            endpoint = %settings.request, %error,
+            "forward_auth.request did not identify the caller"
+        );
         Rejection::IdentityUnavailable
     };
-    let policy = &route.policy;
-    let mut head = auth_request::build(context, policy, &settings.request).map_err(unavailable)?;
-    let reads_body = settings.identity.reads_body();
-    if reads_body {
-        let is_xml = matches!(settings.identity, FieldSource::Xml(_));
-        let accept = if is_xml {
-            "application/xml, text/xml, */*;q=0.1"
-        } else {
-            "application/json, */*;q=0.1"
-        };
-        for (name, value) in [
-            (header::ACCEPT, accept),
-            (header::ACCEPT_ENCODING, "identity"),
-        ] {
-            head.headers
-                .try_insert(name, HeaderValue::from_static(value))
-                .map_err(|error| unavailable(AuthError::failed(error)))?;
-        }
-    }
-    let (cache, cache_key) = (&context.config.identities, cache_key(&head, settings));
+
+    let head = build_request(context, route, settings).map_err(unavailable)?;
+
+    let cache = &context.config.identities;
+    let cache_key = cache_key(&head, settings);
     if let Some(identity) = cache.get(&cache_key, settings.cache_ttl) {
         return Ok(Lookup::Accepted(Some(identity)));
     }
 
     // The lookup counts towards the route's `max_executions`.
     let _permit = context.route_permit(route).map_err(Rejection::Overloaded)?;
-    let sent_at = BootTime::now();
+
+    let is_id_in_body = settings.identity.reads_body();
     let needs_body =
-        move |status: StatusCode| is_denial(status) || (status.is_success() && reads_body);
+        move |status: StatusCode| is_denial(status) || (status.is_success() && is_id_in_body);
+    let sent_at = BootTime::now();
     let response = auth_request::send(context, &route.name, head, MAX_BODY_BYTES, needs_body)
         .await
         .map_err(unavailable)?;
+
     if is_denial(response.head.status) {
         return Ok(Lookup::Denied(Box::new(response)));
     }
     let identity = read_identity(&response, settings).map_err(unavailable)?;
+
     // An ID that was obtained without credentials, such as "guest", does not distinguish callers.
-    if caller::credential_headers(policy, &context.inbound.parts.headers).is_empty() {
+    if caller::credential_headers(&route.policy, &context.inbound.parts.headers).is_empty() {
         return Ok(Lookup::Accepted(None));
     }
+
     cache.insert(cache_key, identity, sent_at);
     Ok(Lookup::Accepted(Some(identity)))
+}
+
+/// Builds the lookup's request. If the ID is in the response body, the request asks for an
+/// uncompressed body in the format that `forward_auth.identity` reads.
+fn build_request(
+    context: &RequestContext,
+    route: &Route,
+    settings: &ForwardAuth,
+) -> Result<Parts, AuthError> {
+    let mut head = auth_request::build(context, &route.policy, &settings.request)?;
+    if !settings.identity.reads_body() {
+        return Ok(head);
+    }
+
+    let accept = if let FieldSource::Xml(_) = settings.identity {
+        "application/xml, text/xml, */*;q=0.1"
+    } else {
+        "application/json, */*;q=0.1"
+    };
+    let negotiation = [
+        (header::ACCEPT, accept),
+        (header::ACCEPT_ENCODING, "identity"),
+    ];
+    for (name, value) in negotiation {
+        head.headers
+            .try_insert(name, HeaderValue::from_static(value))
+            .map_err(AuthError::failed)?;
+    }
+
+    Ok(head)
 }
 
 fn is_denial(status: StatusCode) -> bool {
     status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN
 }
 
+/// Reads the caller's ID from a response that is not a denial.
 fn read_identity(
     response: &AuthResponse,
     settings: &ForwardAuth,
 ) -> Result<UpstreamIdentity, AuthError> {
-    let (status, source) = (response.head.status, &settings.identity);
+    let status = response.head.status;
     if !status.is_success() {
-        return Err(AuthError::failed(format!(
-            "expected status 2xx, 401 or 403, but got {}",
-            status.as_u16()
-        )));
+        let status = status.as_u16();
+        let cause = format!("expected status 2xx, 401 or 403, but got {status}");
+        return Err(AuthError::failed(cause));
     }
-    match source.extract(&Message {
+
+    let source = &settings.identity;
+    let message = Message {
         headers: &response.head.headers,
         query: "",
         body: &response.body,
-    }) {
+    };
+    match source.extract(&message) {
         Ok(Some(id)) if !id.trim().is_empty() => Ok(UpstreamIdentity::new(&id)),
-        Ok(_) => Err(AuthError::failed(format!(
-            "{source} is missing, null or empty in the response"
-        ))),
-        Err(error) => Err(AuthError::failed(format!(
-            "cannot read {source} from the response: {error}"
-        ))),
+        Ok(_) => {
+            let cause = format!("{source} is missing, null or empty in the response");
+            Err(AuthError::failed(cause))
+        }
+        Err(error) => {
+            let cause = format!("cannot read {source} from the response: {error}");
+            Err(AuthError::failed(cause))
+        }
     }
 }
 
+/// The hash of a lookup's request.
+type CacheKey = [u8; 32];
+
 /// Hashes everything that is sent to the upstream, since any part of it may affect the answer.
-fn cache_key(head: &Parts, settings: &ForwardAuth) -> [u8; 32] {
+fn cache_key(head: &Parts, settings: &ForwardAuth) -> CacheKey {
     let mut digest = Digest::new("oncegate/forward-auth-cache/v1");
     digest.part(settings.identity.to_string().as_bytes());
-    digest
-        .part(head.method.as_str().as_bytes())
-        .part(head.uri.to_string().as_bytes());
+    digest.part(head.method.as_str().as_bytes());
+    digest.part(head.uri.to_string().as_bytes());
+
     for (name, value) in &head.headers {
-        digest.part(name.as_str().as_bytes()).part(value.as_bytes());
+        digest.part(name.as_str().as_bytes());
+        digest.part(value.as_bytes());
     }
+
     digest.finish()
 }
 
-const MAX_ENTRIES: usize = 10_000;
-
-/// Maps the hash of a lookup request to the caller's ID and the time at which the request was sent.
-/// The ID is a hash too, so the cache holds no credentials.
+/// The results of recent lookups. Keys and IDs are both hashes, so the cache holds no credentials.
 #[derive(Debug, Default)]
-pub(crate) struct IdentityCache(Mutex<HashMap<[u8; 32], (UpstreamIdentity, BootTime)>>);
+pub(crate) struct IdentityCache {
+    entries: Mutex<HashMap<CacheKey, CachedIdentity>>,
+}
+
+#[derive(Debug)]
+struct CachedIdentity {
+    identity: UpstreamIdentity,
+    /// When the lookup was sent.
+    sent_at: BootTime,
+}
 
 impl IdentityCache {
-    fn get(&self, request: &[u8; 32], ttl: Duration) -> Option<UpstreamIdentity> {
-        let entries = self.0.lock();
-        entries
-            .get(request)
-            .filter(|(_, sent_at)| sent_at.elapsed() < ttl)
-            .map(|(identity, _)| *identity)
+    /// Returns the ID from a lookup that was sent less than `ttl` ago.
+    fn get(&self, key: &CacheKey, ttl: Duration) -> Option<UpstreamIdentity> {
+        let entries = self.entries.lock();
+        let entry = entries.get(key)?;
+
+        if entry.sent_at.elapsed() >= ttl {
+            return None;
+        }
+        Some(entry.identity)
     }
 
-    fn insert(&self, request: [u8; 32], identity: UpstreamIdentity, sent_at: BootTime) {
-        let mut entries = self.0.lock();
+    fn insert(&self, key: CacheKey, identity: UpstreamIdentity, sent_at: BootTime) {
+        let mut entries = self.entries.lock();
+
         // Entries are valid for seconds, so clearing costs at most one early lookup per active
         // caller.
         if entries.len() >= MAX_ENTRIES {
             entries.clear();
         }
-        entries.insert(request, (identity, sent_at));
+        entries.insert(key, CachedIdentity { identity, sent_at });
     }
 }
 
@@ -162,13 +209,17 @@ mod tests {
 
     #[test]
     fn size_is_bounded() {
-        let (cache, identity) = (IdentityCache::default(), UpstreamIdentity::new("alice"));
+        let cache = IdentityCache::default();
+        let identity = UpstreamIdentity::new("alice");
+
         for number in 0..=2 * MAX_ENTRIES as u64 {
-            let mut request = [0; 32];
-            request[..8].copy_from_slice(&number.to_be_bytes());
-            cache.insert(request, identity, BootTime::now());
-            assert_eq!(cache.get(&request, Duration::MAX), Some(identity));
-            assert!(cache.0.lock().len() <= MAX_ENTRIES);
+            let mut key = [0; 32];
+            key[..8].copy_from_slice(&number.to_be_bytes());
+
+            cache.insert(key, identity, BootTime::now());
+
+            assert_eq!(cache.get(&key, Duration::MAX), Some(identity));
+            assert!(cache.entries.lock().len() <= MAX_ENTRIES);
         }
     }
 }

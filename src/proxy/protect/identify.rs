@@ -24,7 +24,9 @@ use crate::{
 };
 
 /// The result of identifying a caller.
+#[must_use]
 pub(crate) enum Identified {
+    /// The request may proceed as this caller.
     Caller(Caller),
     /// The upstream rejected the `forward-auth` request. The client gets this response.
     Denied(Box<AuthResponse>),
@@ -38,12 +40,14 @@ pub(crate) async fn identify(
 ) -> Result<Identified, Rejection> {
     let policy = &route.policy;
     let verified = verify_credentials(context, policy).await?;
+
     if policy.scope.forward_auth.is_some() {
         let started = Instant::now();
         let result = Box::pin(with_forward_auth(context, route, verified)).await;
         access.timings.upstream += started.elapsed();
         return result;
     }
+
     let caller = from_request(context, policy, &verified)?;
     warn_if_unverified_jwt(&caller);
     Ok(Identified::Caller(caller))
@@ -56,17 +60,21 @@ pub(crate) async fn with_forward_auth(
     route: &Route,
     mut verified: VerifiedIdentity,
 ) -> Result<Identified, Rejection> {
-    let (policy, headers) = (&route.policy, &context.inbound.parts.headers);
+    let policy = &route.policy;
+
     if let Some(settings) = &policy.scope.forward_auth {
-        // Reject a repeated `Authorization`: the lookup and the operation might use different
-        // values.
-        bearer_token(headers)?;
+        // This call rejects a repeated `Authorization` header, because the lookup and the operation
+        // might use different values.
+        bearer_token(&context.inbound.parts.headers)?;
+
         match forward_auth::look_up(context, route, settings).await? {
             Lookup::Accepted(identity) => verified.upstream = identity,
             Lookup::Denied(response) => return Ok(Identified::Denied(response)),
         }
     }
-    from_request(context, policy, &verified).map(Identified::Caller)
+
+    let caller = from_request(context, policy, &verified)?;
+    Ok(Identified::Caller(caller))
 }
 
 /// Identifies the caller from `verified` (the JWT, client certificate and `forward-auth` ID) and
@@ -77,12 +85,10 @@ pub(crate) fn from_request(
     verified: &VerifiedIdentity,
 ) -> Result<Caller, Rejection> {
     let parts = &context.inbound.parts;
-    Ok(Caller::identify(
-        &policy.scope,
-        &parts.headers,
-        parts.uri.query().unwrap_or_default(),
-        verified,
-    )?)
+    let query = parts.uri.query().unwrap_or_default();
+
+    let caller = Caller::identify(&policy.scope, &parts.headers, query, verified)?;
+    Ok(caller)
 }
 
 /// Returns the request's verified credentials. May wait for a JWKS refresh.
@@ -94,9 +100,10 @@ async fn verify_credentials(
     policy: &Policy,
 ) -> Result<VerifiedIdentity, Rejection> {
     let token = match token_to_verify(context, policy)? {
-        Some((verifier, token)) => Some(verifier.verify(token).await?),
+        Some(UnverifiedToken { token, verifier }) => Some(verifier.verify(token).await?),
         None => None,
     };
+
     Ok(VerifiedIdentity {
         token,
         certificate: context.client.certificate().cloned(),
@@ -111,9 +118,10 @@ pub(crate) fn verify_with_cached_keys(
     policy: &Policy,
 ) -> Result<VerifiedIdentity, Rejection> {
     let token = match token_to_verify(context, policy)? {
-        Some((verifier, token)) => Some(verifier.verify_cached(token)?),
+        Some(UnverifiedToken { token, verifier }) => Some(verifier.verify_cached(token)?),
         None => None,
     };
+
     Ok(VerifiedIdentity {
         token,
         certificate: context.client.certificate().cloned(),
@@ -121,23 +129,31 @@ pub(crate) fn verify_with_cached_keys(
     })
 }
 
-/// Returns the verifier and the Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
-fn token_to_verify<'r>(
-    context: &'r RequestContext,
+/// A request's Bearer token, and the verifier to check it with.
+struct UnverifiedToken<'a> {
+    token: &'a [u8],
+    verifier: &'a Verifier,
+}
+
+/// Returns the request's Bearer token, or `None` if the route's `scope` has no `jwt:` entry.
+fn token_to_verify<'a>(
+    context: &'a RequestContext,
     policy: &Policy,
-) -> Result<Option<(&'r Verifier, &'r [u8])>, Rejection> {
+) -> Result<Option<UnverifiedToken<'a>>, Rejection> {
     if !policy.scope.requires_jwt() {
         return Ok(None);
     }
-    let token = bearer_token(&context.inbound.parts.headers)?;
-    let token = token.ok_or(Rejection::CallerUnverified(TokenRejection::Missing))?;
+
+    let Some(token) = bearer_token(&context.inbound.parts.headers)? else {
+        return Err(Rejection::CallerUnverified(TokenRejection::Missing));
+    };
+
     // Configuration validation ensures that a `jwt:` scope has a verifier.
-    let verifier = context
-        .config
-        .verifier
-        .as_deref()
-        .ok_or(Rejection::IdentityUnavailable)?;
-    Ok(Some((verifier, token)))
+    let Some(verifier) = context.config.verifier.as_deref() else {
+        return Err(Rejection::IdentityUnavailable);
+    };
+
+    Ok(Some(UnverifiedToken { token, verifier }))
 }
 
 impl From<VerifyError> for Rejection {
@@ -154,8 +170,16 @@ impl From<VerifyError> for Rejection {
 /// Warns once per process if a request uses NTLM, with or without a key.
 pub(crate) fn warn_if_ntlm(headers: &http::HeaderMap) {
     static WARNED: AtomicBool = AtomicBool::new(false);
-    let credential = headers.get(http::header::AUTHORIZATION);
-    if credential.is_some_and(|value| is_ntlm(value.as_bytes())) && !WARNED.swap(true, Relaxed) {
+
+    let Some(credential) = headers.get(http::header::AUTHORIZATION) else {
+        return;
+    };
+    if !is_ntlm(credential.as_bytes()) {
+        return;
+    }
+
+    let has_warned = WARNED.swap(true, Relaxed);
+    if !has_warned {
         tracing::warn!(
             "a client is using NTLM, which cannot work through oncegate because it authenticates a \
              connection and not a request; use Kerberos or another scheme"
@@ -166,7 +190,13 @@ pub(crate) fn warn_if_ntlm(headers: &http::HeaderMap) {
 /// Warns once per process if a caller was identified by the subject of an unverified JWT.
 fn warn_if_unverified_jwt(caller: &Caller) {
     static WARNED: AtomicBool = AtomicBool::new(false);
-    if caller.uses_unverified_jwt() && !WARNED.swap(true, Relaxed) {
+
+    if !caller.uses_unverified_jwt() {
+        return;
+    }
+
+    let has_warned = WARNED.swap(true, Relaxed);
+    if !has_warned {
         tracing::warn!(
             "callers are sending JWTs that oncegate does not verify, so a retry with a refreshed \
              token gets 409 caller-changed instead of a replay, or executes again if the claim \

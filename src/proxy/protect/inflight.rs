@@ -14,41 +14,48 @@ use std::{
 
 use oncegate_core::idempotency::{RecordId, protocol::decide::LocalExecution};
 use parking_lot::Mutex;
-use tokio::{
-    sync::{Notify, watch},
-    time::timeout,
-};
+use tokio::sync::{Notify, watch};
+
+/// How long a waiter first waits before it polls the store.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The interval doubles after each wait, up to this limit.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(800);
 
 /// This process's running executions and waiting duplicates, by record ID.
 #[derive(Debug, Default)]
 pub(crate) struct InFlightTable {
     records: Mutex<HashMap<RecordId, RecordEntry>>,
-    /// Total number of waiters. Modified only while `records` is locked.
+    /// The number of waiters on all keys. It is modified only while `records` is locked.
     waiting: AtomicUsize,
 }
 
+/// The executions and waiters of one record.
 #[derive(Debug, Default)]
 struct RecordEntry {
     /// Wakes the waiters when an execution ends or loses its claim. Created when the first waiter
     /// is added.
     finished: Option<watch::Sender<()>>,
-    /// Has more than one element only if an earlier execution's claim was taken over or released.
+    /// There is more than one only if an earlier execution's claim was taken over or released.
     executions: Vec<Arc<InFlightState>>,
+    /// The number of waiters.
     waiting: usize,
 }
 
 /// A waiting duplicate request. Counts towards the waiter limits until dropped.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct Waiter<'a> {
     table: &'a InFlightTable,
     record_id: RecordId,
     finished: watch::Receiver<()>,
-    polls: u32,
+    poll_interval: Duration,
 }
 
 /// Registers an execution in the [`InFlightTable`]. Dropping it removes the execution and wakes its
 /// waiters.
 #[derive(Debug)]
+#[must_use]
 pub(super) struct InFlightGuard {
     table: Arc<InFlightTable>,
     record_id: RecordId,
@@ -93,6 +100,7 @@ impl InFlightTable {
         if self.waiting.load(Relaxed) >= max_total {
             return None;
         }
+
         let entry = records.entry(record_id).or_default();
         if entry.waiting >= max_per_key {
             if entry.is_unused() {
@@ -100,8 +108,10 @@ impl InFlightTable {
             }
             return None;
         }
+
         entry.waiting += 1;
         self.waiting.fetch_add(1, Relaxed);
+
         let finished = entry
             .finished
             .get_or_insert_with(|| watch::Sender::new(()))
@@ -110,7 +120,7 @@ impl InFlightTable {
             table: self,
             record_id,
             finished,
-            polls: 0,
+            poll_interval: MIN_POLL_INTERVAL,
         })
     }
 
@@ -127,16 +137,18 @@ impl InFlightTable {
         kind: ClaimKind,
     ) -> Option<InFlightGuard> {
         let mut records = self.records.lock();
-        let executions = &mut records.entry(record_id).or_default().executions;
-        if kind == ClaimKind::New && executions.iter().any(|execution| execution.holds_claim()) {
+        let entry = records.entry(record_id).or_default();
+        if kind == ClaimKind::New && entry.holder().is_some() {
             return None;
         }
+
         // The store has just granted this claim, so no earlier execution can still hold one.
-        for other in executions.iter() {
-            other.mark_claim_lost();
+        for earlier in &entry.executions {
+            earlier.mark_claim_lost();
         }
+
         let state = Arc::new(InFlightState::new());
-        executions.push(Arc::clone(&state));
+        entry.executions.push(Arc::clone(&state));
         Some(InFlightGuard {
             table: Arc::clone(self),
             record_id,
@@ -147,38 +159,45 @@ impl InFlightTable {
     /// Returns the local execution that holds the claim, if any.
     pub(super) fn holder(&self, record_id: &RecordId) -> Option<Arc<InFlightState>> {
         let records = self.records.lock();
-        records
-            .get(record_id)?
-            .executions
-            .iter()
-            .find(|execution| execution.holds_claim())
-            .cloned()
+        records.get(record_id)?.holder().cloned()
     }
 
     /// Returns the state of this process's execution for the record, preferring one that holds the
     /// claim.
     pub(super) fn local_execution(&self, record_id: &RecordId) -> Option<LocalExecution> {
         let records = self.records.lock();
-        let executions = &records.get(record_id)?.executions;
-        match executions.iter().find(|execution| execution.holds_claim()) {
+        let entry = records.get(record_id)?;
+
+        match entry.holder() {
             Some(holder) if holder.is_persisting() => Some(LocalExecution::Persisting),
             Some(_) => Some(LocalExecution::Executing),
-            None => (!executions.is_empty()).then_some(LocalExecution::ClaimLost),
+            None if entry.executions.is_empty() => None,
+            None => Some(LocalExecution::ClaimLost),
         }
     }
 
+    /// Applies `change` to the record's entry, and removes the entry if that leaves it unused.
     fn update(&self, record_id: RecordId, change: impl FnOnce(&mut RecordEntry)) {
         let mut records = self.records.lock();
-        if let Entry::Occupied(mut entry) = records.entry(record_id) {
-            change(entry.get_mut());
-            if entry.get().is_unused() {
-                entry.remove();
-            }
+        let Entry::Occupied(mut entry) = records.entry(record_id) else {
+            return;
+        };
+
+        change(entry.get_mut());
+        if entry.get().is_unused() {
+            entry.remove();
         }
     }
 }
 
 impl RecordEntry {
+    /// Returns the execution that holds the claim, if any.
+    fn holder(&self) -> Option<&Arc<InFlightState>> {
+        self.executions
+            .iter()
+            .find(|execution| execution.holds_claim())
+    }
+
     fn wake(&mut self) {
         if let Some(finished) = &self.finished {
             finished.send_replace(());
@@ -192,18 +211,18 @@ impl RecordEntry {
 
 impl Waiter<'_> {
     /// Waits up to `timeout` until a local execution finishes. If no local execution holds the
-    /// claim, also returns when the next store poll is due. The poll interval doubles from 50 ms to
-    /// 800 ms.
+    /// claim, also returns when the next store poll is due.
     pub(super) async fn changed(&mut self, timeout: Duration) {
-        let poll_interval = Duration::from_millis(50 << self.polls.min(4));
-        self.polls += 1;
-        let timeout = if self.table.holder(&self.record_id).is_some() {
+        let is_held_locally = self.table.holder(&self.record_id).is_some();
+        let max_wait = if is_held_locally {
             timeout
         } else {
-            timeout.min(poll_interval)
+            timeout.min(self.poll_interval)
         };
+        self.poll_interval = (self.poll_interval * 2).min(MAX_POLL_INTERVAL);
+
         // The channel cannot close, because the table keeps the sender while this waiter exists.
-        let _ = tokio::time::timeout(timeout, self.finished.changed()).await;
+        let _ = tokio::time::timeout(max_wait, self.finished.changed()).await;
     }
 }
 
@@ -219,6 +238,7 @@ impl Drop for Waiter<'_> {
 impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.state.mark_finished();
+
         self.table.update(self.record_id, |entry| {
             entry
                 .executions
@@ -228,6 +248,7 @@ impl Drop for InFlightGuard {
     }
 }
 
+/// How far an execution has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The upstream call is running and the lease is being renewed.
@@ -236,13 +257,23 @@ enum Stage {
     Persisting,
     /// Another request or an operator has replaced or deleted the claim.
     ClaimLost,
+    /// The execution's [`InFlightGuard`] was dropped.
     Finished,
+}
+
+impl Stage {
+    fn holds_claim(self) -> bool {
+        match self {
+            Self::Executing | Self::Persisting => true,
+            Self::ClaimLost | Self::Finished => false,
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Progress {
     stage: Stage,
-    /// Number of renewals that the store has acknowledged.
+    /// The number of renewals that the store has acknowledged.
     renewals: u64,
 }
 
@@ -259,22 +290,20 @@ pub(crate) struct InFlightState {
 
 impl InFlightState {
     pub(crate) fn new() -> Self {
-        let progress = watch::Sender::new(Progress {
+        let progress = Progress {
             stage: Stage::Executing,
             renewals: 0,
-        });
+        };
+
         Self {
-            progress,
+            progress: watch::Sender::new(progress),
             renewal_requested: Notify::new(),
         }
     }
 
     /// Returns whether the execution still holds its claim, based on the store's replies so far.
     fn holds_claim(&self) -> bool {
-        matches!(
-            self.progress.borrow().stage,
-            Stage::Executing | Stage::Persisting
-        )
+        self.progress.borrow().stage.holds_claim()
     }
 
     /// Returns whether the upstream call has ended and only the outcome write remains.
@@ -296,7 +325,8 @@ impl InFlightState {
         self.advance_to(Stage::ClaimLost);
     }
 
-    /// Call before writing the outcome, since that write may delete the record.
+    /// Records that the upstream call has ended. Call this before writing the outcome, since that
+    /// write may delete the record.
     pub(super) fn mark_persisting(&self) {
         self.advance_to(Stage::Persisting);
     }
@@ -309,7 +339,7 @@ impl InFlightState {
     /// Changes the stage, unless the claim is already lost or the execution has finished.
     fn advance_to(&self, stage: Stage) {
         self.progress.send_modify(|progress| {
-            if matches!(progress.stage, Stage::Executing | Stage::Persisting) {
+            if progress.stage.holds_claim() {
                 progress.stage = stage;
             }
         });
@@ -318,17 +348,19 @@ impl InFlightState {
     /// Requests a renewal and waits up to `max_wait` for the store's reply or the end of the
     /// execution.
     pub(super) async fn renew_now(&self, max_wait: Duration) {
-        let before = self.progress.borrow().renewals;
+        let renewals_before = self.progress.borrow().renewals;
         self.renewal_requested.notify_one();
+
         let mut progress = self.progress.subscribe();
         let acknowledged = progress.wait_for(|current| match current.stage {
-            Stage::Executing => current.renewals > before,
-            // The lease is no longer renewed, so wait for the outcome write to finish.
+            Stage::Executing => current.renewals > renewals_before,
+            // The lease is no longer renewed, so the wait lasts until the outcome is written.
             Stage::Persisting => false,
             Stage::ClaimLost | Stage::Finished => true,
         });
+
         // A timeout needs no handling, because the caller reads the record again either way.
-        drop(timeout(max_wait, acknowledged).await);
+        let _ = tokio::time::timeout(max_wait, acknowledged).await;
     }
 }
 
@@ -345,27 +377,46 @@ mod tests {
 
     const TIMEOUT: Duration = Duration::from_secs(5);
 
+    /// Adds the only waiter that its limits allow.
+    fn only_waiter(table: &InFlightTable) -> Waiter<'_> {
+        table.add_waiter(ID, 1, 1).unwrap()
+    }
+
+    /// Waits once, and returns how long that took.
+    async fn time_one_wait(waiter: &mut Waiter<'_>) -> Duration {
+        let started = Instant::now();
+        waiter.changed(TIMEOUT).await;
+        started.elapsed()
+    }
+
+    /// Calls `renew_now` in another task.
+    fn spawn_renew_now(state: &Arc<InFlightState>) -> tokio::task::JoinHandle<()> {
+        let state = Arc::clone(state);
+        tokio::spawn(async move { state.renew_now(TIMEOUT).await })
+    }
+
     #[tokio::test(start_paused = true)]
     async fn finish_before_wait_is_not_missed() {
         let table = Arc::new(InFlightTable::default());
         let execution = table.register(ID, ClaimKind::New);
-        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
+        let mut waiter = only_waiter(&table);
+
         drop(execution);
-        let before = Instant::now();
-        waiter.changed(TIMEOUT).await;
-        assert_eq!(before.elapsed(), Duration::ZERO);
+
+        assert_eq!(time_one_wait(&mut waiter).await, Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
     async fn local_execution_is_not_polled() {
         let table = Arc::new(InFlightTable::default());
         let _execution = table.register(ID, ClaimKind::New);
-        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
-        let before = Instant::now();
-        waiter.changed(TIMEOUT).await;
+        let mut waiter = only_waiter(&table);
+
+        let waited = time_one_wait(&mut waiter).await;
+
         assert_eq!(
-            before.elapsed().as_secs(),
-            5,
+            waited.as_secs(),
+            TIMEOUT.as_secs(),
             "the waiter must sleep until its deadline"
         );
     }
@@ -375,11 +426,12 @@ mod tests {
         let table = Arc::new(InFlightTable::default());
         let execution = table.register(ID, ClaimKind::New).unwrap();
         execution.state().mark_claim_lost();
-        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
-        let before = Instant::now();
-        waiter.changed(TIMEOUT).await;
+        let mut waiter = only_waiter(&table);
+
+        let waited = time_one_wait(&mut waiter).await;
+
         assert_eq!(
-            before.elapsed().as_millis(),
+            waited.as_millis(),
             50,
             "the waiter must poll, since another instance may hold the claim"
         );
@@ -388,97 +440,110 @@ mod tests {
     #[test]
     fn local_execution_follows_guard() {
         let table = Arc::new(InFlightTable::default());
+
         let guard = table.register(ID, ClaimKind::New).unwrap();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::Executing));
+
         guard.state().mark_persisting();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::Persisting));
+
         guard.mark_claim_lost();
         assert_eq!(table.local_execution(&ID), Some(LocalExecution::ClaimLost));
+
         drop(guard);
         assert_eq!(table.local_execution(&ID), None);
     }
 
     #[tokio::test(start_paused = true)]
     async fn remote_execution_is_polled_with_backoff() {
-        let table = Arc::new(InFlightTable::default());
-        let mut waiter = table.add_waiter(ID, 1, 1).unwrap();
-        let mut intervals = Vec::new();
-        for _ in 0..6 {
-            let before = Instant::now();
-            waiter.changed(TIMEOUT).await;
-            intervals.push(before.elapsed().as_millis());
+        let table = InFlightTable::default();
+        let mut waiter = only_waiter(&table);
+
+        for expected_millis in [50, 100, 200, 400, 800, 800] {
+            let waited = time_one_wait(&mut waiter).await;
+            assert_eq!(waited.as_millis(), expected_millis);
         }
-        assert_eq!(intervals, [50, 100, 200, 400, 800, 800]);
     }
 
     #[test]
     fn waiter_limits_are_enforced_and_released() {
-        let table = Arc::new(InFlightTable::default());
-        let first = table.add_waiter(ID, 2, 3).unwrap();
-        let _second = table.add_waiter(ID, 2, 3).unwrap();
-        assert!(
-            table.add_waiter(ID, 2, 3).is_none(),
-            "the per-key limit is 2"
-        );
-        let _third = table.add_waiter(OTHER_ID, 2, 3).unwrap();
-        assert!(
-            table.add_waiter(OTHER_ID, 2, 3).is_none(),
-            "the total limit is 3"
-        );
+        let table = InFlightTable::default();
+        let max_per_key = 2;
+        let max_total = 3;
+        let add_waiter = |id| table.add_waiter(id, max_per_key, max_total);
+
+        let first = add_waiter(ID).unwrap();
+        let _second = add_waiter(ID).unwrap();
+        assert!(add_waiter(ID).is_none(), "the per-key limit is 2");
+
+        let _third = add_waiter(OTHER_ID).unwrap();
+        assert!(add_waiter(OTHER_ID).is_none(), "the total limit is 3");
+
         drop(first);
-        assert!(table.add_waiter(OTHER_ID, 2, 3).is_some());
+        assert!(add_waiter(OTHER_ID).is_some());
     }
 
     #[test]
     fn unused_entries_are_removed() {
         let table = Arc::new(InFlightTable::default());
+
         drop(table.register(ID, ClaimKind::New));
-        drop(table.add_waiter(ID, 1, 1));
-        assert!(table.add_waiter(ID, 0, 1).is_none());
+        drop(only_waiter(&table));
+        let max_per_key = 0;
+        assert!(table.add_waiter(ID, max_per_key, 1).is_none());
+
         assert!(table.records.lock().is_empty());
     }
 
     #[test]
     fn new_claim_is_rejected_while_local_execution_holds_key() {
         let table = Arc::new(InFlightTable::default());
+
         let first = table.register(ID, ClaimKind::New).unwrap();
-        assert!(table.holder(&ID).is_some() && table.holder(&OTHER_ID).is_none());
+        assert!(table.holder(&ID).is_some());
+        assert!(table.holder(&OTHER_ID).is_none());
         assert!(table.register(ID, ClaimKind::New).is_none());
+
         first.state().mark_persisting();
         assert!(
             table.register(ID, ClaimKind::New).is_none(),
             "a persisting execution still holds its claim"
         );
+
+        // A takeover is accepted, and is then the only holder.
         let takeover = table.register(ID, ClaimKind::Takeover).unwrap();
-        assert!(
-            !first.state().holds_claim() && takeover.state().holds_claim(),
-            "only the takeover holds the claim"
-        );
+        assert!(!first.state().holds_claim());
+        assert!(takeover.state().holds_claim());
         drop(takeover);
+
+        // An execution that has lost its claim does not prevent a new one.
         let lost = table.register(OTHER_ID, ClaimKind::New).unwrap();
         lost.state().mark_claim_lost();
         assert!(table.holder(&OTHER_ID).is_none());
-        drop(table.register(OTHER_ID, ClaimKind::New).unwrap());
-        drop((first, lost));
+        assert!(table.register(OTHER_ID, ClaimKind::New).is_some());
+
+        drop(first);
+        drop(lost);
         assert!(table.records.lock().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn renew_now_waits_for_store_ack() {
         let state = Arc::new(InFlightState::new());
-        let renewal = tokio::spawn({
-            let state = Arc::clone(&state);
-            async move { state.renew_now(TIMEOUT).await }
-        });
+
+        let renewal = spawn_renew_now(&state);
         state.renewal_requested().await;
-        assert!(!renewal.is_finished() && state.holds_claim());
-        let before = Instant::now();
+        assert!(!renewal.is_finished());
+        assert!(state.holds_claim());
+
+        let started = Instant::now();
         state.confirm_renewal();
         renewal.await.unwrap();
-        assert_eq!(before.elapsed(), Duration::ZERO);
+        assert_eq!(started.elapsed(), Duration::ZERO);
+
         // Without an acknowledgement, the call times out.
         state.renew_now(TIMEOUT).await;
-        assert_eq!(before.elapsed(), TIMEOUT);
+        assert_eq!(started.elapsed(), TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
@@ -486,22 +551,26 @@ mod tests {
         let persisting = Arc::new(InFlightState::new());
         persisting.mark_persisting();
         assert!(persisting.holds_claim());
-        let renewal = tokio::spawn({
-            let persisting = Arc::clone(&persisting);
-            async move { persisting.renew_now(TIMEOUT).await }
-        });
+
+        // An acknowledged renewal does not end the wait.
+        let renewal = spawn_renew_now(&persisting);
         persisting.renewal_requested().await;
         persisting.confirm_renewal();
         tokio::task::yield_now().await;
         assert!(!renewal.is_finished());
-        let before = Instant::now();
+
+        // The end of the execution does.
+        let started = Instant::now();
         persisting.mark_finished();
         renewal.await.unwrap();
+        assert!(!persisting.holds_claim());
+
         let lost = InFlightState::new();
         lost.mark_claim_lost();
         lost.renew_now(TIMEOUT).await;
-        assert_eq!(before.elapsed(), Duration::ZERO);
-        assert!(!persisting.holds_claim() && !lost.holds_claim());
+        assert_eq!(started.elapsed(), Duration::ZERO);
+        assert!(!lost.holds_claim());
+
         lost.mark_persisting();
         assert!(!lost.holds_claim(), "a lost claim must stay lost");
     }

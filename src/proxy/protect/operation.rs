@@ -27,15 +27,23 @@ use crate::{
         suspected_duplicates::RequestHash,
     },
     runtime::blocking,
-    telemetry::timestamp,
+    telemetry::{metrics::RouteMetrics, timestamp},
 };
+
+/// A longer method is not stored, so that the request's details fit in a record's summary.
+const MAX_METHOD_LEN: usize = 64;
+
+/// The length of [`Operation::body_hash`] before it is encoded. It is only used for a metric.
+const BODY_HASH_BYTES: usize = 4;
 
 /// A protected request whose body has been read completely.
 pub(super) struct Operation<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) route: &'a Arc<Route>,
     pub(super) key: &'a IdempotencyKey,
+    /// Whether the client wants the operation to be executed or cancelled.
     pub(super) intent: Intent,
+    /// What a claim for this request stores.
     pub(super) claim_request: ClaimRequest,
     pub(super) body: Bytes,
     /// Set if the fingerprint ignores the body. It is stored with the response, to count replays to
@@ -45,9 +53,10 @@ pub(super) struct Operation<'a> {
     pub(super) echo: Option<Box<Echo>>,
     /// How to add the stamp, if the route has one and this request can carry it.
     pub(super) insertion: Option<Insertion>,
-    /// Set if the execution is compared with those of other callers.
+    /// Set if the execution is compared with those of other callers, to notice a retry whose
+    /// credentials have changed.
     pub(super) request_hash: Option<RequestHash>,
-    /// Set if the request is compared with later ones that have another key.
+    /// Set if the request is compared with later ones, to notice a retry that has a new key.
     pub(super) followed: Option<Arc<FollowedRequest>>,
 }
 
@@ -64,11 +73,14 @@ impl<'a> Operation<'a> {
         buffered: Option<Bytes>,
         access: &mut AccessLog,
     ) -> Result<Self, Rejection> {
-        let intent = context.cancel.intent(&route.policy, key, caller)?;
+        let policy = &route.policy;
+        let proxy = &context.proxy;
 
-        let (policy, settings, proxy) = (&route.policy, &context.config.settings, &context.proxy);
+        let intent = context.cancel.intent(policy, key, caller)?;
+
         // `keyed` replaces a hash with its HMAC if `store.hash_key` is set.
-        let id = RecordId::derive(&settings.namespace, caller, key).keyed(&proxy.hash_key);
+        let namespace = &context.config.settings.namespace;
+        let id = RecordId::derive(namespace, caller, key).keyed(&proxy.hash_key);
         access.record_id = Some(id);
 
         let body = match buffered {
@@ -76,27 +88,25 @@ impl<'a> Operation<'a> {
             None => read_body(context, policy.max_request_body, upload, access).await?,
         };
 
-        let stamp = if policy.stamp.is_some() {
+        let prepared_stamp = if policy.stamp.is_some() {
             Box::pin(prepare_stamp(context, route, &body)).await
         } else {
             None
         };
-        let (stamp, insertion) = stamp.unzip();
+        let (stamp, insertion) = prepared_stamp.unzip();
+
+        let fingerprint = fingerprint(context, &policy.fingerprint, &body).await;
+        let caller_tag = caller.tag_for(key, &policy.scope, &context.inbound.parts.headers);
         let claim_request = ClaimRequest {
             id,
-            fingerprint: fingerprint(context, &policy.fingerprint, &body)
-                .await
-                .keyed(&proxy.hash_key),
-            // A hash of the credentials, which detects a retry whose credentials have changed.
-            caller: caller
-                .tag_for(key, &policy.scope, &context.inbound.parts.headers)
-                .keyed(&proxy.hash_key),
+            fingerprint: fingerprint.keyed(&proxy.hash_key),
+            caller: caller_tag.keyed(&proxy.hash_key),
             route: route.name.clone(),
             started_at: timestamp::now(),
             details: Some(collect_details(context, route, key, &body, stamp, access).await),
             lease: policy.lease,
             retention: policy.retention,
-            // For a `request-hash` key, how long the completed record is kept instead of
+            // The completed record of a `request-hash` key is kept for this long, instead of for
             // `retention`.
             window: key.window(&policy.key),
         };
@@ -113,6 +123,7 @@ impl<'a> Operation<'a> {
         } else {
             None
         };
+
         let request_hash =
             proxy
                 .recent_executions
@@ -134,10 +145,16 @@ impl<'a> Operation<'a> {
         })
     }
 
-    /// Counts which of the route's own fields this request could supply, for the report. Call this
-    /// only after a success, because a stranger's request need not have them.
+    /// Returns the metrics of the request's route.
+    pub(super) fn metrics(&self) -> &'a RouteMetrics {
+        self.context.config.route_metrics(self.route)
+    }
+
+    /// Counts whether this request had the reference and stamp fields that its route configures,
+    /// for the report. Call this only after a success, because a request that the upstream refuses
+    /// may come from anyone and need not have them.
     pub(super) fn count_fields(&self) {
-        let tally = &self.context.config.route_metrics(self.route).tally;
+        let tally = &self.metrics().tally;
         let own_fields = &self.route.own_fields;
 
         let details = self.claim_request.details.as_deref();
@@ -173,15 +190,14 @@ pub(crate) async fn read_body(
     upload: &mut impl Upload,
     access: &mut AccessLog,
 ) -> Result<Bytes, Rejection> {
-    let (settings, proxy) = (&context.config.settings, &context.proxy);
+    let timeout = context.config.settings.body_timeout;
+
     let started = Instant::now();
-    let body = body::buffer_request(upload, limit, settings.body_timeout, &proxy.memory).await;
+    let body = body::buffer_request(upload, limit, timeout, &context.proxy.memory).await;
     access.timings.upload = started.elapsed();
+
     body
 }
-
-/// Longer methods are omitted, so that the details fit in a record's summary.
-const MAX_METHOD_LEN: usize = 64;
 
 /// Returns what is stored so that operators can identify the request: its method, correlation IDs
 /// and references.
@@ -197,33 +213,32 @@ async fn collect_details(
         Vec::new()
     } else {
         let length = body.len();
-        let (inbound, route, key, body) = (
-            Arc::clone(&context.inbound),
-            Arc::clone(route),
-            key.clone(),
-            body.clone(),
-        );
-        let read = move || {
-            reference::collect(
-                &route.policy.reference,
-                &request_head(&inbound),
-                &body,
-                &key,
-            )
+        let inbound = Arc::clone(&context.inbound);
+        let route = Arc::clone(route);
+        let key = key.clone();
+        let body = body.clone();
+        let collect = move || {
+            let head = request_head(&inbound);
+            reference::collect(&route.policy.reference, &head, &body, &key)
         };
-        blocking::run_for_body(length, read)
-            .await
-            .unwrap_or_default()
+
+        let collected = blocking::run_for_body(length, collect).await;
+        collected.unwrap_or_default()
     };
-    references.extend(
-        route
-            .policy
-            .keep_path
-            .then(|| reference::kept_path(context.inbound.parts.uri.path())),
-    );
-    let method = &context.inbound.parts.method;
+
+    let head = &context.inbound.parts;
+    if route.policy.keep_path {
+        references.push(reference::kept_path(head.uri.path()));
+    }
+
+    let method = if head.method.as_str().len() <= MAX_METHOD_LEN {
+        Some(head.method.clone())
+    } else {
+        None
+    };
+
     Arc::new(RequestDetails {
-        method: (method.as_str().len() <= MAX_METHOD_LEN).then(|| method.clone()),
+        method,
         request_id: access.request_id().map(str::to_owned),
         trace_id: access.trace_id().map(|id| id.0),
         references: References::Plain(references),
@@ -238,18 +253,21 @@ async fn prepare_stamp(
     route: &Route,
     body: &Bytes,
 ) -> Option<(Stamp, Insertion)> {
-    let (field, inbound, content) = (
-        route.policy.stamp.clone()?,
-        Arc::clone(&context.inbound),
-        body.clone(),
-    );
+    let field = route.policy.stamp.clone()?;
     let stamp = Stamp::new(&field, claim::random_token().0);
+
+    let inbound = Arc::clone(&context.inbound);
+    let content = body.clone();
     let find = move || Insertion::find(&field, &request_head(&inbound), &content);
     let found = blocking::run_for_body(body.len(), find).await.ok()?;
-    let insertion = found.inspect_err(
-        |error| tracing::debug!(route = %route.name, %error, "cannot stamp the request"),
-    );
-    Some((stamp, insertion.ok()?))
+
+    match found {
+        Ok(insertion) => Some((stamp, insertion)),
+        Err(error) => {
+            tracing::debug!(route = %route.name, %error, "cannot stamp the request");
+            None
+        }
+    }
 }
 
 /// Returns the request's value of the field in `replay.echo`.
@@ -292,7 +310,7 @@ async fn ignored_body_hash(
     let hash = fingerprint(context, &rules, body)
         .await
         .keyed(&context.proxy.hash_key);
-    hex::encode(&hash.0[..4]).parse().ok()
+    hex::encode(&hash.0[..BODY_HASH_BYTES]).parse().ok()
 }
 
 /// Returns the request's fingerprint under `rules`.
@@ -304,10 +322,12 @@ async fn fingerprint(
     rules: &FingerprintRules,
     body: &Bytes,
 ) -> Fingerprint {
-    let (inbound, owned_rules, content) =
-        (Arc::clone(&context.inbound), rules.clone(), body.clone());
+    let inbound = Arc::clone(&context.inbound);
+    let owned_rules = rules.clone();
+    let content = body.clone();
     let compute = move || Fingerprint::compute(&owned_rules, &request_head(&inbound), &content);
     let computed = blocking::run_for_body(body.len(), compute).await;
-    // The blocking pool is unavailable during runtime shutdown. Fall back to hashing inline.
+
+    // The blocking pool is unavailable while the runtime shuts down, so this thread hashes instead.
     computed.unwrap_or_else(|_| Fingerprint::compute(rules, &request_head(&context.inbound), body))
 }

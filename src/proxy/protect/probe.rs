@@ -1,10 +1,13 @@
 //! Resolves an unknown outcome by querying the upstream (`unknown = "probe"`).
 //!
-//! A probe is a GET request whose response shows whether the operation was executed. If it was,
-//! that response is stored and replayed, provided that a control does not get the same verdict.
-//! If not, the retry claims the key and is executed, provided that `probe.settle` has passed and
-//! the probe has passed its [`check`]. A probe holds no claim, so a crash during it leaves the
-//! record unchanged.
+//! A probe is a GET request whose response shows whether the operation was executed:
+//!
+//! - If it was, that response is stored and replayed, provided that the control does not get the
+//!   same verdict.
+//! - If it was not, the retry claims the key and is executed, provided that `probe.settle` has
+//!   passed and the probe has passed its [`check`].
+//!
+//! A probe holds no claim, so a crash during it leaves the record unchanged.
 
 pub(crate) mod check;
 mod lookup;
@@ -31,43 +34,46 @@ pub(crate) use self::{
 use super::operation::Operation;
 use crate::runtime::{boot_time::BootTime, shutdown::Phase};
 
+/// The result of [`probe`].
+#[must_use]
+pub(super) struct ProbeResult<'a> {
+    /// What to report to the state machine.
+    pub(super) event: Event,
+    /// Set if this request sent the probe. Hold it until the store reflects the probe's result.
+    pub(super) guard: Option<ProbeGuard<'a>>,
+}
+
 /// Probes the upstream, or waits for another request's probe of the same record. `read_started` is
 /// when this request began its latest read of the record.
-///
-/// Hold the returned guard until the store reflects the probe's result.
 pub(super) async fn probe<'a>(
     operation: &Operation<'a>,
     attempt: FirstAttempt,
     read_started: BootTime,
-) -> (Event, Option<ProbeGuard<'a>>) {
-    let Operation { context, route, .. } = *operation;
-    let inconclusive = Event::Probed(ProbeOutcome::Inconclusive);
-    let Some(plan) = route.policy.probe() else {
-        return (inconclusive, None);
+) -> ProbeResult<'a> {
+    let Some(plan) = operation.route.policy.probe() else {
+        return ProbeResult {
+            event: Event::Probed(ProbeOutcome::Inconclusive),
+            guard: None,
+        };
     };
-    match context
-        .proxy
-        .probes
-        .try_begin(operation.claim_request.id, read_started)
-    {
-        Ok(guard) => (
-            Event::Probed(send_probe(operation, plan, attempt).await),
-            Some(guard),
-        ),
-        Err(mut other_probe) => {
-            // If the channel closes without `true`, the other probe may have changed the record.
-            let is_unchanged = other_probe
-                .wait_for(|inconclusive| *inconclusive)
-                .await
-                .is_ok();
-            (
-                if is_unchanged {
-                    inconclusive
-                } else {
-                    Event::Conflict
-                },
-                None,
-            )
+
+    let probes = &operation.context.proxy.probes;
+    match probes.try_begin(operation.claim_request.id, read_started) {
+        Ok(guard) => {
+            let outcome = send_probe(operation, plan, attempt).await;
+            ProbeResult {
+                event: Event::Probed(outcome),
+                guard: Some(guard),
+            }
+        }
+        Err(other_probe) => {
+            let is_record_unchanged = other_probe.ends_inconclusive().await;
+            let event = if is_record_unchanged {
+                Event::Probed(ProbeOutcome::Inconclusive)
+            } else {
+                Event::Conflict
+            };
+            ProbeResult { event, guard: None }
         }
     }
 }
@@ -78,54 +84,75 @@ async fn send_probe(
     plan: &ProbePlan,
     attempt: FirstAttempt,
 ) -> ProbeOutcome {
-    let Operation { context, route, .. } = *operation;
-    let (proxy, config, record_id) = (&context.proxy, &context.config, operation.claim_request.id);
-    // This yields `Ok(None)` if the runtime is shutting down.
-    let run = async {
-        let Some(subject) = read_subject(operation, attempt).await else {
-            return Ok(None);
-        };
-        let permit = config
-            .probe_upstream(route)
-            .acquire_permit(config.permit_share(&route.name))
-            .await;
-        let permit = permit.ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
-
-        let inbound = &context.inbound;
-        let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
-        check::record_control(proxy, config, route, probed.control);
-        probed.outcome.map(Some)
-    };
+    let shutdown = &operation.context.proxy.shutdown;
     let result = tokio::select! {
-        result = run => result,
-        () = proxy.shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
+        result = find_proof(operation, attempt) => result,
+        () = shutdown.reached(Phase::GraceExpired) => return ProbeOutcome::Inconclusive,
     };
+
+    let record_id = operation.claim_request.id;
+    let route = &operation.route.name;
     match result {
-        Ok(Some(Proof::NotExecuted)) => {
-            let reason = match plan.settle {
-                None => Some("probe.settle is not set"),
-                Some(_) if plan.verify => proxy.probe_checks.distrust(route),
-                Some(_) => None,
-            };
-            let Some(reason) = reason else {
-                return ProbeOutcome::NotExecuted;
-            };
-            tracing::warn!(
-                %record_id, route = %route.name, reason,
-                "probe did not find the operation, but the retry is not executed; the outcome \
-                 remains unknown"
-            );
-            ProbeOutcome::Inconclusive
-        }
         Ok(Some(Proof::Executed(replay))) => ProbeOutcome::Executed(replay),
+        Ok(Some(Proof::NotExecuted)) => match reason_not_to_execute(operation, plan) {
+            None => ProbeOutcome::NotExecuted,
+            Some(reason) => {
+                tracing::warn!(
+                    %record_id, %route, reason,
+                    "probe did not find the operation, but the retry is not executed; the outcome \
+                     remains unknown"
+                );
+                ProbeOutcome::Inconclusive
+            }
+        },
         Ok(None) => ProbeOutcome::Inconclusive,
         Err(Failure::Overloaded(limit)) => ProbeOutcome::Overloaded(limit),
-        Err(error) => {
+        Err(error @ (Failure::Inconclusive(_) | Failure::UnreadableReplay { .. })) => {
             tracing::warn!(
-                %record_id, route = %route.name, %error,
+                %record_id, %route, %error,
                 "probe was inconclusive; the outcome remains unknown"
             );
             ProbeOutcome::Inconclusive
         }
     }
+}
+
+/// Runs the probe under a connection permit. Returns `Ok(None)` if the runtime is shutting down.
+async fn find_proof(
+    operation: &Operation<'_>,
+    attempt: FirstAttempt,
+) -> Result<Option<Proof>, Failure> {
+    let Operation { context, route, .. } = *operation;
+    let proxy = &context.proxy;
+    let config = &context.config;
+
+    let Some(subject) = read_subject(operation, attempt).await else {
+        return Ok(None);
+    };
+
+    let permit = config
+        .probe_upstream(route)
+        .acquire_permit(config.permit_share(&route.name))
+        .await
+        .ok_or(Failure::Overloaded(Overload::UpstreamConnections))?;
+
+    let inbound = &context.inbound;
+    let probed = run_for_client(proxy, config, inbound, route, subject, Some(&permit)).await;
+    check::record_control(proxy, config, route, probed.control);
+
+    probed.outcome.map(Some)
+}
+
+/// Returns why a retry must not be executed although the probe did not find its operation, or
+/// `None` if it may be.
+fn reason_not_to_execute(operation: &Operation<'_>, plan: &ProbePlan) -> Option<&'static str> {
+    if plan.settle.is_none() {
+        return Some("probe.settle is not set");
+    }
+    if !plan.verify {
+        return None;
+    }
+
+    let checks = &operation.context.proxy.probe_checks;
+    checks.reason_to_distrust(operation.route)
 }

@@ -39,15 +39,19 @@ pub(super) async fn replay(
     mut stored: StoredResponse,
     access: &mut AccessLog,
 ) -> Result<Reply, ProxyError> {
-    let policy = &operation.route.policy;
-    if let Some(endpoint) = &policy.replay.authorize {
+    let Operation { context, route, .. } = *operation;
+
+    if let Some(endpoint) = &route.policy.replay.authorize {
         // The check counts towards the route's `max_executions` while it runs.
-        let _permit = operation.context.route_permit(operation.route)?;
+        let _permit = context.route_permit(route)?;
+
         let started = Instant::now();
-        let authorization = Box::pin(authorize(operation.context, operation.route, endpoint)).await;
+        let authorization = Box::pin(authorize(context, route, endpoint)).await;
         access.timings.upstream += started.elapsed();
-        if let Some(denial) = authorization? {
-            return Ok(denial);
+
+        match authorization? {
+            Authorization::Granted => {}
+            Authorization::Denied(denial) => return Ok(denial),
         }
     }
 
@@ -55,64 +59,33 @@ pub(super) async fn replay(
         access.span.link_to(&trace);
     }
 
+    let proxy = &context.proxy;
     if let Some(echo) = &operation.echo {
-        let proxy = &operation.context.proxy;
         let hash = echo.hash(&proxy.hash_key);
         Box::pin(reply::echo::apply(&mut stored, echo, &hash, &proxy.memory)).await?;
     }
 
-    // With `fingerprint.body = "none"`, a request with a different body is replayed too. Count it,
-    // because it may be a separate operation that shares the key by mistake.
-    if let Some(body_hash) = &operation.body_hash
-        && stored
-            .headers
-            .iter()
-            .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash)
-    {
-        operation
-            .context
-            .config
-            .route_metrics(operation.route)
-            .record(RouteEvent::ReplayedOtherBody);
-    }
+    count_other_body(operation, &stored);
 
-    // Decompress the body if this client does not accept the stored `Content-Encoding`. The body is
-    // then taken out of `stored`, and attached to the response in decoded form. A body that cannot
-    // be decoded is replayed as stored.
-    let decoded = match content_coding::to_remove(
-        &stored.headers,
-        &operation.context.inbound.parts.headers,
-    ) {
-        Some(coding) => {
-            Box::pin(DecodedBody::take(
-                &mut stored,
-                coding,
-                &operation.context.proxy.memory,
-            ))
-            .await?
-        }
+    // If this client does not accept the stored `Content-Encoding`, the body is taken out of
+    // `stored` and decoded. A body that cannot be decoded is replayed as stored.
+    let decoded = match content_coding::to_remove(&stored.headers, &context.inbound.parts.headers) {
+        Some(coding) => Box::pin(DecodedBody::take(&mut stored, coding, &proxy.memory)).await?,
         None => None,
     };
-    let mut response = reply::replay(stored, &policy.replay, operation.wants_trailers()).ok_or(
-        Rejection::ResponseNotStored {
+
+    let wants_trailers = operation.wants_trailers();
+    let Some(mut response) = reply::replay(stored, &route.policy.replay, wants_trailers) else {
+        let rejection = Rejection::ResponseNotStored {
             original_status: None,
-        },
-    )?;
+        };
+        return Err(rejection.into());
+    };
     if let Some(body) = decoded {
         response = body.attach_to(response);
     }
 
-    if response.status().is_server_error() {
-        operation
-            .context
-            .config
-            .route_metrics(operation.route)
-            .record(RouteEvent::ReplayedServerError);
-    }
-    if is_success(response.status()) {
-        report::count_success(&operation.context.config, operation.route);
-        operation.count_fields();
-    }
+    count_status(operation, response.status());
 
     let outcome = if access.timings.waited.is_zero() {
         RequestOutcome::Replayed
@@ -126,34 +99,78 @@ pub(super) async fn replay(
     })
 }
 
-/// Calls the authorization endpoint. Returns its response if that is not 2xx. Logs the cause of a
-/// failure.
+/// Counts a replay to a request whose body differs from that of the executed request.
+///
+/// This happens with `fingerprint.body = "none"`. Such a request may be a separate operation that
+/// shares the key by mistake.
+fn count_other_body(operation: &Operation<'_>, stored: &StoredResponse) {
+    let Some(body_hash) = &operation.body_hash else {
+        return;
+    };
+
+    let has_other_body = stored
+        .headers
+        .iter()
+        .any(|(name, stored_hash)| name == BODY_HASH_HEADER && stored_hash != body_hash);
+    if has_other_body {
+        operation.metrics().record(RouteEvent::ReplayedOtherBody);
+    }
+}
+
+/// Counts a replayed server error or success, for the route's report.
+fn count_status(operation: &Operation<'_>, status: StatusCode) {
+    if status.is_server_error() {
+        operation.metrics().record(RouteEvent::ReplayedServerError);
+    }
+
+    if is_success(status) {
+        report::count_success(&operation.context.config, operation.route);
+        operation.count_fields();
+    }
+}
+
+/// The answer of the authorization endpoint.
+#[must_use]
+enum Authorization {
+    Granted,
+    /// The status was not 2xx. The client gets the endpoint's response.
+    Denied(Reply),
+}
+
+/// Asks `endpoint` whether the caller may read the stored response.
 async fn authorize(
     context: &RequestContext,
     route: &Route,
     endpoint: &AuthorizeRequest,
-) -> Result<Option<Reply>, ProxyError> {
-    let report = |error: AuthError| {
-        let reported = match error {
-            AuthError::Overloaded => return ProxyError::from(Overload::UpstreamConnections),
-            AuthError::Draining => return ProxyError::from(Rejection::Draining),
-            AuthError::TimedOut => ProxyError::AuthorizationTimedOut,
-            AuthError::Failed(_) => ProxyError::AuthorizationFailed,
-        };
-        tracing::warn!(%endpoint, %error, "replay authorization request failed; the stored response was not replayed");
-        reported
-    };
-    let policy = &route.policy;
-    let head = auth_request::build(context, policy, endpoint).map_err(report)?;
+) -> Result<Authorization, ProxyError> {
+    let head = auth_request::build(context, &route.policy, endpoint)
+        .map_err(|error| report_failure(endpoint, &error))?;
+
     let is_denial = |status: StatusCode| !status.is_success();
-    let response = auth_request::send(
-        context,
-        &route.name,
-        head,
-        policy.max_response_body,
-        is_denial,
-    )
-    .await
-    .map_err(report)?;
-    Ok(is_denial(response.head.status).then(|| response.into_denial(context)))
+    let body_limit = route.policy.max_response_body;
+    let response = auth_request::send(context, &route.name, head, body_limit, is_denial)
+        .await
+        .map_err(|error| report_failure(endpoint, &error))?;
+
+    if is_denial(response.head.status) {
+        let denial = response.into_denial(context);
+        return Ok(Authorization::Denied(denial));
+    }
+    Ok(Authorization::Granted)
+}
+
+/// Returns the error for the client, and logs a failure for which the endpoint may be to blame.
+fn report_failure(endpoint: &AuthorizeRequest, error: &AuthError) -> ProxyError {
+    let for_client = match error {
+        AuthError::Overloaded => return Overload::UpstreamConnections.into(),
+        AuthError::Draining => return Rejection::Draining.into(),
+        AuthError::TimedOut => ProxyError::AuthorizationTimedOut,
+        AuthError::Failed(_) => ProxyError::AuthorizationFailed,
+    };
+
+    tracing::warn!(
+        %endpoint, %error,
+        "replay authorization request failed; the stored response was not replayed"
+    );
+    for_client
 }

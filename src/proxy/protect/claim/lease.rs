@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use oncegate_core::idempotency::{Claim, Expect, SwapResult};
+use oncegate_core::idempotency::{Claim, Expect, StoredRecord, SwapResult};
 
 use crate::{
     proxy::protect::inflight::InFlightGuard,
@@ -14,6 +14,15 @@ use crate::{
     store::{Store, StoreError},
     telemetry::metrics::{RouteEvent, RouteMetrics},
 };
+
+/// How many times a lease is renewed within its duration.
+pub(super) const RENEWALS_PER_LEASE: u32 = 3;
+
+/// How many times a failed renewal is retried within the normal interval between renewals.
+const RETRIES_PER_INTERVAL: u32 = 4;
+
+/// The shortest delay before a failed renewal is retried.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The lease on one claim.
 pub(super) struct Lease {
@@ -38,7 +47,13 @@ impl Lease {
     /// Returns whether less than half the lease has passed since the last confirmation, so that
     /// sending the request is safe. This detects a process that was paused after claiming.
     pub(super) fn is_fresh(&self) -> bool {
-        BootTime::from_millis(self.confirmed_at.load(Relaxed)).elapsed() < self.duration / 2
+        let confirmed_at = BootTime::from_millis(self.confirmed_at.load(Relaxed));
+        confirmed_at.elapsed() < self.duration / 2
+    }
+
+    /// Records that the store has acknowledged a renewal that was sent at `sent_at`.
+    fn confirm(&self, sent_at: BootTime) {
+        self.confirmed_at.store(sent_at.as_millis(), Relaxed);
     }
 
     /// Returns whether an earlier write could recreate the claim after a release.
@@ -64,28 +79,31 @@ impl Renewer<'_> {
     /// Until `work` completes, renews three times per lease period, and whenever a duplicate finds
     /// the record missing.
     pub(super) async fn renew_during<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> T {
-        let interval = self.claim.lease / 3;
+        let interval = self.claim.lease / RENEWALS_PER_LEASE;
         let mut delay = interval;
+
         loop {
             tokio::select! {
                 output = &mut work => return output,
                 () = tokio::time::sleep(delay) => {}
                 () = self.in_flight.state().renewal_requested() => {}
             }
-            // Boxed because most calls finish before the first renewal.
-            let mut pending = Box::pin(self.renew());
+
+            // The future is boxed because most calls finish before the first renewal.
+            let mut renewing = Box::pin(self.renew());
             let renewal = tokio::select! {
-                renewal = &mut pending => renewal,
+                renewal = &mut renewing => renewal,
                 output = &mut work => {
-                    // Process the store's reply before the outcome is written. This takes at most
-                    // one store timeout.
-                    pending.await;
+                    // The store's reply must be processed before the outcome is written. This takes
+                    // at most one store timeout.
+                    renewing.await;
                     return output;
                 }
             };
+
             delay = match renewal {
                 Renewal::Renewed => interval,
-                Renewal::Failed => (interval / 4).max(Duration::from_millis(50)),
+                Renewal::Failed => (interval / RETRIES_PER_INTERVAL).max(MIN_RETRY_DELAY),
                 // An expired claim cannot be renewed, although its owner can still store an
                 // outcome.
                 Renewal::Lost => Duration::MAX,
@@ -94,72 +112,86 @@ impl Renewer<'_> {
     }
 
     async fn renew(&self) -> Renewal {
+        let claim = self.claim;
+        let expect = Expect::HeldBy(claim.token);
+
         let sent_at = BootTime::now();
-        let renewed = self
-            .store
-            .swap(
-                &self.claim.id,
-                Expect::HeldBy(self.claim.token),
-                &self.claim.renew(),
-            )
-            .await;
-        if matches!(renewed, Err(StoreError::Indeterminate(_))) {
-            self.lease.set_delayed_write();
-        }
-        match renewed {
+        let result = self.store.swap(&claim.id, expect, &claim.renew()).await;
+
+        match result {
             Ok(SwapResult::Applied) => {
-                self.lease.confirmed_at.store(sent_at.as_millis(), Relaxed);
+                self.lease.confirm(sent_at);
                 self.in_flight.state().confirm_renewal();
                 Renewal::Renewed
             }
             Ok(SwapResult::Recreated) => {
-                self.lease.confirmed_at.store(sent_at.as_millis(), Relaxed);
-                self.route_metrics.record(RouteEvent::Recreation);
-                tracing::error!(
-                    record_id = %self.claim.id, route = %self.claim.route,
-                    "renewal recreated a missing claim: either the store lost data, possibly \
-                     including other keys, or an operator released the key during execution"
-                );
+                self.lease.confirm(sent_at);
+                self.report_recreation();
                 self.in_flight.state().confirm_renewal();
                 Renewal::Renewed
             }
             Ok(SwapResult::Conflict { current }) => {
-                self.route_metrics.record(RouteEvent::LeaseLost);
-                let (record_id, route) = (&self.claim.id, &self.claim.route);
-                match current {
-                    Some(current) if current.record.token == self.claim.token => tracing::warn!(
-                        %record_id, %route,
-                        "lease expired during execution; retries see an unknown outcome until the \
-                         response arrives"
-                    ),
-                    Some(_) => {
-                        self.in_flight.mark_claim_lost();
-                        tracing::warn!(%record_id, %route, "claim was taken over or resolved during execution");
-                    }
-                    // The store declines to recreate a missing claim only if an operator released
-                    // it.
-                    None => {
-                        self.in_flight.mark_claim_lost();
-                        tracing::warn!(
-                            %record_id, %route,
-                            "an operator released the key during execution; the lease is no longer \
-                             renewed"
-                        );
-                    }
-                }
+                self.report_lost_lease(current.as_ref());
                 Renewal::Lost
             }
             Err(error) => {
-                tracing::warn!(record_id = %self.claim.id, %error, "failed to renew a lease; retrying");
+                if let StoreError::Indeterminate(_) = error {
+                    self.lease.set_delayed_write();
+                }
+                tracing::warn!(record_id = %claim.id, %error, "failed to renew a lease; retrying");
                 Renewal::Failed
+            }
+        }
+    }
+
+    fn report_recreation(&self) {
+        self.route_metrics.record(RouteEvent::Recreation);
+        tracing::error!(
+            record_id = %self.claim.id, route = %self.claim.route,
+            "renewal recreated a missing claim: either the store lost data, possibly including \
+             other keys, or an operator released the key during execution"
+        );
+    }
+
+    /// Reports a renewal that found `current` in the store. If the claim is no longer there, this
+    /// also tells the duplicates in this process.
+    fn report_lost_lease(&self, current: Option<&StoredRecord>) {
+        self.route_metrics.record(RouteEvent::LeaseLost);
+
+        let record_id = &self.claim.id;
+        let route = &self.claim.route;
+        match current {
+            Some(current) if current.record.token == self.claim.token => tracing::warn!(
+                %record_id, %route,
+                "lease expired during execution; retries see an unknown outcome until the response \
+                 arrives"
+            ),
+            Some(_) => {
+                self.in_flight.mark_claim_lost();
+                tracing::warn!(
+                    %record_id, %route,
+                    "claim was taken over or resolved during execution"
+                );
+            }
+            // The store declines to recreate a missing claim only if an operator released it.
+            None => {
+                self.in_flight.mark_claim_lost();
+                tracing::warn!(
+                    %record_id, %route,
+                    "an operator released the key during execution; the lease is no longer renewed"
+                );
             }
         }
     }
 }
 
+/// The result of one attempt to renew a lease.
+#[derive(Debug, PartialEq, Eq)]
 enum Renewal {
     Renewed,
+    /// The store returned an error. A later attempt may succeed.
     Failed,
+    /// The lease has expired, or the claim was replaced or deleted.
     Lost,
 }
 
@@ -195,54 +227,52 @@ mod tests {
         request.to_claim(ClaimToken([2; 16]), None)
     }
 
-    async fn memory_store() -> Arc<Store> {
-        store::open(&store::tests::settings()).await.unwrap()
-    }
-
     fn time_ago(ago: Duration) -> BootTime {
-        BootTime::from_millis(BootTime::now().as_millis() - u64::try_from(ago.as_millis()).unwrap())
+        let ago_millis = u64::try_from(ago.as_millis()).unwrap();
+        BootTime::from_millis(BootTime::now().as_millis() - ago_millis)
     }
 
     /// Stores [`claim`], then renews it with `token`.
     async fn renew(lease: &Lease, token: ClaimToken) -> Renewal {
-        let store = memory_store().await;
+        let store = store::open(&store::tests::settings()).await.unwrap();
+        let stored = claim();
+        let write = stored.acquire();
         store
-            .swap(&claim().id, Expect::Absent, &claim().acquire())
+            .swap(&stored.id, Expect::Absent, &write)
             .await
             .unwrap();
-        let claim = &Claim { token, ..claim() };
-        let in_flight = &Arc::new(InFlightTable::default())
-            .register(claim.id, ClaimKind::New)
-            .unwrap();
-        Renewer {
+
+        let table = Arc::new(InFlightTable::default());
+        let in_flight = table.register(stored.id, ClaimKind::New).unwrap();
+
+        let renewer = Renewer {
             store: &store,
-            claim,
+            claim: &Claim { token, ..claim() },
             lease,
             route_metrics: &Metrics::new().no_route(),
-            in_flight,
-        }
-        .renew()
-        .await
+            in_flight: &in_flight,
+        };
+        renewer.renew().await
     }
 
     #[test]
     fn lease_is_fresh_for_half_its_duration() {
-        assert!(Lease::new(LEASE, time_ago(LEASE / 2 - Duration::from_secs(1))).is_fresh());
-        assert!(!Lease::new(LEASE, time_ago(LEASE / 2)).is_fresh());
+        let half = LEASE / 2;
+        let almost_half = half - Duration::from_secs(1);
+
+        assert!(Lease::new(LEASE, time_ago(almost_half)).is_fresh());
+        assert!(!Lease::new(LEASE, time_ago(half)).is_fresh());
     }
 
     #[tokio::test]
     async fn only_successful_renewal_refreshes_lease() {
         let lease = Lease::new(LEASE, time_ago(LEASE));
-        assert!(matches!(
-            renew(&lease, ClaimToken([9; 16])).await,
-            Renewal::Lost
-        ));
+
+        let other_token = ClaimToken([9; 16]);
+        assert_eq!(renew(&lease, other_token).await, Renewal::Lost);
         assert!(!lease.is_fresh());
-        assert!(matches!(
-            renew(&lease, claim().token).await,
-            Renewal::Renewed
-        ));
+
+        assert_eq!(renew(&lease, claim().token).await, Renewal::Renewed);
         assert!(lease.is_fresh());
     }
 
@@ -250,11 +280,10 @@ mod tests {
     async fn delayed_write_flag_survives_renewal() {
         let lease = Lease::new(LEASE, BootTime::now());
         assert!(!lease.may_have_delayed_write());
+
         lease.set_delayed_write();
-        assert!(matches!(
-            renew(&lease, claim().token).await,
-            Renewal::Renewed
-        ));
+        assert_eq!(renew(&lease, claim().token).await, Renewal::Renewed);
+
         assert!(lease.may_have_delayed_write());
     }
 }

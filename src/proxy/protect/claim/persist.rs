@@ -1,6 +1,7 @@
-//! The background writes that end a claim: retries of failed outcome writes, and releases. A
-//! release is repeated in case a delayed write recreates the claim. Outcomes that conflict with the
-//! stored record are logged.
+//! The background writes that end a claim: retries of failed outcome writes, and releases.
+//!
+//! A release is repeated in case a [delayed write](super) recreates the claim. An outcome that
+//! conflicts with the stored record is logged.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,6 +11,7 @@ use oncegate_core::idempotency::{
 };
 use tokio::time::Instant;
 
+use super::lease::RENEWALS_PER_LEASE;
 use crate::{
     proxy::Proxy,
     runtime::shutdown::Phase,
@@ -17,7 +19,14 @@ use crate::{
     telemetry::{log::AUDIT_TARGET, metrics::GaugeGuard},
 };
 
+/// The delay before the first retry. It doubles with each further one.
 const MIN_DELAY: Duration = Duration::from_millis(50);
+
+/// The longest delay between two attempts to store an outcome.
+const MAX_OUTCOME_DELAY: Duration = Duration::from_secs(1);
+
+/// The longest delay between two attempts to release a claim.
+const MAX_RELEASE_DELAY: Duration = Duration::from_secs(5);
 
 /// Retries an outcome write until the store replies or the shutdown grace period expires, then
 /// drops `guards`, which hold the write's memory reservations and the key's in-flight entry.
@@ -33,15 +42,17 @@ pub(super) fn retry_in_background(
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
         return;
     };
-    // Copy the response, so that a long retry does not keep the upstream connection's buffers
+
+    // The response is copied, so that a long retry does not keep the upstream connection's buffers
     // allocated.
     if let Write::Complete(record) | Write::MarkUnknown(record) = &mut write {
         record.detach_response();
     }
+
     let proxy = Arc::clone(proxy);
     let tracker = proxy.outcome_tasks.clone();
     let pending_gauge = GaugeGuard::increment(&proxy.metrics.pending_writes);
-    runtime.spawn(tracker.track_future(async move {
+    let task = async move {
         tokio::select! {
             () = retry_write(&proxy.store, &claim, write) => {}
             () = proxy.shutdown.reached(Phase::GraceExpired) => {
@@ -53,37 +64,29 @@ pub(super) fn retry_in_background(
             }
         }
         drop((guards, pending_gauge));
-    }));
+    };
+    runtime.spawn(tracker.track_future(task));
 }
 
+/// Repeats `write` until the store gives a final answer.
 async fn retry_write(store: &Store, claim: &Claim, write: Write) {
     let expect = Expect::HeldBy(claim.token);
-    // Retry several times per lease. Once it expires, other instances treat the outcome as unknown.
-    let max_delay = (claim.lease / 3).min(Duration::from_secs(1));
-    let mut delay = MIN_DELAY;
+    let renewal_interval = claim.lease / RENEWALS_PER_LEASE;
     let mut next_renewal = Instant::now();
+
+    // Once the lease expires, other instances treat the outcome as unknown. The write is therefore
+    // retried several times per lease.
+    let max_delay = renewal_interval.min(MAX_OUTCOME_DELAY);
+    let mut delay = MIN_DELAY;
+
     loop {
         tokio::time::sleep(delay).await;
         delay = (delay * 2).min(max_delay);
+
         match store.swap(&claim.id, expect, &write).await {
-            Ok(SwapResult::Applied) => {
-                return tracing::info!(record_id = %claim.id, "outcome stored after retrying");
-            }
-            Ok(SwapResult::Recreated) => return log_recreated(claim),
-            // This claim was already completed or released, for example before its task panicked.
-            // Releasing a takeover restores the record that it replaced, `claim.previous`.
-            Ok(SwapResult::Conflict {
-                current: Some(stored),
-            }) if stored.record.token == claim.token
-                || claim
-                    .previous
-                    .as_ref()
-                    .is_some_and(|replaced| replaced.token == stored.record.token) =>
-            {
-                return tracing::info!(record_id = %claim.id, "outcome was already stored");
-            }
-            Ok(SwapResult::Conflict { current: stored }) => {
-                return log_late_outcome(claim, &write, stored.as_ref());
+            Ok(result) => {
+                log_retried_write(claim, &write, result);
+                return;
             }
             // A store that is too full or too busy for a response may still accept a renewal.
             Err(
@@ -93,11 +96,13 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
                 | StoreError::Busy),
             ) => {
                 let now = Instant::now();
-                if now >= next_renewal
-                    && store.swap(&claim.id, expect, &claim.renew()).await.is_ok()
-                {
-                    next_renewal = now + claim.lease / 3;
+                if now >= next_renewal {
+                    let is_answered = store.swap(&claim.id, expect, &claim.renew()).await.is_ok();
+                    if is_answered {
+                        next_renewal = now + renewal_interval;
+                    }
                 }
+
                 // A busy store is making progress. Backing off would leave it idle once its queue
                 // is empty.
                 if matches!(error, StoreError::Busy) {
@@ -107,16 +112,17 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             // The store has permanently stopped accepting writes. Retrying would only delay
             // shutdown.
             Err(error @ StoreError::Frozen(_)) => {
-                return tracing::error!(
+                tracing::error!(
                     record_id = %claim.id, route = %claim.route, %error,
                     "store no longer accepts writes; this outcome was not stored and becomes \
                      unknown when its lease expires"
                 );
+                return;
             }
             // The conflicting record does not currently fit in the memory budget, or was just
             // deleted.
             Err(StoreError::NotLoaded(_)) => {}
-            // Retry without a renewal, which would probably fail in the same way.
+            // A renewal would probably fail in the same way, so only the write is retried.
             Err(
                 StoreError::Unreachable(_)
                 | StoreError::Indeterminate(_)
@@ -125,6 +131,36 @@ async fn retry_write(store: &Store, claim: &Claim, write: Write) {
             ) => {}
         }
     }
+}
+
+/// Logs the store's final answer to a retried outcome `write`.
+fn log_retried_write(claim: &Claim, write: &Write, result: SwapResult) {
+    match result {
+        SwapResult::Applied => {
+            tracing::info!(record_id = %claim.id, "outcome stored after retrying");
+        }
+        SwapResult::Recreated => log_recreated(claim),
+        SwapResult::Conflict {
+            current: Some(current),
+        } if has_already_ended(claim, &current.record) => {
+            tracing::info!(record_id = %claim.id, "outcome was already stored");
+        }
+        SwapResult::Conflict { current } => log_late_outcome(claim, write, current.as_ref()),
+    }
+}
+
+/// Returns whether the conflicting record `current` shows that `claim` was already completed or
+/// released, for example before its task panicked.
+fn has_already_ended(claim: &Claim, current: &Record) -> bool {
+    let is_own_record = current.token == claim.token;
+
+    // Releasing a takeover restores the record that it replaced.
+    let is_restored = claim
+        .previous
+        .as_ref()
+        .is_some_and(|replaced| replaced.token == current.token);
+
+    is_own_record || is_restored
 }
 
 /// Logs that an outcome write found no claim and recreated the record.
@@ -139,14 +175,18 @@ pub(super) fn log_recreated(claim: &Claim) {
 /// Logs an outcome that was not stored because its claim was replaced. Uses the audit log if the
 /// outcome contradicts the stored record, or if the operation may have run twice.
 pub(super) fn log_late_outcome(claim: &Claim, written: &Write, current: Option<&StoredRecord>) {
-    let (record_id, route) = (&claim.id, &claim.route);
+    let record_id = &claim.id;
+    let route = &claim.route;
     let outcome = describe(written.record());
+
     let Some(current) = current.map(|stored| &stored.record) else {
-        return tracing::info!(
+        tracing::info!(
             %record_id, %route, outcome,
             "request finished after its key was released; its outcome was not stored"
         );
+        return;
     };
+
     let stored_outcome = describe(Some(current));
     match classify_late_outcome(written, current) {
         LateOutcome::Consistent => {
@@ -203,15 +243,17 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
     let Ok(runtime) = tokio::runtime::Handle::try_current() else {
         return;
     };
+
     let release = PendingRelease {
         proxy: Arc::clone(proxy),
         claim,
     };
     // A release has no response, so only the task's overhead is reserved.
     let memory = proxy.memory.reserve_for_retry(0);
+
     let shutdown = proxy.shutdown.clone();
     let tracker = proxy.outcome_tasks.clone();
-    runtime.spawn(tracker.track_future(async move {
+    let task = async move {
         tokio::select! {
             () = release.retry_until_acknowledged() => {
                 tokio::spawn(async move { release.repeat_after_lease().await });
@@ -219,9 +261,11 @@ pub(super) fn release_in_background(proxy: &Arc<Proxy>, claim: Claim) {
             () = shutdown.reached(Phase::GraceExpired) => {}
         }
         drop(memory);
-    }));
+    };
+    runtime.spawn(tracker.track_future(task));
 }
 
+/// The release of a claim whose request has ended.
 struct PendingRelease {
     proxy: Arc<Proxy>,
     claim: Claim,
@@ -229,19 +273,14 @@ struct PendingRelease {
 
 impl PendingRelease {
     async fn retry_until_acknowledged(&self) {
+        let Self { proxy, claim } = self;
+        let expect = Expect::HeldBy(claim.token);
         let mut delay = MIN_DELAY;
+
         loop {
-            let store = &self.proxy.store;
-            match store
-                .swap(
-                    &self.claim.id,
-                    Expect::HeldBy(self.claim.token),
-                    &self.claim.release(),
-                )
-                .await
-            {
+            match proxy.store.swap(&claim.id, expect, &claim.release()).await {
                 Ok(SwapResult::Applied | SwapResult::Recreated) => {
-                    tracing::info!(record_id = %self.claim.id, "released an unused claim");
+                    tracing::info!(record_id = %claim.id, "released an unused claim");
                     return;
                 }
                 // The claim was never written, is still in transit, or lost to another claim.
@@ -249,12 +288,14 @@ impl PendingRelease {
                 // The store has stopped accepting writes. The claim becomes an unknown outcome when
                 // its lease expires.
                 Err(StoreError::Frozen(_)) => return,
-                Err(error) => {
-                    tracing::debug!(record_id = %self.claim.id, %error, "failed to release a claim; retrying")
-                }
+                Err(error) => tracing::debug!(
+                    record_id = %claim.id, %error,
+                    "failed to release a claim; retrying"
+                ),
             }
+
             tokio::time::sleep(delay).await;
-            delay = (delay * 2).min(Duration::from_secs(5));
+            delay = (delay * 2).min(MAX_RELEASE_DELAY);
         }
     }
 
@@ -262,7 +303,8 @@ impl PendingRelease {
     /// a delayed copy could recreate it after the first release.
     async fn repeat_after_lease(self) {
         tokio::time::sleep(self.claim.lease).await;
-        // Boxed to keep the sleeping task small.
+
+        // The future is boxed to keep the sleeping task small.
         Box::pin(self.retry_until_acknowledged()).await;
     }
 }
@@ -277,48 +319,47 @@ mod tests {
     use super::*;
     use crate::proxy::samples::{Fixture, head};
 
-    #[tokio::test(start_paused = true)]
-    async fn retried_write_ends_and_leaves_the_record_of_a_restored_or_other_claim() {
-        let unknown = || Disposition::Unknown {
+    fn unknown() -> Disposition {
+        Disposition::Unknown {
             reason: UnknownReason::InternalError,
             response: None,
-        };
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn retried_write_ends_and_leaves_the_record_of_a_restored_or_other_claim() {
         for is_restored in [true, false] {
             let fixture = Fixture::new(head()).await;
-            let (proxy, policy) = (&fixture.context.proxy, &fixture.route().policy);
+            let proxy = &fixture.context.proxy;
+            let policy = &fixture.route().policy;
+
+            // The store has the unknown outcome of another claim.
             let other = samples::claim(2, policy);
-            let stored = other.finish(unknown());
+            let other_write = other.finish(unknown());
+            let other_record = other_write.record().unwrap();
+            let expect = Expect::HeldBy(other.token);
             proxy
                 .store
-                .swap(&other.id, Expect::HeldBy(other.token), &stored)
+                .swap(&other.id, expect, &other_write)
                 .await
                 .unwrap();
-            let previous = stored
-                .record()
-                .filter(|_| is_restored)
-                .cloned()
-                .map(Box::new);
-            let claim = Claim {
-                previous,
-                ..samples::claim(1, policy)
-            };
+
+            let mut claim = samples::claim(1, policy);
+            if is_restored {
+                claim.previous = Some(Box::new(other_record.clone()));
+            }
+
             for write in [claim.finish(unknown()), Write::Delete] {
                 retry_in_background(proxy, claim.clone(), write, ());
             }
             proxy.outcome_tasks.close();
-            tokio::time::timeout(claim.lease, proxy.outcome_tasks.wait())
+            let retries_ended = proxy.outcome_tasks.wait();
+            tokio::time::timeout(claim.lease, retries_ended)
                 .await
                 .unwrap();
-            assert_eq!(
-                proxy
-                    .store
-                    .read(&other.id)
-                    .await
-                    .unwrap()
-                    .map(|found| found.record)
-                    .as_ref(),
-                stored.record()
-            );
+
+            let stored = proxy.store.read(&other.id).await.unwrap().unwrap();
+            assert_eq!(stored.record, *other_record);
         }
     }
 
@@ -328,6 +369,7 @@ mod tests {
             reason: UnknownReason::ResponseLost,
             response: None,
         };
+
         assert_eq!(describe(Some(&record(State::Claimed))), "claimed");
         assert_eq!(describe(Some(&record(unknown))), "unknown, response_lost");
     }

@@ -5,6 +5,8 @@
 //! whatever has not been copied and the end of the message, is withheld until `execute` has stored
 //! the outcome.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures_util::{StreamExt, TryFutureExt, stream};
 use http::{Response, response::Parts};
@@ -16,14 +18,14 @@ use tokio::{
     time::Instant,
 };
 
-use super::{
-    Executed, Execution, ReplySender, streaming::StreamingBody, upstream_call::UpstreamResult,
-};
+use super::{Answer, Executed, Execution, streaming::StreamingBody, upstream_call::UpstreamResult};
 use crate::{
     BoxError,
     proxy::{
         access_log::Timings,
         body::{Body, ResponseBuffer},
+        error::ProxyError,
+        limits::ExecutionPermit,
         reply::{IdempotencyStatus, Reply},
     },
     runtime::shutdown::Phase,
@@ -32,125 +34,175 @@ use crate::{
 };
 
 /// The size limit of a copied chunk, which is outside the memory budget.
-const MAX_CHUNK_BYTES: usize = 16 << 10;
+const MAX_CHUNK_BYTES: usize = 16 * 1024;
 
 /// The client of an execution, and how much of the response it has received.
 pub(super) struct Recipient {
     /// `None` once a response head or a 504 has been sent.
-    pub(super) reply: Option<ReplySender>,
-    /// Sends the tail. Set when recording stops. Dropping it aborts the response, so that it does
-    /// not appear complete.
-    pub(super) tail: Option<oneshot::Sender<Body>>,
+    pub(super) answer_sender: Option<oneshot::Sender<Answer>>,
+    /// Set when recording stops. Dropping it aborts the response, so that it does not appear
+    /// complete.
+    pub(super) tail_sender: Option<oneshot::Sender<Body>>,
     /// The number of body bytes that precede the tail.
-    pub(super) sent: usize,
+    pub(super) sent_bytes: usize,
+}
+
+impl Recipient {
+    /// Returns a client that has received nothing yet.
+    pub(super) fn new(answer_sender: oneshot::Sender<Answer>) -> Self {
+        Self {
+            answer_sender: Some(answer_sender),
+            tail_sender: None,
+            sent_bytes: 0,
+        }
+    }
+
+    /// Answers the client before the outcome is stored. If the client has disconnected or already
+    /// has an answer, `result` is dropped.
+    pub(super) fn answer(&mut self, result: Result<Executed, ProxyError>, upstream_time: Duration) {
+        let Some(sender) = self.answer_sender.take() else {
+            return;
+        };
+
+        let timings = Timings {
+            upstream: upstream_time,
+            ..Timings::default()
+        };
+        let _ = sender.send(Answer { result, timings });
+    }
 }
 
 /// Sends `head` to the client, and records the body until it ends, exceeds a limit or is incomplete
-/// at `deadline`.
+/// at `deadline`. `upstream_time` is how long the call has taken so far.
 pub(super) async fn record(
     execution: &Execution,
-    (head, mut buffer): (Parts, ResponseBuffer<UpstreamBody>),
+    head: Parts,
+    mut buffer: ResponseBuffer<UpstreamBody>,
     deadline: Instant,
     recipient: &mut Recipient,
-    timings: Timings,
+    upstream_time: Duration,
 ) -> UpstreamResult {
     buffer.reserve_for_slow_body();
-    let limit = execution.route.policy.max_response_body;
-    let max_bytes = buffer
-        .body
-        .size_hint()
-        .exact()
-        .map_or(limit, |unread| unread + buffer.before_end().len() as u64);
+    let max_bytes = max_recording_bytes(&buffer, execution.route.policy.max_response_body);
 
-    let (chunks, chunk_receiver) = mpsc::channel(1);
-    let (tail, tail_receiver) = oneshot::channel();
-    let reply = reply(
-        head.clone(),
-        chunk_receiver,
-        tail_receiver,
-        usize::try_from(max_bytes).unwrap_or_default(),
-    );
-    // If the client is gone or already got a 504, dropping the reply closes both channels.
-    match recipient.reply.take() {
-        Some(sender) => drop(sender.send((Ok(Executed::Reply(Box::new(reply))), timings))),
-        None => drop(reply),
-    }
+    // If the client is gone or already got a 504, the reply is dropped, which closes both channels.
+    let (chunk_sender, chunk_receiver) = mpsc::channel(1);
+    let (tail_sender, tail_receiver) = oneshot::channel();
+    let reply = streaming_reply(head.clone(), chunk_receiver, tail_receiver, max_bytes);
+    recipient.answer(Ok(Executed::Reply(Box::new(reply))), upstream_time);
+
     let end = tokio::select! {
-        end = relay(execution, &mut buffer, chunks, &mut recipient.sent) => end,
-        // The stream may be endless. It continues without a recording for as long as its client
-        // reads.
+        end = relay(execution, &mut buffer, chunk_sender, &mut recipient.sent_bytes) => end,
         () = tokio::time::sleep_until(deadline) => {
-            Err(if tail.is_closed() { NotStored::Broken } else { NotStored::Streamed })
+            // The stream may be endless. It continues without a recording for as long as its client
+            // reads.
+            let has_client_left = tail_sender.is_closed();
+            if has_client_left {
+                Err(NotStored::Broken)
+            } else {
+                Err(NotStored::Streamed)
+            }
         }
         () = execution.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotStored::Broken),
     };
-    recipient.tail = Some(tail);
+
+    recipient.tail_sender = Some(tail_sender);
     UpstreamResult::new(head, buffer, end)
 }
 
+/// Returns how large the recording can grow: the body's length if it is known, or else `limit`.
+fn max_recording_bytes(buffer: &ResponseBuffer<UpstreamBody>, limit: u64) -> usize {
+    let max_bytes = match buffer.body.size_hint().exact() {
+        Some(unread_bytes) => unread_bytes + buffer.before_end().len() as u64,
+        None => limit,
+    };
+    usize::try_from(max_bytes).unwrap_or_default()
+}
+
 /// Fills `buffer` until the body ends, and copies from it to `chunks` whenever the client is ready.
-/// Counts the copied bytes in `sent`. If the client disconnects, recording continues so that a
-/// retry can be replayed.
+/// Counts the copied bytes in `sent_bytes`.
+///
+/// If the client disconnects, recording continues so that a retry can be replayed.
 async fn relay(
     execution: &Execution,
     buffer: &mut ResponseBuffer<UpstreamBody>,
     chunks: mpsc::Sender<Bytes>,
-    sent: &mut usize,
+    sent_bytes: &mut usize,
 ) -> Result<(), NotStored> {
-    let mut drain_permit = None;
+    // This is set once the client has disconnected.
+    let mut abandoned_permit = None;
+
     loop {
+        // `before_end` omits a byte that would complete `Content-Length`, because that byte belongs
+        // to the tail.
+        let has_unsent_bytes = *sent_bytes < buffer.before_end().len();
+
         tokio::select! {
             biased;
-            () = chunks.closed(), if drain_permit.is_none() => {
-                // The client is gone. Reading on needs a permit, from a limit for slow responses,
-                // which may be endless.
-                let limit = execution.config.upstream.settings().max_connections;
-                drain_permit = execution.proxy.abandoned.try_acquire(&execution.route.name, NotStored::Streamed, limit);
-                if drain_permit.is_none() {
-                    tracing::warn!(
-                        record_id = %execution.record_id, route = %execution.route.name,
-                        "aborted an upstream response after its client disconnected; too many are \
-                         being recorded"
-                    );
-                    return Err(NotStored::Broken);
-                }
+
+            () = chunks.closed(), if abandoned_permit.is_none() => {
+                let permit = permit_to_record_without_client(execution)?;
+                abandoned_permit = Some(permit);
             }
-            // `before_end` omits a byte that would complete `Content-Length`, which belongs to the
-            // tail.
-            Ok(slot) = chunks.reserve(), if *sent < buffer.before_end().len() => {
-                let unsent = &buffer.before_end()[*sent..];
-                let chunk = Bytes::copy_from_slice(&unsent[..unsent.len().min(MAX_CHUNK_BYTES)]);
-                *sent += chunk.len();
+
+            Ok(slot) = chunks.reserve(), if has_unsent_bytes => {
+                let unsent = &buffer.before_end()[*sent_bytes..];
+                let length = unsent.len().min(MAX_CHUNK_BYTES);
+                let chunk = Bytes::copy_from_slice(&unsent[..length]);
+
+                *sent_bytes += length;
                 slot.send(chunk);
             }
-            has_more = buffer.read_frame() => if !has_more? {
-                return Ok(());
-            },
+
+            read = buffer.read_frame() => {
+                let has_more = read?;
+                if !has_more {
+                    return Ok(());
+                }
+            }
         }
     }
 }
 
+/// Returns a permit to keep recording after the client has disconnected. A slow response may be
+/// endless, so each route records at most `upstream.max_connections` of them without a client.
+fn permit_to_record_without_client(execution: &Execution) -> Result<ExecutionPermit, NotStored> {
+    let route = &execution.route.name;
+    let limit = execution.config.upstream.settings().max_connections;
+    let abandoned = &execution.proxy.abandoned;
+
+    let Some(permit) = abandoned.try_acquire(route, NotStored::Streamed, limit) else {
+        tracing::warn!(
+            record_id = %execution.record_id, %route,
+            "aborted an upstream response after its client disconnected; too many are being \
+             recorded"
+        );
+        return Err(NotStored::Broken);
+    };
+    Ok(permit)
+}
+
 /// Returns a reply whose body consists of `chunks` and then `tail`. Its recording can grow to
 /// `max_bytes`.
-fn reply(
+fn streaming_reply(
     mut head: Parts,
     mut chunks: mpsc::Receiver<Bytes>,
     tail: oneshot::Receiver<Body>,
     max_bytes: usize,
 ) -> Reply {
-    let chunks =
+    let chunk_frames =
         stream::poll_fn(move |cx| chunks.poll_recv(cx)).map(|chunk| Ok(Frame::data(chunk)));
-    let tail = tail
+    let tail_frames = tail
         .map_ok(BodyStream::new)
-        .map_err(|_| BoxError::from("the response was truncated or not stored"));
-    // Tells the server how much memory the response holds if its client stops reading.
+        .map_err(|_| BoxError::from("the response was truncated or not stored"))
+        .try_flatten_stream();
+    let body = StreamBody::new(chunk_frames.chain(tail_frames)).boxed_unsync();
+
+    // This extension tells `server` how much memory the response holds if its client stops reading.
     head.extensions.insert(StreamingBody::memory(max_bytes));
-    let response = Response::from_parts(
-        head,
-        StreamBody::new(chunks.chain(tail.try_flatten_stream())).boxed_unsync(),
-    );
+
     Reply {
-        response,
+        response: Response::from_parts(head, body),
         status: IdempotencyStatus::Executed,
         outcome: metrics::RequestOutcome::Executed,
     }

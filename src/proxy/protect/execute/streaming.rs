@@ -9,6 +9,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -17,7 +18,7 @@ use http_body_util::BodyExt;
 use oncegate_core::idempotency::{NotStored, RecordId, RouteName};
 use tokio::runtime::Handle;
 
-use super::Execution;
+use super::{Execution, RunningGuard};
 use crate::{
     BoxError,
     proxy::{
@@ -28,19 +29,19 @@ use crate::{
     },
     runtime::shutdown::Phase,
     telemetry::metrics,
-    upstream::{self, UpstreamBody},
+    upstream::UpstreamBody,
 };
 
-/// Counts an execution towards `max_executions` and the running-executions gauge until dropped.
-pub(super) type RunningGuard = (Option<ExecutionPermit>, metrics::GaugeGuard);
+/// The data that is read ahead of a stalled client: three upstream read buffers.
+const READ_AHEAD_BYTES: usize = 3 * 64 * 1024;
 
 /// A response body that is forwarded as it arrives, and drained in the background if dropped early.
 pub(super) struct StreamingBody {
     /// Bytes that were buffered and have not been sent.
     prefix: Bytes,
-    /// `None` once the body has ended or failed.
+    /// The part that has not been read. It is `None` once the body has ended or failed.
     rest: Option<UpstreamBody>,
-    /// Why the body is not stored. Selects the drain limit.
+    /// Why the body is not stored. Large and slow bodies have separate limits for draining.
     reason: NotStored,
     /// Released when the body ends or the client disconnects, so that an abandoned endless stream
     /// does not hold a permit.
@@ -58,39 +59,32 @@ impl StreamingBody {
     /// `reserved` is what it already holds in the memory budget, apart from the frames that it
     /// yields.
     pub(super) fn memory(reserved: usize) -> StreamingMemory {
-        /// The data that is read ahead of a stalled client: three upstream read buffers of 64 KiB.
-        const READ_AHEAD_BYTES: usize = 192 << 10;
         StreamingMemory {
             reserved,
             buffers: SEND_BUFFER_BYTES + READ_AHEAD_BYTES,
         }
     }
 
-    /// Returns a body that yields what `buffer` has after `offset` bytes, and then the unread part.
+    /// Returns a body that yields what `buffer` has after `sent_bytes`, and then the unread part.
     pub(super) fn boxed(
         execution: &Execution,
         mut buffer: ResponseBuffer<UpstreamBody>,
-        offset: usize,
+        sent_bytes: usize,
         reason: NotStored,
         running: RunningGuard,
     ) -> Body {
-        let Execution {
-            proxy,
-            config,
-            route,
-            record_id,
-            ..
-        } = execution;
-        let (shutdown, prefix) = (proxy.shutdown.clone(), buffer.take_bytes().slice(offset..));
+        let shutdown = execution.proxy.shutdown.clone();
+        let unsent = buffer.take_bytes().slice(sent_bytes..);
+
         let body = Self {
-            prefix: buffer.reservation.attach_to(prefix),
+            prefix: buffer.reservation.attach_to(unsent),
             rest: Some(buffer.body),
             reason,
             running: Some(running),
-            record_id: *record_id,
-            route: route.name.clone(),
-            proxy: Arc::clone(proxy),
-            config: Arc::clone(config),
+            record_id: execution.record_id,
+            route: execution.route.name.clone(),
+            proxy: Arc::clone(&execution.proxy),
+            config: Arc::clone(&execution.config),
             grace_expired: Box::pin(async move { shutdown.reached(Phase::GraceExpired).await }),
         };
         body.boxed_unsync()
@@ -102,34 +96,38 @@ impl StreamingBody {
         if !prefix.is_empty() {
             return Poll::Ready(Some(Ok(Frame::data(prefix))));
         }
+
         let Some(rest) = &mut self.rest else {
             return Poll::Ready(None);
         };
+
         match Pin::new(rest).poll_frame(cx) {
-            Poll::Pending => self
-                .grace_expired
-                .as_mut()
-                .poll(cx)
-                .map(|()| Some(Err("the proxy is shutting down".into()))),
-            Poll::Ready(Some(Err(error))) => {
-                self.proxy
-                    .metrics
-                    .upstream_failures
-                    .inc(metrics::UpstreamPhase::Body);
-                tracing::warn!(
-                    record_id = %self.record_id, route = %self.route, %error,
-                    "upstream response body was truncated while streaming"
-                );
-                Poll::Ready(Some(Err(error)))
-            }
             Poll::Ready(Some(Ok(mut frame))) => {
                 if let Some(trailers) = frame.trailers_mut() {
                     reply::strip_idempotency_headers(trailers);
                 }
                 Poll::Ready(Some(Ok(frame)))
             }
+            Poll::Ready(Some(Err(error))) => {
+                self.report_truncation(&error);
+                Poll::Ready(Some(Err(error)))
+            }
             Poll::Ready(None) => Poll::Ready(None),
+            Poll::Pending => match self.grace_expired.as_mut().poll(cx) {
+                Poll::Ready(()) => Poll::Ready(Some(Err("the proxy is shutting down".into()))),
+                Poll::Pending => Poll::Pending,
+            },
         }
+    }
+
+    fn report_truncation(&self, error: &BoxError) {
+        let phase = metrics::UpstreamPhase::Body;
+        self.proxy.metrics.upstream_failures.inc(phase);
+
+        tracing::warn!(
+            record_id = %self.record_id, route = %self.route, %error,
+            "upstream response body was truncated while streaming"
+        );
     }
 }
 
@@ -142,51 +140,64 @@ impl http_body::Body for StreamingBody {
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         let polled = self.poll_next(cx);
+
+        let is_end_or_error = matches!(polled, Poll::Ready(None | Some(Err(_))));
         // hyper does not poll a body of known length again after its last byte.
-        let has_ended = self
-            .rest
-            .as_ref()
-            .is_none_or(http_body::Body::is_end_stream);
-        if has_ended || matches!(polled, Poll::Ready(None | Some(Err(_)))) {
+        let has_no_more_data = self.rest.as_ref().is_none_or(UpstreamBody::is_end_stream);
+        if is_end_or_error || has_no_more_data {
             self.rest = None;
             self.running = None;
         }
+
         polled
     }
 }
 
 impl Drop for StreamingBody {
     fn drop(&mut self) {
-        let (Some(mut rest), Ok(runtime)) = (self.rest.take(), Handle::try_current()) else {
+        let Some(rest) = self.rest.take() else {
             return;
         };
-        let upstream::Settings {
-            max_connections,
-            max_execution,
-            ..
-        } = *self.config.upstream.settings();
-        let Some(permit) =
-            self.proxy
-                .abandoned
-                .try_acquire(&self.route, self.reason, max_connections)
-        else {
-            return tracing::info!(
+        let Ok(runtime) = Handle::try_current() else {
+            return;
+        };
+
+        let settings = self.config.upstream.settings();
+        let abandoned = &self.proxy.abandoned;
+        let permit = abandoned.try_acquire(&self.route, self.reason, settings.max_connections);
+        let Some(permit) = permit else {
+            tracing::info!(
                 record_id = %self.record_id, route = %self.route,
                 "aborted an upstream response after its client disconnected; too many responses \
                  are being drained"
             );
+            return;
         };
-        let proxy = Arc::clone(&self.proxy);
-        let tracker = self.proxy.requests.clone();
-        runtime.spawn(tracker.track_future(async move {
-            let reading = async { while let Some(Ok(_)) = rest.frame().await {} };
-            tokio::select! {
-                _ = tokio::time::timeout(max_execution, reading) => {}
-                () = proxy.shutdown.reached(Phase::GraceExpired) => {}
-            }
-            drop(permit);
-        }));
+
+        let task = drain(
+            rest,
+            settings.max_execution,
+            Arc::clone(&self.proxy),
+            permit,
+        );
+        runtime.spawn(self.proxy.requests.track_future(task));
     }
+}
+
+/// Reads and discards `body` for up to `max_time`, or until the shutdown grace period expires.
+async fn drain(
+    mut body: UpstreamBody,
+    max_time: Duration,
+    proxy: Arc<Proxy>,
+    permit: ExecutionPermit,
+) {
+    let reading = async { while let Some(Ok(_)) = body.frame().await {} };
+
+    tokio::select! {
+        _ = tokio::time::timeout(max_time, reading) => {}
+        () = proxy.shutdown.reached(Phase::GraceExpired) => {}
+    }
+    drop(permit);
 }
 
 #[cfg(test)]
@@ -208,11 +219,11 @@ mod tests {
             config: Arc::clone(&fixture.context.config),
             grace_expired: Box::pin(std::future::pending()),
         };
-        assert_eq!(
-            body.frame().await.unwrap().unwrap().into_data().unwrap(),
-            "last"
-        );
+
+        let frame = body.frame().await.unwrap().unwrap();
+        assert_eq!(frame.into_data().unwrap(), "last");
         assert!(body.frame().await.is_none());
+
         drop(body);
         assert!(fixture.context.proxy.requests.is_empty());
     }

@@ -4,14 +4,19 @@
 //! The [`UpstreamResult`] separates requests that provably were not sent from those that may have
 //! been executed.
 
-use std::{pin::Pin, sync::Arc, time::Duration};
+use std::{
+    pin::{Pin, pin},
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
-use http::{Method, Request, Response, Version, header::CONTENT_LENGTH, request, response::Parts};
-use http_body::Body as _;
-use oncegate_core::idempotency::{
-    HeaderList, NotStored, Policy, RouteName, Stamp, UnknownReason, identity::stamp::Insertion,
+use http::{
+    Method, Request, Response, StatusCode, Version, header::CONTENT_LENGTH, request,
+    response::Parts,
 };
+use http_body::Body as _;
+use oncegate_core::idempotency::{HeaderList, NotStored, Policy, RouteName, UnknownReason};
 use tokio::time::Instant;
 
 use crate::{
@@ -25,7 +30,7 @@ use crate::{
         request::InboundHead,
     },
     runtime::shutdown::{Phase, Shutdown},
-    telemetry::{metrics, otlp::UpstreamSpan},
+    telemetry::{metrics::UpstreamPhase, otlp::UpstreamSpan},
     upstream::{
         Connection, Freshness, Purpose, RequestBody, SendError, SendState, UpstreamBody,
         UpstreamPermit, headers,
@@ -43,8 +48,14 @@ pub(super) struct BufferedRequest {
     /// The original head, used to rebuild the request for a second attempt.
     inbound: Arc<InboundHead>,
     body: Bytes,
-    /// The text that adds the stamp, and how many bytes of the body follow it.
-    stamp: Option<(String, usize)>,
+    stamp: Option<StampText>,
+}
+
+/// The text that adds a stamp to a request body.
+pub(super) struct StampText {
+    pub(super) text: String,
+    /// How many bytes of the body follow the text.
+    pub(super) from_end: usize,
 }
 
 impl BufferedRequest {
@@ -53,9 +64,8 @@ impl BufferedRequest {
         head: request::Parts,
         inbound: &Arc<InboundHead>,
         body: &Bytes,
-        stamp: Option<(&Insertion, Stamp)>,
+        stamp: Option<StampText>,
     ) -> Self {
-        let stamp = stamp.map(|(insertion, stamp)| (insertion.text(stamp), insertion.from_end));
         Self {
             head: Some(Box::new(head)),
             inbound: Arc::clone(inbound),
@@ -66,19 +76,22 @@ impl BufferedRequest {
 
     /// Returns the request for one attempt.
     fn build(&self, head: request::Parts) -> Request<RequestBody> {
-        let mut content = self.body.clone();
         let body = match &self.stamp {
-            None => body::full(content),
-            Some((text, from_end)) => {
-                let start = content.split_to(content.len().saturating_sub(*from_end));
-                body::concatenated([start, text.clone().into(), content])
+            None => body::full(self.body.clone()),
+            Some(stamp) => {
+                let position = self.body.len().saturating_sub(stamp.from_end);
+                let mut after = self.body.clone();
+                let before = after.split_to(position);
+                body::concatenated([before, stamp.text.clone().into(), after])
             }
         };
+
         Request::from_parts(head, body)
     }
 }
 
 /// How an upstream call ended.
+#[must_use]
 pub(super) enum UpstreamResult {
     /// The upstream provably did not process the request.
     NotSent(NotSent),
@@ -111,7 +124,6 @@ impl UpstreamResult {
     ) -> Self {
         match end {
             Err(NotStored::Broken) => Self::Truncated { head },
-            // Trailers are the last frame, so a body that has them is complete.
             Err(reason) if buffer.trailers.is_empty() => {
                 // A stream may last long, so it stops counting against `upstream.max_connections`.
                 buffer.body = buffer.body.release_permit();
@@ -121,9 +133,12 @@ impl UpstreamResult {
                     reason,
                 }
             }
+            // Trailers are the last frame, so a body that has them is complete despite an error.
             Ok(()) | Err(_) => {
-                let (bytes, mut trailers) = (buffer.take_bytes(), buffer.trailers);
+                let bytes = buffer.take_bytes();
+                let mut trailers = buffer.trailers;
                 trailers.retain(|(name, _)| !reply::is_idempotency_header(name.as_str()));
+
                 Self::Complete {
                     head,
                     bytes,
@@ -156,6 +171,7 @@ impl UpstreamResult {
         }
     }
 
+    /// Ends the call's span with the response's status, or with the reason for the failure.
     pub(super) fn record_on_span(&self, span: &mut UpstreamSpan) {
         match self {
             Self::NotSent(reason) => span.end_with_error(reason.into()),
@@ -213,15 +229,9 @@ impl UpstreamCall<'_> {
     /// Sends the request and waits for the response. If no head arrives within `response_timeout`,
     /// calls `on_response_timeout` and keeps waiting.
     pub(super) async fn run(&mut self, on_response_timeout: impl FnOnce()) -> UpstreamResult {
-        let permit = tokio::select! {
-            // Biased, here and below, so that the shutdown future is polled only if the operation
-            // has to wait.
-            biased;
-            permit = self.config.upstream.acquire_permit(self.config.permit_share(self.route)) => match permit {
-                Some(permit) => permit,
-                None => return UpstreamResult::NotSent(NotSent::Overloaded),
-            },
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => return UpstreamResult::NotSent(NotSent::Draining),
+        let permit = match self.acquire_permit().await {
+            Ok(permit) => permit,
+            Err(reason) => return UpstreamResult::NotSent(reason),
         };
 
         let mut on_response_timeout = Some(on_response_timeout);
@@ -249,6 +259,20 @@ impl UpstreamCall<'_> {
         }
     }
 
+    /// Waits for one of the `upstream.max_connections` permits.
+    async fn acquire_permit(&self) -> Result<UpstreamPermit, NotSent> {
+        let share = self.config.permit_share(self.route);
+
+        // The bias means that the shutdown future is polled only if the permit is not ready.
+        tokio::select! {
+            biased;
+            permit = self.config.upstream.acquire_permit(share) => {
+                permit.ok_or(NotSent::Overloaded)
+            }
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Err(NotSent::Draining),
+        }
+    }
+
     /// Makes one attempt: checks out a connection, checks the lease, and sends.
     /// `on_response_timeout` becomes `None` when it is called, so that it runs at most once for
     /// both attempts.
@@ -263,15 +287,14 @@ impl UpstreamCall<'_> {
             checkout = self.config.upstream.checkout(freshness, Purpose::Protected) => checkout,
             // Nothing has been sent, so stopping now releases the key instead of leaving an unknown
             // outcome.
-            () = self.proxy.shutdown.reached(Phase::GraceExpired) => return SendResult::NotSent(NotSent::Draining),
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => {
+                return SendResult::NotSent(NotSent::Draining);
+            }
         };
         let connection = match checkout {
             Ok(connection) => connection.with_permit(permit),
             Err(error) => {
-                self.proxy
-                    .metrics
-                    .upstream_failures
-                    .inc(metrics::UpstreamPhase::Connect);
+                self.count_failure(UpstreamPhase::Connect);
                 tracing::warn!(%error, "failed to connect to the upstream");
                 return SendResult::NotSent(NotSent::Unreachable);
             }
@@ -281,22 +304,24 @@ impl UpstreamCall<'_> {
         if self.proxy.shutdown.phase() >= Phase::GraceExpired {
             return SendResult::NotSent(NotSent::Draining);
         }
+
         // Rebuilding should not fail, because the same head was built successfully before.
         let Some(request) = self.take_request() else {
             return SendResult::NotSent(NotSent::Unreachable);
         };
 
-        // Checks the lease. If it is fresh, dropping the guard now stores an unknown outcome
-        // instead of releasing.
-        if !self.guard.dispatch() {
+        // Once `dispatch` has succeeded, dropping the guard stores an unknown outcome instead of
+        // releasing the claim.
+        let is_lease_fresh = self.guard.dispatch();
+        if !is_lease_fresh {
             return SendResult::NotSent(NotSent::StaleLease);
         }
         failpoint::hit(Point::Dispatch);
 
-        match self
+        let waited = self
             .send_and_wait(connection, request, on_response_timeout)
-            .await
-        {
+            .await;
+        match waited {
             WaitResult::Response(Ok(response)) => SendResult::Response(response),
             WaitResult::Response(Err(error)) => match error.state {
                 SendState::NeverWritten | SendState::Refused => SendResult::Retryable(error),
@@ -307,10 +332,7 @@ impl UpstreamCall<'_> {
             },
             WaitResult::Unwritten(reason) => SendResult::NotSent(reason),
             WaitResult::Aborted(reason) => {
-                self.proxy
-                    .metrics
-                    .upstream_failures
-                    .inc(metrics::UpstreamPhase::Headers);
+                self.count_failure(UpstreamPhase::Headers);
                 SendResult::Lost(reason)
             }
         }
@@ -318,13 +340,16 @@ impl UpstreamCall<'_> {
 
     /// Counts and logs the error of the last attempt.
     fn record_failure(&self, error: &SendError) {
-        let phase = failure_phase(error.state);
-        self.proxy.metrics.upstream_failures.inc(phase);
+        self.count_failure(failure_phase(error.state));
 
         tracing::warn!(
             %error, send_state = error.state.description(),
             "upstream request failed without a response"
         );
+    }
+
+    fn count_failure(&self, phase: UpstreamPhase) {
+        self.proxy.metrics.upstream_failures.inc(phase);
     }
 
     /// Returns the request for the next attempt, with the record ID and trace headers added.
@@ -337,27 +362,35 @@ impl UpstreamCall<'_> {
                 .outbound_head(self.proxy, self.config, headers::RequestKind::Protected)
                 .ok()?,
         };
+
         let mut request = Box::new(self.outgoing.build(head));
         headers::insert_record_id(request.headers_mut(), &self.guard.claim().id)?;
         self.span.inject_headers(request.headers_mut());
         Some(request)
     }
 
+    /// Sends `request` on `connection`, and waits for the response head.
     async fn send_and_wait(
         &mut self,
         connection: Connection,
         request: Box<Request<RequestBody>>,
         on_response_timeout: &mut Option<impl FnOnce()>,
     ) -> WaitResult {
-        let settings = self.config.upstream.settings();
         let started = Instant::now();
-        let execution_deadline = *self
-            .execution_deadline
-            .get_or_insert(started + settings.max_execution);
         let response_deadline = started + self.policy.response_timeout;
-        let (progress, endpoint) = (connection.progress(), Arc::clone(connection.endpoint()));
+
+        // A second attempt keeps the deadline of the first.
+        let max_execution = self.config.upstream.settings().max_execution;
+        let execution_deadline = self.execution_deadline.unwrap_or(started + max_execution);
+        self.execution_deadline = Some(execution_deadline);
+
+        let progress = connection.progress();
+        let endpoint = Arc::clone(connection.endpoint());
+
+        // The end of this block drops the send future, which closes the connection if the wait was
+        // aborted.
         let waited = {
-            let sending = std::pin::pin!(connection.send(request));
+            let sending = pin!(connection.send(request));
             wait_for_response(
                 sending,
                 on_response_timeout,
@@ -367,46 +400,46 @@ impl UpstreamCall<'_> {
             )
             .await
         };
+
         if let WaitResult::Response(result) = &waited {
-            self.config
-                .upstream
-                .record_result(&endpoint, result.as_deref().map_err(Box::as_ref));
+            let result = result.as_deref().map_err(Box::as_ref);
+            self.config.upstream.record_result(&endpoint, result);
         }
+
         let WaitResult::Aborted(reason) = waited else {
             return waited;
         };
-        // Dropping the send future closes the connection. If no byte was written, the claim can
-        // still be released.
-        match progress {
-            Some(progress) if Box::pin(progress.is_unwritten()).await => {
-                let is_shutdown = reason == UnknownReason::Shutdown;
-                WaitResult::Unwritten(if is_shutdown {
-                    NotSent::Draining
-                } else {
-                    NotSent::Unreachable
-                })
-            }
-            Some(_) | None => WaitResult::Aborted(reason),
+
+        // If no byte was written before the connection closed, the claim can still be released.
+        let is_unwritten = match progress {
+            Some(progress) => Box::pin(progress.is_unwritten()).await,
+            None => false,
+        };
+        if !is_unwritten {
+            return WaitResult::Aborted(reason);
+        }
+
+        if reason == UnknownReason::Shutdown {
+            WaitResult::Unwritten(NotSent::Draining)
+        } else {
+            WaitResult::Unwritten(NotSent::Unreachable)
         }
     }
 
     /// Buffers the response body, unless it is too slow or too large.
     async fn read_body(&mut self, response: Response<UpstreamBody>) -> UpstreamResult {
         failpoint::hit(Point::ResponseHead);
+
         let (mut head, body) = response.into_parts();
         reply::strip_idempotency_headers(&mut head.headers);
         let may_stream = self.may_stream(&head, &body);
+
         let mut buffer =
             ResponseBuffer::new(body, self.policy.max_response_body, &self.proxy.memory);
-        let (stall_timeout, shutdown) = (self.policy.response_timeout, &self.proxy.shutdown);
-        let end = match read_until(
-            &mut buffer,
-            Instant::now() + STREAM_AFTER,
-            stall_timeout,
-            shutdown,
-        )
-        .await
-        {
+        let slow_at = Instant::now() + STREAM_AFTER;
+        let early_end = self.read_until(&mut buffer, slow_at).await;
+
+        let end = match early_end {
             Some(end) => end,
             None if may_stream => Err(NotStored::Streamed),
             None => {
@@ -415,50 +448,57 @@ impl UpstreamCall<'_> {
                 buffer.body = buffer.body.release_permit();
                 self.permit = None;
                 buffer.reserve_for_slow_body();
+
                 let deadline = self.execution_deadline.unwrap_or_else(Instant::now);
-                read_until(&mut buffer, deadline, stall_timeout, shutdown)
-                    .await
-                    .unwrap_or(Err(NotStored::Broken))
+                let late_end = self.read_until(&mut buffer, deadline).await;
+                late_end.unwrap_or(Err(NotStored::Broken))
             }
         };
+
         UpstreamResult::new(head, buffer, end)
+    }
+
+    /// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes
+    /// first.
+    async fn read_until(
+        &self,
+        buffer: &mut ResponseBuffer<UpstreamBody>,
+        deadline: Instant,
+    ) -> Option<Result<(), NotStored>> {
+        let stall_timeout = self.policy.response_timeout;
+
+        tokio::select! {
+            biased;
+            end = buffer.read_to_end(stall_timeout) => Some(end),
+            () = tokio::time::sleep_until(deadline) => None,
+            () = self.proxy.shutdown.reached(Phase::GraceExpired) => Some(Err(NotStored::Broken)),
+        }
     }
 
     /// Returns whether the client may receive the start of a slow response before it is stored.
     fn may_stream(&self, head: &Parts, body: &UpstreamBody) -> bool {
         let request = &self.outgoing.inbound.parts;
+
         // The head of a response without content is also its end, which must not be sent before it
         // is stored.
         let has_content = body.size_hint().exact() != Some(0)
-            && !matches!(head.status.as_u16(), 204 | 304)
+            && head.status != StatusCode::NO_CONTENT
+            && head.status != StatusCode::NOT_MODIFIED
             && request.method != Method::HEAD;
+
         // On HTTP/1.0, a body of unknown length ends with the connection (RFC 9112 §6.3), so an
         // aborted one looks complete. A TCP reset is not enough: Unix sockets have none, and TLS
         // libraries and port forwarders hide it.
         let is_abort_detectable =
             request.version > Version::HTTP_10 || head.headers.contains_key(CONTENT_LENGTH);
+
         // A condition on the body needs all of it before the client gets the head.
         has_content && is_abort_detectable && !self.policy.outcome_reads_body()
     }
 }
 
-/// Fills `buffer` until the body ends or cannot be stored. Returns `None` if `deadline` comes
-/// first.
-async fn read_until(
-    buffer: &mut ResponseBuffer<UpstreamBody>,
-    deadline: Instant,
-    stall_timeout: Duration,
-    shutdown: &Shutdown,
-) -> Option<Result<(), NotStored>> {
-    tokio::select! {
-        biased;
-        end = buffer.read_to_end(stall_timeout) => Some(end),
-        () = tokio::time::sleep_until(deadline) => None,
-        () = shutdown.reached(Phase::GraceExpired) => Some(Err(NotStored::Broken)),
-    }
-}
-
 /// Waits for the response head until `execution_deadline` or the end of the shutdown grace period.
+/// Takes and calls `on_response_timeout` if `response_deadline` passes before that.
 async fn wait_for_response(
     mut sending: Pin<&mut impl Future<Output = Result<Response<UpstreamBody>, SendError>>>,
     on_response_timeout: &mut Option<impl FnOnce()>,
@@ -472,36 +512,50 @@ async fn wait_for_response(
     } else {
         execution_deadline
     };
-    let mut timer = std::pin::pin!(tokio::time::sleep_until(first_deadline));
-    let mut grace_expired = std::pin::pin!(shutdown.reached(Phase::GraceExpired));
+    let mut timer = pin!(tokio::time::sleep_until(first_deadline));
+    let mut grace_expired = pin!(shutdown.reached(Phase::GraceExpired));
+
     loop {
+        // A response that has arrived takes priority over timeouts and shutdown.
         tokio::select! {
-            // A response that has arrived takes priority over timeouts and shutdown.
             biased;
-            result = &mut sending => return WaitResult::Response(result.map(Box::new).map_err(Box::new)),
+            result = &mut sending => {
+                return WaitResult::Response(result.map(Box::new).map_err(Box::new));
+            }
             () = &mut grace_expired => return WaitResult::Aborted(UnknownReason::Shutdown),
-            () = &mut timer => match on_response_timeout.take() {
-                Some(on_response_timeout) if Instant::now() < execution_deadline => {
-                    on_response_timeout();
-                    timer.as_mut().reset(execution_deadline);
-                }
-                Some(_) | None => return WaitResult::Aborted(UnknownReason::UpstreamTimeout),
-            },
+            () = &mut timer => {}
         }
+
+        // The wait continues only if the timer was for the response deadline alone.
+        let Some(notify_client) = on_response_timeout.take() else {
+            return WaitResult::Aborted(UnknownReason::UpstreamTimeout);
+        };
+        if Instant::now() >= execution_deadline {
+            return WaitResult::Aborted(UnknownReason::UpstreamTimeout);
+        }
+
+        notify_client();
+        timer.as_mut().reset(execution_deadline);
     }
 }
 
 /// The result of one send attempt.
+#[must_use]
 enum SendResult {
+    /// The response head arrived.
     Response(Box<Response<UpstreamBody>>),
     /// No byte was written, or the upstream refused the HTTP/2 stream without processing it.
     Retryable(Box<SendError>),
     /// The request was not sent and will not be retried.
     NotSent(NotSent),
+    /// The request may have been executed, but no response head arrived.
     Lost(UnknownReason),
 }
 
+/// How the wait for a response head ended.
+#[must_use]
 enum WaitResult {
+    /// The connection returned a response head or an error.
     Response(Result<Box<Response<UpstreamBody>>, Box<SendError>>),
     /// `max_execution` or the shutdown grace period expired, and the request may have been sent.
     Aborted(UnknownReason),
@@ -521,11 +575,13 @@ mod tests {
         samples::{Fixture, head},
     };
 
-    /// More than a socket buffers, so that the write blocks unless the upstream reads.
-    const LARGE: usize = 16 << 20;
+    /// A socket buffers less than this, so the write blocks unless the upstream reads.
+    const LARGE_BODY_BYTES: usize = 16 * 1024 * 1024;
 
     fn call<'a>(fixture: &'a Fixture, guard: &'a ClaimGuard, body: Vec<u8>) -> UpstreamCall<'a> {
-        let (context, route) = (&fixture.context, fixture.route());
+        let context = &fixture.context;
+        let route = fixture.route();
+
         UpstreamCall {
             proxy: &context.proxy,
             config: &context.config,
@@ -540,31 +596,58 @@ mod tests {
     }
 
     async fn accept(fixture: &Fixture) -> UnixStream {
-        fixture.upstream.accept().await.unwrap().0
+        let (peer, _address) = fixture.upstream.accept().await.unwrap();
+        peer
     }
 
     /// Returns how many bytes arrive before the proxy closes the connection.
-    async fn received(mut peer: UnixStream) -> usize {
+    async fn bytes_received(mut peer: UnixStream) -> usize {
         peer.read_to_end(&mut Vec::new()).await.unwrap()
+    }
+
+    /// Asserts that the proxy opened a connection, and closed it without sending anything.
+    async fn assert_nothing_was_sent(fixture: &Fixture) {
+        let peer = accept(fixture).await;
+        assert_eq!(bytes_received(peer).await, 0);
+    }
+
+    /// Returns a request head to which no header can be added.
+    fn head_full_of_headers() -> request::Parts {
+        let mut full = head();
+        // A GET needs no framing header, whose insertion would fail too.
+        full.method = Method::GET;
+
+        for index in 0.. {
+            let name = HeaderName::try_from(format!("x-{index}")).unwrap();
+            let inserted = full.headers.try_insert(name, HeaderValue::from(1));
+            if inserted.is_err() {
+                break;
+            }
+        }
+
+        full
     }
 
     #[tokio::test]
     async fn shutdown_during_a_blocked_write_is_an_unknown_outcome() {
         let fixture = Fixture::new(head()).await;
         let guard = registered(&fixture).await;
-        let mut call = call(&fixture, &guard, vec![0; LARGE]);
-        let (result, peer) = tokio::join!(call.run(|| {}), async {
+        let mut call = call(&fixture, &guard, vec![0; LARGE_BODY_BYTES]);
+
+        let shut_down_after_first_byte = async {
             let mut peer = accept(&fixture).await;
             peer.read_u8().await.unwrap();
             fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
             peer
-        });
+        };
+        let (result, peer) = tokio::join!(call.run(|| {}), shut_down_after_first_byte);
+
         assert!(matches!(
             result,
             UpstreamResult::Lost(UnknownReason::Shutdown)
         ));
         assert!(
-            received(peer).await < LARGE,
+            bytes_received(peer).await < LARGE_BODY_BYTES,
             "the write should have been blocked"
         );
     }
@@ -574,17 +657,22 @@ mod tests {
         let fixture = Fixture::new(head()).await;
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
+
         let mut running = Box::pin(call.run(|| {}));
+        let first_poll = running.as_mut().now_or_never();
         assert!(
-            running.as_mut().now_or_never().is_none(),
+            first_poll.is_none(),
             "the connection should not be ready yet"
         );
+
         fixture.context.proxy.shutdown.advance(Phase::GraceExpired);
+        let second_poll = running.now_or_never();
+
         assert!(matches!(
-            running.now_or_never(),
+            second_poll,
             Some(UpstreamResult::NotSent(NotSent::Draining))
         ));
-        assert_eq!(received(accept(&fixture).await).await, 0);
+        assert_nothing_was_sent(&fixture).await;
     }
 
     #[tokio::test]
@@ -592,46 +680,42 @@ mod tests {
         let fixture = Fixture::new(head()).await;
         let guard = registered(&fixture).await;
         let mut call = call(&fixture, &guard, Vec::new());
-        let connection = call
-            .config
-            .upstream
-            .checkout(Freshness::New, Purpose::Protected)
-            .await
-            .unwrap();
+
+        let upstream = &fixture.context.config.upstream;
+        let checkout = upstream.checkout(Freshness::New, Purpose::Protected);
+        let connection = checkout.await.unwrap();
         let request = call.take_request().unwrap();
+
         // The runtime has one thread, so the request is queued and cancelled before the
         // connection's task can run.
         call.proxy.shutdown.advance(Phase::GraceExpired);
         let waited = call
             .send_and_wait(connection, request, &mut Some(|| {}))
             .await;
+
         assert!(matches!(waited, WaitResult::Unwritten(NotSent::Draining)));
-        assert_eq!(received(accept(&fixture).await).await, 0);
+        assert_nothing_was_sent(&fixture).await;
     }
 
     #[tokio::test]
     async fn request_without_room_for_added_headers_is_not_sent() {
-        // A GET needs no framing header, whose insertion would fail too.
-        let mut full = head();
-        full.method = Method::GET;
-        let mut names = (0..).map(|index| HeaderName::try_from(format!("x-{index}")).unwrap());
-        while full
-            .headers
-            .try_insert(names.next().unwrap(), HeaderValue::from(1))
-            .is_ok()
-        {}
-        // A first attempt adds only the record ID. A second one rebuilds the head, and adds `Via`
-        // too.
-        for prepared in [Some(Box::new(full.clone())), None] {
+        let full = head_full_of_headers();
+
+        // A first attempt has a prepared head, and adds only the record ID. A second one rebuilds
+        // the head, and adds `Via` too.
+        for prepared_head in [Some(Box::new(full.clone())), None] {
             let fixture = Fixture::new(full.clone()).await;
             let guard = registered(&fixture).await;
             let mut call = call(&fixture, &guard, Vec::new());
-            call.outgoing.head = prepared;
+            call.outgoing.head = prepared_head;
+
+            let result = call.run(|| {}).await;
+
             assert!(matches!(
-                call.run(|| {}).await,
+                result,
                 UpstreamResult::NotSent(NotSent::Unreachable)
             ));
-            assert_eq!(received(accept(&fixture).await).await, 0);
+            assert_nothing_was_sent(&fixture).await;
         }
     }
 }

@@ -3,6 +3,9 @@
 //! Directly after an execution has succeeded, its probe must find it. A probe that does not, for
 //! example because it reads a search index, could also miss an operation whose outcome is unknown,
 //! and the retry would be a duplicate.
+//!
+//! A *check* is such a probe after a success. It *finds* the operation, *misses* it, or is
+//! inconclusive.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,15 +41,26 @@ const FAILURE_MEMORY: Duration = Duration::from_secs(3600);
 
 /// This instance's checks, with one entry for each route and each version of its probe settings.
 #[derive(Debug, Default)]
-pub(crate) struct ProbeChecks(Mutex<Vec<(Arc<Route>, History)>>);
+pub(crate) struct ProbeChecks {
+    entries: Mutex<Vec<Entry>>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    route: Arc<Route>,
+    history: History,
+}
 
 /// What this instance has learnt about one route's probe, under its current settings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct History {
+    /// When the latest check started.
     last_started: Option<BootTime>,
     /// Whether a check has found its operation, and passed the control if the probe has one.
     pub(crate) has_found: bool,
+    /// When a check last missed its operation.
     last_missed: Option<BootTime>,
+    /// When a control last said "executed".
     last_failed_control: Option<BootTime>,
     /// The number of checks since the last conclusive one.
     pub(crate) inconclusive_in_a_row: u32,
@@ -64,8 +78,8 @@ impl History {
             .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
     }
 
-    /// Returns whether the control of a check or a recovery has said "executed" in the hour before
-    /// `now`.
+    /// Returns whether the control of a check or of a retry's probe has said "executed" in the hour
+    /// before `now`.
     pub(crate) fn has_failed_control(&self, now: BootTime) -> bool {
         self.last_failed_control
             .is_some_and(|time| now.since(time) < FAILURE_MEMORY)
@@ -76,6 +90,7 @@ impl History {
             .is_none_or(|started| now.since(started) >= INTERVAL)
     }
 
+    /// Returns whether a check is due. If so, the next one is due an interval from `now`.
     fn try_start(&mut self, now: BootTime) -> bool {
         let is_due = self.is_due(now);
         if is_due {
@@ -84,20 +99,22 @@ impl History {
         is_due
     }
 
-    fn distrust(&self, now: BootTime) -> Option<&'static str> {
+    fn reason_to_distrust(&self, now: BootTime) -> Option<&'static str> {
         if self.has_missed(now) {
             Some("a check of this probe has missed an executed operation in the last hour")
+        } else if !self.has_found {
+            Some("no check of this probe has found an operation yet on this instance")
         } else {
-            (!self.has_found)
-                .then_some("no check of this probe has found an operation yet on this instance")
+            None
         }
     }
 }
 
 impl ProbeChecks {
-    /// Returns why a "not executed" from the probe of `route` must not be acted on, if that is so.
-    pub(super) fn distrust(&self, route: &Arc<Route>) -> Option<&'static str> {
-        self.history(route).distrust(BootTime::now())
+    /// Returns why a "not executed" from the probe of `route` must not be acted on, or `None` if
+    /// the probe can be trusted.
+    pub(super) fn reason_to_distrust(&self, route: &Arc<Route>) -> Option<&'static str> {
+        self.history(route).reason_to_distrust(BootTime::now())
     }
 
     /// Returns the results for the probe of `route`.
@@ -105,33 +122,43 @@ impl ProbeChecks {
         self.with_history(route, |history| history.clone())
     }
 
+    /// Calls `access` with the history of the probe of `route`, which starts empty.
     fn with_history<T>(&self, route: &Arc<Route>, access: impl FnOnce(&mut History) -> T) -> T {
-        let mut entries = self.0.lock();
-        let index = entries
-            .iter()
-            .position(|(known, _)| has_same_probe(known, route))
-            .unwrap_or_else(|| {
-                entries.push((Arc::clone(route), History::default()));
-                entries.len() - 1
-            });
-        access(&mut entries[index].1)
+        let mut entries = self.entries.lock();
+
+        for entry in entries.iter_mut() {
+            if has_same_probe(&entry.route, route) {
+                return access(&mut entry.history);
+            }
+        }
+
+        let mut history = History::default();
+        let result = access(&mut history);
+        entries.push(Entry {
+            route: Arc::clone(route),
+            history,
+        });
+        result
     }
 }
 
-/// Returns whether a check of one route also holds for the other. Setting `settle` keeps the
-/// results, so that an operator can watch them first.
+/// Returns whether a check of one route also holds for the other.
 pub(super) fn has_same_probe(one: &Route, other: &Route) -> bool {
+    if std::ptr::eq(one, other) {
+        return true;
+    }
+
+    // Setting `settle` keeps the results, so that an operator can watch them first.
     let without_settle = |plan: &ProbePlan| ProbePlan {
         settle: None,
         ..plan.clone()
     };
-    std::ptr::eq(one, other)
-        || (one.name == other.name
-            && one.policy.stamp == other.policy.stamp
-            && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle))
+    one.name == other.name
+        && one.policy.stamp == other.policy.stamp
+        && one.policy.probe().map(without_settle) == other.policy.probe().map(without_settle)
 }
 
-/// Records the control of a check or a recovery, if it had one.
+/// Records the control of a check or of a retry's probe, if it had one.
 pub(super) fn record_control(
     proxy: &Proxy,
     config: &ConfigSnapshot,
@@ -157,14 +184,15 @@ pub(super) fn record_control(
     }
 }
 
-/// Prepares a check of the execution under `claim`, if one is due. It runs when it is sent a
-/// successful response.
+/// Prepares a check of the execution under `claim`, if one is due. The check runs when a
+/// successful response is sent to the returned channel.
 pub(in crate::proxy::protect) fn prepare(
     operation: &Operation<'_>,
     claim: &Claim,
 ) -> Option<oneshot::Sender<Sample>> {
     let plan = operation.route.policy.probe()?;
-    if !plan.verify || claim.previous.is_some() {
+    let is_takeover = claim.previous.is_some();
+    if !plan.verify || is_takeover {
         return None;
     }
 
@@ -175,17 +203,23 @@ pub(in crate::proxy::protect) fn prepare(
     }
 
     let context = CheckContext::new(operation, claim);
-    let subject = read_subject(operation, claim.record(State::Claimed).first_attempt());
-    let (sender, succeeded) = oneshot::channel();
+    let attempt = claim.record(State::Claimed).first_attempt();
+    let reading_subject = read_subject(operation, attempt);
+    let (sender, success) = oneshot::channel();
+
     tokio::spawn(async move {
         // The values are read during the execution, so that the body is not held for as long as a
         // response streams.
-        if let Some(subject) = subject.await
-            && let Ok(real) = succeeded.await
-        {
-            context.check_success(subject, real).await;
-        }
+        let Some(subject) = reading_subject.await else {
+            return;
+        };
+        let Ok(real) = success.await else {
+            return;
+        };
+
+        context.check_success(subject, real).await;
     });
+
     Some(sender)
 }
 
@@ -250,10 +284,9 @@ impl CheckContext {
                 verdict
             }
         };
-        self.config
-            .route_metrics(&self.route)
-            .probe_checks
-            .inc(verdict);
+
+        let metrics = self.config.route_metrics(&self.route);
+        metrics.probe_checks.inc(verdict);
     }
 
     /// Records how `replay` differs from the `real` response.
@@ -310,7 +343,7 @@ impl CheckContext {
     }
 }
 
-/// Returns `None` if the response is too large to be replayed.
+/// Prepares `replay` for comparison. Returns `None` if it is too large to be replayed.
 fn sample(replay: StoredResponse) -> Option<Sample> {
     let StoredBody::Full { bytes, .. } = replay.body else {
         return None;
@@ -332,10 +365,11 @@ mod tests {
     #[test]
     fn checks_are_ten_seconds_apart() {
         let mut history = History::default();
-        assert_eq!(
-            [1, 10, 11, 20].map(|time| history.try_start(at(time))),
-            [true, false, true, false]
-        );
+
+        assert!(history.try_start(at(1)));
+        assert!(!history.try_start(at(10)));
+        assert!(history.try_start(at(11)));
+        assert!(!history.try_start(at(20)));
     }
 
     #[test]
@@ -344,25 +378,21 @@ mod tests {
             last_failed_control: Some(at(1)),
             ..History::default()
         };
-        assert_eq!(
-            [3600, 3601].map(|time| history.has_failed_control(at(time))),
-            [true, false]
-        );
+
+        assert!(history.has_failed_control(at(3600)));
+        assert!(!history.has_failed_control(at(3601)));
     }
 
     #[test]
     fn probe_is_trusted_after_a_find_and_an_hour_without_a_miss() {
-        let missed = History {
-            last_missed: Some(at(1)),
-            ..History::default()
-        };
-        assert!(
-            History::default().distrust(at(9000)).is_some() && missed.distrust(at(9000)).is_some()
-        );
-        let found = History {
-            has_found: true,
-            ..missed
-        };
-        assert!(found.distrust(at(3600)).is_some() && found.distrust(at(3601)).is_none());
+        let mut history = History::default();
+        assert!(history.reason_to_distrust(at(9000)).is_some());
+
+        history.last_missed = Some(at(1));
+        assert!(history.reason_to_distrust(at(9000)).is_some());
+
+        history.has_found = true;
+        assert!(history.reason_to_distrust(at(3600)).is_some());
+        assert!(history.reason_to_distrust(at(3601)).is_none());
     }
 }

@@ -49,27 +49,10 @@ use crate::{
     runtime::memory_budget::MemoryBudget,
     telemetry::timestamp,
     upstream::{
-        self, Upstream, UpstreamPermit,
+        self, Upstream, UpstreamBody, UpstreamPermit,
         headers::{self, ClientHop, RequestKind},
     },
 };
-
-/// Sends the requests of one probe, for a retry, a check or `oncegate explain --probe`.
-struct Lookup<'a> {
-    upstream: &'a Upstream,
-    permit: Option<&'a UpstreamPermit>,
-    memory: &'a MemoryBudget,
-    route: &'a Route,
-    /// The client's request, which provides the credentials.
-    head: &'a Parts,
-    /// Adds the `Host` and forwarding headers to a request for the upstream.
-    rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
-    /// Collects a description of each request and response. It quotes their data, so it must not be
-    /// logged.
-    trace: Option<&'a mut Vec<String>>,
-    /// The verdict of the control, once there is one.
-    control: Option<Control>,
-}
 
 /// Why a probe has no result. The messages contain no value from a request or response.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +68,17 @@ pub(crate) enum Failure {
     },
     #[error("a resource limit was reached")]
     Overloaded(Overload),
+}
+
+impl Failure {
+    fn inconclusive(reason: &str) -> Self {
+        Self::Inconclusive(reason.to_owned())
+    }
+
+    /// Returns the failure of the request that `setting` configures.
+    fn of_request(setting: &str, cause: &str) -> Self {
+        Self::Inconclusive(format!("{setting}: {cause}"))
+    }
 }
 
 impl From<String> for Failure {
@@ -158,29 +152,421 @@ pub(crate) async fn run_for_operator(
     subject: Subject,
     trace: &mut Vec<String>,
 ) -> Result<Proof, Failure> {
-    let (pseudonym, memory) = (&claim::random_pseudonym(), &MemoryBudget::new(u64::MAX));
+    let pseudonym = claim::random_pseudonym();
     let hop = ClientHop {
         peer: None,
         trusted: true,
         scheme: "http",
         authority,
-        pseudonym,
+        pseudonym: &pseudonym,
         version: head.version,
     };
     let rewrite = &|head| headers::rewrite_request(head, &hop, RequestKind::Protected, api).ok();
-    let upstream = &Upstream::new(destination.clone());
-    Lookup {
-        upstream,
+
+    let unlimited_memory = MemoryBudget::new(u64::MAX);
+    let upstream = Upstream::new(destination.clone());
+    let mut lookup = Lookup {
+        upstream: &upstream,
         permit: None,
-        memory,
+        memory: &unlimited_memory,
         route,
         head,
         rewrite,
         trace: Some(trace),
         control: None,
+    };
+
+    lookup.run(subject).await
+}
+
+/// Sends the requests of one probe, for a retry, a check or `oncegate explain --probe`.
+struct Lookup<'a> {
+    upstream: &'a Upstream,
+    permit: Option<&'a UpstreamPermit>,
+    memory: &'a MemoryBudget,
+    route: &'a Route,
+    /// The client's request, which provides the credentials.
+    head: &'a Parts,
+    /// Adds the `Host` and forwarding headers to a request for the upstream.
+    rewrite: &'a (dyn Fn(Parts) -> Option<Parts> + Sync),
+    /// Collects a description of each request and response. It quotes their data, so it must not be
+    /// logged.
+    trace: Option<&'a mut Vec<String>>,
+    /// The verdict of the control, once there is one.
+    control: Option<Control>,
+}
+
+impl Lookup<'_> {
+    /// Runs the probe, and repeats it with the quoted key if it finds nothing.
+    async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
+        let Some(plan) = self.route.policy.probe() else {
+            return Err(Failure::inconclusive("the route has no probe"));
+        };
+
+        let proof = self.look_up(plan, &subject).await?;
+
+        // The upstream received the quotes, and may have stored them.
+        let quoted_key = subject.quoted_key.take();
+        if let Proof::NotExecuted = proof
+            && let Some(quoted_key) = quoted_key
+        {
+            subject.values.insert(Placeholder::Key, quoted_key);
+            return self.look_up(plan, &subject).await;
+        }
+
+        Ok(proof)
     }
-    .run(subject)
-    .await
+
+    /// Looks for the operation, and confirms a find with the control.
+    async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<Proof, Failure> {
+        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
+        let fetched = self.get_probe_path(plan, values).await?;
+        let response = fetched.response();
+
+        if let Some(trace) = &mut self.trace
+            && let Some(search) = &plan.search
+            && let Some(body) = response.body
+        {
+            trace.extend(search.describe_closest(body, values));
+        }
+
+        let element = match plan.verdict(subject.started_at, values, &response)? {
+            Verdict::Executed(element) => element,
+            Verdict::NotExecuted => return Ok(Proof::NotExecuted),
+        };
+
+        self.run_control(plan, subject).await?;
+
+        // An endpoint may answer every lookup with an empty result. The control misses this if its
+        // value, which is longer, gets a 404 from a router and never reaches that endpoint.
+        let trimmed_body = response.body.map(<[u8]>::trim_ascii);
+        if plan.search.is_none() && matches!(trimmed_body, Some(b"null" | b"[]")) {
+            let reason = "probe.path: the body is an empty result; set probe.match";
+            return Err(Failure::inconclusive(reason));
+        }
+
+        // The response to replay is that of `probe.fetch`, or else the matching element of
+        // `probe.results`, or else the probe's own.
+        let has_results = plan
+            .search
+            .as_ref()
+            .is_some_and(|search| search.results.is_some());
+        let found = match (element, plan.fetch()) {
+            (Some(element), Some(fetch)) => {
+                let found = self.fetch(plan, fetch, element, values).await?;
+                self.accept_for_replay(plan, "probe.fetch", found)?
+            }
+            (Some(element), None) if has_results => {
+                self.accept_for_replay(plan, "probe.results", fetched.with_element(element))?
+            }
+            (Some(_), None) | (None, _) => fetched,
+        };
+
+        Ok(Proof::Executed(self.to_replay(plan, found)))
+    }
+
+    /// Returns the response to `probe.path`, unless its body may report a failure.
+    async fn get_probe_path(
+        &mut self,
+        plan: &ProbePlan,
+        values: Values<'_>,
+    ) -> Result<Fetched, Failure> {
+        let target = plan.path.target(values)?;
+        let fetched = self.get(plan, "probe.path", &target).await?;
+
+        // Without a search, this response is also the one to replay.
+        if plan.search.is_none() {
+            return self.accept_for_replay(plan, "probe.path", fetched);
+        }
+
+        match fetched.rule_out_failure(&self.route.policy) {
+            Ok(()) => Ok(fetched),
+            Err(failure) => Err(Failure::Inconclusive(format!("probe.path: {failure}"))),
+        }
+    }
+
+    /// Returns `fetched` unless its body may report a failure. Messages refer to it as `setting`.
+    fn accept_for_replay(
+        &self,
+        plan: &ProbePlan,
+        setting: &str,
+        fetched: Fetched,
+    ) -> Result<Fetched, Failure> {
+        let Err(failure) = fetched.rule_out_failure(&self.route.policy) else {
+            return Ok(fetched);
+        };
+
+        let reason = format!("{setting}: {failure}");
+        match failure {
+            PossibleFailure::Matches(_) => Err(Failure::Inconclusive(reason)),
+            PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
+                let replay = Box::new(self.to_replay(plan, fetched));
+                Err(Failure::UnreadableReplay { reason, replay })
+            }
+        }
+    }
+
+    /// Returns the response to store and replay for `found`.
+    fn to_replay(&self, plan: &ProbePlan, found: Fetched) -> StoredResponse {
+        let StoredBody::Full {
+            bytes,
+            mut trailers,
+        } = found.body
+        else {
+            // The operation was executed, but the body is too large to store. Retries get
+            // `response-not-stored`. The probe's own status is omitted, because it would be
+            // reported as that of the original response.
+            return StoredResponse {
+                status: plan.status,
+                headers: Vec::new(),
+                body: found.body,
+            };
+        };
+
+        let rules = &self.route.policy.replay;
+        trailers.retain(|(name, _)| {
+            is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
+        });
+
+        let mut headers = found.headers;
+        reply::strip_idempotency_headers(&mut headers);
+
+        StoredResponse {
+            status: Some(plan.status.unwrap_or(found.status)),
+            headers: replayable_headers(&headers, rules),
+            body: StoredBody::Full { bytes, trailers },
+        }
+    }
+
+    /// Repeats the probe with random values in place of those that identify `subject`, and fails if
+    /// it finds that too.
+    async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
+        let key_rules = &self.route.policy.key;
+        let has_identifying_value = plan
+            .placeholders()
+            .any(|placeholder| placeholder.identifies_operation(key_rules));
+        if !plan.verify || !has_identifying_value {
+            return Ok(());
+        }
+
+        let random = claim::random_token().0;
+        let values = &|placeholder: &Placeholder| {
+            let value = subject.values.get(placeholder)?;
+            if placeholder.identifies_operation(key_rules) {
+                Some(control::decoy(value, random))
+            } else {
+                Some(value.clone())
+            }
+        };
+
+        if let Some(trace) = &mut self.trace {
+            trace.push("control: the same probe for an operation that does not exist".to_owned());
+        }
+        let target = plan.path.target(values)?;
+        let fetched = self.get(plan, "control", &target).await?;
+
+        let mut control = plan.control(subject.started_at, values, &fetched.response())?;
+        if let Err(failure) = fetched.rule_out_failure(&self.route.policy) {
+            control = control
+                .despite_failure()
+                .ok_or_else(|| format!("control: {failure}"))?;
+        }
+        self.control = Some(control);
+
+        match control {
+            Control::NotExecuted | Control::Inconclusive => Ok(()),
+            Control::Executed => Err(Failure::inconclusive(
+                "the control also says \"executed\"; correct probe.path, or set probe.match",
+            )),
+        }
+    }
+
+    /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
+    async fn fetch(
+        &mut self,
+        plan: &ProbePlan,
+        path: &ProbePath,
+        element: &RawValue,
+        values: Values<'_>,
+    ) -> Result<Fetched, Failure> {
+        let values_with_result = |placeholder: &Placeholder| {
+            if let Placeholder::Result(pointer) = placeholder {
+                pointer.scalar(element)
+            } else {
+                values(placeholder)
+            }
+        };
+        let target = path.target(&values_with_result)?;
+
+        let mut fetched = self.get(plan, "probe.fetch", &target).await?;
+        if fetched.body == StoredBody::NotLoaded {
+            let status = fetched.status.as_u16();
+            let reason = format!("probe.fetch: status {status} is not in probe.executed");
+            return Err(Failure::Inconclusive(reason));
+        }
+
+        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2).
+        if plan.status == Some(StatusCode::CREATED)
+            && let Ok(location) = HeaderValue::from_str(location_to_store(path, &target))
+        {
+            let _ = fetched.headers.try_insert(header::LOCATION, location);
+        }
+
+        Ok(fetched)
+    }
+
+    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer
+    /// to the target as `setting`.
+    async fn get(
+        &mut self,
+        plan: &ProbePlan,
+        setting: &str,
+        target: &str,
+    ) -> Result<Fetched, Failure> {
+        let settings = self.upstream.settings();
+        if let Some(trace) = &mut self.trace
+            && let Some(upstream) = settings.targets.first()
+        {
+            trace.push(format!("GET {upstream}{target}"));
+        }
+
+        let head = self.build_head(plan, setting, target)?;
+        let result = timeout(settings.response_timeout, self.send(plan, setting, head)).await;
+        failpoint::hit(Point::ProbeResponse);
+
+        result.unwrap_or_else(|_| {
+            let cause = "no complete response within response_timeout";
+            Err(Failure::of_request(setting, cause))
+        })
+    }
+
+    /// Builds the head of a GET for `target`, with the caller's credentials.
+    fn build_head(&self, plan: &ProbePlan, setting: &str, target: &str) -> Result<Parts, Failure> {
+        let policy = &self.route.policy;
+        let cannot_forward =
+            || Failure::of_request(setting, "the client's headers cannot be forwarded");
+
+        let Ok(target) = target.parse() else {
+            return Err(Failure::of_request(setting, "too long"));
+        };
+        let endpoint = AuthorizeRequest {
+            method: Method::GET,
+            target,
+        };
+        let mut head = auth_request::with_credentials(self.head, policy, &endpoint)
+            .ok_or_else(cannot_forward)?;
+
+        // Without its CSRF token, a session can count as anonymous, and the search would then find
+        // nothing.
+        let is_needed = |name: &HeaderName| is_csrf_header(name) || selects_data(policy, name);
+        head.headers
+            .extend(filter_headers(&self.head.headers, is_needed));
+
+        let mut head = (self.rewrite)(head).ok_or_else(cannot_forward)?;
+
+        // A cached "not found" would cause the operation to be executed again.
+        let no_cache = HeaderValue::from_static("no-cache");
+        head.headers.insert(header::CACHE_CONTROL, no_cache);
+
+        if plan.search.is_some() {
+            let json = HeaderValue::from_static("application/json");
+            head.headers.entry(header::ACCEPT).or_insert(json);
+
+            // The search cannot read compressed results.
+            head.headers.remove(header::ACCEPT_ENCODING);
+        }
+
+        Ok(head)
+    }
+
+    /// Sends the request. Reads the response body only if the status is in `probe.executed`.
+    async fn send(
+        &mut self,
+        plan: &ProbePlan,
+        setting: &str,
+        head: Parts,
+    ) -> Result<Fetched, Failure> {
+        failpoint::hit(Point::ProbeRequest);
+
+        let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
+        let response = match passthrough::send(self.upstream, self.permit, request).await {
+            Ok(response) => response,
+            Err(error) => {
+                // The error names the API's setting, even if the request went to a lookup service.
+                let mut cause = error.to_string();
+                if plan.upstream.is_some() {
+                    cause = cause.replace("upstream.url", "probe.upstream");
+                }
+                return Err(Failure::of_request(setting, &cause));
+            }
+        };
+        let received_at = timestamp::now();
+        let (head, body) = response.into_parts();
+
+        if let Some(trace) = &mut self.trace {
+            trace.push(format!("status {}", head.status.as_u16()));
+            for location in head.headers.get_all(header::LOCATION) {
+                let location = String::from_utf8_lossy(location.as_bytes());
+                trace.push(format!("Location: {location}"));
+            }
+        }
+
+        let body = if plan.is_executed_status(head.status) {
+            self.read_body(setting, body).await?
+        } else {
+            StoredBody::NotLoaded
+        };
+
+        Ok(Fetched {
+            status: head.status,
+            headers: head.headers,
+            body,
+            received_at,
+        })
+    }
+
+    /// Buffers `body`, or returns [`StoredBody::NotStored`] if it exceeds `max_response_body`.
+    async fn read_body(&self, setting: &str, body: UpstreamBody) -> Result<StoredBody, Failure> {
+        let limit = self.route.policy.max_response_body;
+        let stall_timeout = self.upstream.settings().response_timeout;
+
+        let mut buffer = ResponseBuffer::new(body, limit, self.memory);
+        let end = buffer.read_to_end(stall_timeout).await;
+        let bytes = buffer.take_bytes();
+
+        // If nothing was read, `Content-Length` exceeded the limit.
+        let stopped_within_limit = !bytes.is_empty() && bytes.len() as u64 <= limit;
+
+        match end {
+            Ok(()) => Ok(StoredBody::Full {
+                bytes,
+                trailers: buffer.trailers,
+            }),
+            Err(NotStored::Broken) => {
+                let cause = "the response body was truncated";
+                Err(Failure::of_request(setting, cause))
+            }
+            // The body was not too large, so the memory budget ran out.
+            Err(_) if stopped_within_limit => Err(Failure::Overloaded(Overload::BodyMemory)),
+            Err(reason) => Ok(StoredBody::NotStored(reason)),
+        }
+    }
+}
+
+/// Returns the `Location` for the resource at `target`, which was built from `path`.
+///
+/// A value from the request may be a credential, which must not be stored. The query is therefore
+/// omitted if `path` contains such a value.
+fn location_to_store<'t>(path: &ProbePath, target: &'t str) -> &'t str {
+    let has_request_field = path
+        .0
+        .placeholders()
+        .any(|placeholder| matches!(placeholder, Placeholder::Field(_)));
+
+    match target.split_once('?') {
+        Some((without_query, _query)) if has_request_field => without_query,
+        Some(_) | None => target,
+    }
 }
 
 /// The response to one of a probe's requests.
@@ -231,12 +617,13 @@ impl Fetched {
         policy.rule_out_probe_failure(self.status, fields)
     }
 
+    /// Returns the response in the form that a verdict needs.
     fn response(&self) -> ProbeResponse<'_> {
-        let body = if let StoredBody::Full { bytes, .. } = &self.body {
-            Some(&bytes[..])
-        } else {
-            None
+        let body = match &self.body {
+            StoredBody::Full { bytes, .. } => Some(&bytes[..]),
+            StoredBody::NotStored(_) | StoredBody::NotLoaded => None,
         };
+
         ProbeResponse {
             status: self.status,
             headers: &self.headers,
@@ -257,332 +644,4 @@ fn selects_data(policy: &Policy, name: &HeaderName) -> bool {
     let is_withheld_key = !policy.key.forward && policy.key.headers().any(|key| key == name);
 
     policy.fingerprint.headers.contains(name) && !describes_body && !changes_get && !is_withheld_key
-}
-
-impl Lookup<'_> {
-    /// Runs the probe, and repeats it with the quoted key if it finds nothing.
-    async fn run(&mut self, mut subject: Subject) -> Result<Proof, Failure> {
-        let plan = self
-            .route
-            .policy
-            .probe()
-            .ok_or_else(|| "the route has no probe".to_owned())?;
-        match (
-            self.look_up(plan, &subject).await?,
-            subject.quoted_key.take(),
-        ) {
-            // The upstream received the quotes, and may have stored them.
-            (Proof::NotExecuted, Some(quoted)) => {
-                subject.values.insert(Placeholder::Key, quoted);
-                self.look_up(plan, &subject).await
-            }
-            (outcome, _) => Ok(outcome),
-        }
-    }
-
-    /// Looks for the operation. The response to replay is that of `probe.fetch`, or else the
-    /// matching element of `probe.results`, or else the probe's own.
-    async fn look_up(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<Proof, Failure> {
-        let values = &|placeholder: &Placeholder| subject.values.get(placeholder).cloned();
-        let target = plan.path.target(values)?;
-        let fetched = self.get(plan, "probe.path", &target).await?;
-
-        let is_replayed = plan.search.is_none();
-        let fetched = if is_replayed {
-            self.accept_for_replay(plan, "probe.path", fetched)?
-        } else {
-            fetched
-                .rule_out_failure(&self.route.policy)
-                .map_err(|failure| format!("probe.path: {failure}"))?;
-            fetched
-        };
-
-        let response = fetched.response();
-        if let (Some(trace), Some(search), Some(body)) =
-            (&mut self.trace, &plan.search, response.body)
-        {
-            trace.extend(search.describe_closest(body, values));
-        }
-
-        let verdict = plan.verdict(subject.started_at, values, &response)?;
-        let Verdict::Executed(element) = verdict else {
-            return Ok(Proof::NotExecuted);
-        };
-        self.run_control(plan, subject).await?;
-
-        // A control misses this if a router answers 404 to its longer value, and the lookup never
-        // sees it.
-        let trimmed_body = response.body.map(<[u8]>::trim_ascii);
-        if plan.search.is_none() && matches!(trimmed_body, Some(b"null" | b"[]")) {
-            let reason = "probe.path: the body is an empty result; set probe.match";
-            return Err(reason.to_owned().into());
-        }
-
-        let has_results = plan
-            .search
-            .as_ref()
-            .is_some_and(|search| search.results.is_some());
-        let found = match (element, plan.fetch()) {
-            (Some(element), Some(fetch)) => {
-                let found = self.fetch(plan, fetch, element, values).await?;
-                self.accept_for_replay(plan, "probe.fetch", found)?
-            }
-            (Some(element), None) if has_results => {
-                self.accept_for_replay(plan, "probe.results", fetched.with_element(element))?
-            }
-            (Some(_), None) | (None, _) => fetched,
-        };
-        Ok(Proof::Executed(self.replay(plan, found)))
-    }
-
-    /// Returns `fetched` unless its body may report a failure. Messages refer to it as `setting`.
-    fn accept_for_replay(
-        &self,
-        plan: &ProbePlan,
-        setting: &str,
-        fetched: Fetched,
-    ) -> Result<Fetched, Failure> {
-        let Err(failure) = fetched.rule_out_failure(&self.route.policy) else {
-            return Ok(fetched);
-        };
-
-        let reason = format!("{setting}: {failure}");
-        Err(match failure {
-            PossibleFailure::Matches(_) => Failure::Inconclusive(reason),
-            PossibleFailure::Unreadable(_) | PossibleFailure::NoDocument => {
-                Failure::UnreadableReplay {
-                    reason,
-                    replay: Box::new(self.replay(plan, fetched)),
-                }
-            }
-        })
-    }
-
-    /// Returns the response to store and replay for `found`.
-    fn replay(&self, plan: &ProbePlan, found: Fetched) -> StoredResponse {
-        let stored = self.replayable(found);
-
-        StoredResponse {
-            status: plan.status.or(stored.status),
-            ..stored
-        }
-    }
-
-    /// Repeats the probe with random values in place of those that identify `subject`, and fails if
-    /// it finds that too.
-    async fn run_control(&mut self, plan: &ProbePlan, subject: &Subject) -> Result<(), Failure> {
-        let (key, random) = (&self.route.policy.key, claim::random_token().0);
-        if !plan.verify
-            || !plan
-                .placeholders()
-                .any(|placeholder| placeholder.identifies_operation(key))
-        {
-            return Ok(());
-        }
-        let values = &|placeholder: &Placeholder| {
-            let value = subject.values.get(placeholder)?;
-            Some(if placeholder.identifies_operation(key) {
-                control::decoy(value, random)
-            } else {
-                value.clone()
-            })
-        };
-        if let Some(trace) = &mut self.trace {
-            trace.push("control: the same probe for an operation that does not exist".to_owned());
-        }
-        let fetched = self
-            .get(plan, "control", &plan.path.target(values)?)
-            .await?;
-
-        let mut control = plan.control(subject.started_at, values, &fetched.response())?;
-        if let Err(failure) = fetched.rule_out_failure(&self.route.policy) {
-            control = control
-                .despite_failure()
-                .ok_or_else(|| format!("control: {failure}"))?;
-        }
-        self.control = Some(control);
-
-        match control {
-            Control::NotExecuted | Control::Inconclusive => Ok(()),
-            Control::Executed => {
-                let reason =
-                    "the control also says \"executed\"; correct probe.path, or set probe.match";
-                Err(reason.to_owned().into())
-            }
-        }
-    }
-
-    /// Returns the response that `probe.fetch`, which is `path`, gets for the matching `element`.
-    async fn fetch(
-        &mut self,
-        plan: &ProbePlan,
-        path: &ProbePath,
-        element: &RawValue,
-        values: Values<'_>,
-    ) -> Result<Fetched, Failure> {
-        let target = path.target(&|placeholder| {
-            let Placeholder::Result(pointer) = placeholder else {
-                return values(placeholder);
-            };
-            pointer.scalar(element)
-        })?;
-        let mut fetched = self.get(plan, "probe.fetch", &target).await?;
-        if fetched.body == StoredBody::NotLoaded {
-            return Err(format!(
-                "probe.fetch: status {} is not in probe.executed",
-                fetched.status.as_u16()
-            )
-            .into());
-        }
-        // A 201 identifies the new resource in `Location` (RFC 9110 §15.3.2). A value from the
-        // request may be a credential, which must not be stored, so a query with one is omitted.
-        let has_field = path
-            .0
-            .placeholders()
-            .any(|placeholder| matches!(placeholder, Placeholder::Field(_)));
-        let location = target
-            .split_once('?')
-            .filter(|_| has_field)
-            .map_or(target.as_str(), |(path, _)| path);
-        if let (Some(StatusCode::CREATED), Ok(location)) =
-            (plan.status, HeaderValue::from_str(location))
-        {
-            let _ = fetched.headers.try_insert(header::LOCATION, location);
-        }
-        Ok(fetched)
-    }
-
-    fn replayable(
-        &self,
-        Fetched {
-            status,
-            mut headers,
-            body,
-            ..
-        }: Fetched,
-    ) -> StoredResponse {
-        let rules = &self.route.policy.replay;
-        let StoredBody::Full {
-            bytes,
-            mut trailers,
-        } = body
-        else {
-            // The operation was executed, but the body is too large to store. Retries get
-            // `response-not-stored`. The status is omitted because it is the probe's, and would be
-            // reported as that of the original response.
-            return StoredResponse {
-                status: None,
-                headers: Vec::new(),
-                body,
-            };
-        };
-        trailers.retain(|(name, _)| {
-            is_replayable(name, rules) && !reply::is_idempotency_header(name.as_str())
-        });
-        reply::strip_idempotency_headers(&mut headers);
-        let headers = replayable_headers(&headers, rules);
-        StoredResponse {
-            status: Some(status),
-            headers,
-            body: StoredBody::Full { bytes, trailers },
-        }
-    }
-
-    /// Sends a GET with the caller's credentials and waits up to `response_timeout`. Messages refer
-    /// to the target as `setting`.
-    async fn get(
-        &mut self,
-        plan: &ProbePlan,
-        setting: &str,
-        target: &str,
-    ) -> Result<Fetched, Failure> {
-        let fail = |cause: &str| Failure::Inconclusive(format!("{setting}: {cause}"));
-        let url_setting = if plan.upstream.is_some() {
-            "probe.upstream"
-        } else {
-            "upstream.url"
-        };
-        let (policy, settings) = (&self.route.policy, self.upstream.settings());
-        if let (Some(trace), Some(upstream)) = (&mut self.trace, settings.targets.first()) {
-            trace.push(format!("GET {upstream}{target}"));
-        }
-        let endpoint = AuthorizeRequest {
-            method: Method::GET,
-            target: target.parse().map_err(|_| fail("too long"))?,
-        };
-        let head =
-            auth_request::with_credentials(self.head, policy, &endpoint).and_then(|mut head| {
-                // Without its CSRF token, a session can count as anonymous, and the search would
-                // then find nothing.
-                head.headers
-                    .extend(filter_headers(&self.head.headers, |name| {
-                        is_csrf_header(name) || selects_data(policy, name)
-                    }));
-                (self.rewrite)(head)
-            });
-        let mut head = head.ok_or_else(|| fail("the client's headers cannot be forwarded"))?;
-        // A cached miss would execute the operation again.
-        head.headers
-            .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-cache"));
-        if plan.search.is_some() {
-            head.headers
-                .entry(header::ACCEPT)
-                .or_insert(HeaderValue::from_static("application/json"));
-            // The results are not decompressed.
-            head.headers.remove(header::ACCEPT_ENCODING);
-        }
-        let call = async {
-            failpoint::hit(Point::ProbeRequest);
-            let request = Box::new(Request::from_parts(head, body::full(Bytes::new())));
-            let sent = passthrough::send(self.upstream, self.permit, request).await;
-            let (head, body) = sent
-                .map_err(|error| fail(&error.to_string().replace("upstream.url", url_setting)))?
-                .into_parts();
-            let (status, headers, received_at) = (head.status, head.headers, timestamp::now());
-            if let Some(trace) = &mut self.trace {
-                let locations = headers.get_all(header::LOCATION).iter();
-                trace.push(format!("status {}", status.as_u16()));
-                trace.extend(locations.map(|value| {
-                    format!("Location: {}", String::from_utf8_lossy(value.as_bytes()))
-                }));
-            }
-            if !plan.is_executed_status(status) {
-                return Ok(Fetched {
-                    status,
-                    headers,
-                    body: StoredBody::NotLoaded,
-                    received_at,
-                });
-            }
-            let mut buffer = ResponseBuffer::new(body, policy.max_response_body, self.memory);
-            let body = match (
-                buffer.read_to_end(settings.response_timeout).await,
-                buffer.take_bytes(),
-            ) {
-                (Ok(()), bytes) => StoredBody::Full {
-                    bytes,
-                    trailers: buffer.trailers,
-                },
-                (Err(NotStored::Broken), _) => return Err(fail("the response body was truncated")),
-                // Reading stopped within `max_response_body`, so the memory budget ran out. An
-                // empty prefix is excluded: it means that `Content-Length` exceeded the limit, and
-                // nothing was read.
-                (Err(_), prefix)
-                    if (1..=policy.max_response_body).contains(&(prefix.len() as u64)) =>
-                {
-                    return Err(Failure::Overloaded(Overload::BodyMemory));
-                }
-                (Err(reason), _) => StoredBody::NotStored(reason),
-            };
-            Ok(Fetched {
-                status,
-                headers,
-                body,
-                received_at,
-            })
-        };
-        let result = timeout(settings.response_timeout, call).await;
-        failpoint::hit(Point::ProbeResponse);
-        result.map_err(|_| fail("no complete response within response_timeout"))?
-    }
 }

@@ -183,6 +183,7 @@ mod tests {
         let route = Arc::new(Route::clone(fixture.route()));
         let checks = ReleaseChecks::default();
 
+        // Each row has the time in seconds, the releasing status, and whether a check is due.
         for (second, status, expected) in [
             (1, 401, true),
             (2, 409, true),

@@ -9,83 +9,112 @@ use tokio::sync::watch;
 
 use crate::runtime::boot_time::BootTime;
 
-/// Ensures that this process runs at most one probe per record at a time.
-#[derive(Debug, Default)]
-pub(crate) struct ProbeTable(Mutex<Entries>);
-
-#[derive(Debug, Default)]
-struct Entries {
-    /// The receiver for each probe's [`ProbeGuard::inconclusive`].
-    running: HashMap<RecordId, watch::Receiver<bool>>,
-    recently_finished: Vec<(RecordId, BootTime)>,
-}
-
 /// How long a finished probe stays listed. This far exceeds the time between reading a record and
 /// starting its probe.
 const FINISHED_RETENTION: Duration = Duration::from_secs(10);
 
-/// The exclusive right to probe one record. Dropping it wakes the requests that are waiting for the
-/// result.
+/// Ensures that this process runs at most one probe per record at a time.
+#[derive(Debug, Default)]
+pub(crate) struct ProbeTable {
+    entries: Mutex<Entries>,
+}
+
+#[derive(Debug, Default)]
+struct Entries {
+    running: HashMap<RecordId, OtherProbe>,
+    recently_finished: Vec<FinishedProbe>,
+}
+
 #[derive(Debug)]
-pub(in crate::proxy::protect) struct ProbeGuard<'a> {
-    probes: &'a ProbeTable,
+struct FinishedProbe {
     record_id: RecordId,
-    /// Set to `true` if the probe leaves the outcome unknown.
-    inconclusive: watch::Sender<bool>,
+    ended_at: BootTime,
 }
 
 impl ProbeTable {
-    /// Reserves the right to probe the record, unless another probe is running or has finished
-    /// since `read_started`.
+    /// Reserves the right to probe the record.
     ///
-    /// `Err` holds a receiver for the other probe's result. It yields `true` if that probe was
-    /// inconclusive. If it closes without `true`, the record may have changed, and the caller must
-    /// read it again.
+    /// # Errors
+    /// Returns the other probe if one is running, or has finished since `read_started`.
     pub(super) fn try_begin(
         &self,
         record_id: RecordId,
         read_started: BootTime,
-    ) -> Result<ProbeGuard<'_>, watch::Receiver<bool>> {
-        let mut entries = self.0.lock();
-        if let Some(receiver) = entries.running.get(&record_id) {
-            return Err(receiver.clone());
+    ) -> Result<ProbeGuard<'_>, OtherProbe> {
+        let mut entries = self.entries.lock();
+        if let Some(running) = entries.running.get(&record_id) {
+            return Err(running.clone());
         }
-        let (inconclusive, receiver) = watch::channel(false);
-        if entries
+
+        let (sender, receiver) = watch::channel(false);
+        let probe = OtherProbe {
+            is_inconclusive: receiver,
+        };
+
+        let has_finished_since_read = entries
             .recently_finished
             .iter()
-            .any(|(other, ended)| *other == record_id && *ended >= read_started)
-        {
-            // The caller's copy of the record may be stale. Returning drops the sender, which
-            // closes the receiver.
-            return Err(receiver);
+            .any(|finished| finished.record_id == record_id && finished.ended_at >= read_started);
+        if has_finished_since_read {
+            // The caller's copy of the record may be stale. Returning drops the sender, so the
+            // caller learns at once that it must read the record again.
+            return Err(probe);
         }
-        entries.running.insert(record_id, receiver);
+
+        entries.running.insert(record_id, probe);
         Ok(ProbeGuard {
-            probes: self,
+            table: self,
             record_id,
-            inconclusive,
+            is_inconclusive: sender,
         })
     }
 }
 
-impl Drop for ProbeGuard<'_> {
-    fn drop(&mut self) {
-        let mut entries = self.probes.0.lock();
-        entries.running.remove(&self.record_id);
-        entries
-            .recently_finished
-            .retain(|(_, ended)| ended.elapsed() < FINISHED_RETENTION);
-        entries
-            .recently_finished
-            .push((self.record_id, BootTime::now()));
-    }
+/// The exclusive right to probe one record. Dropping it wakes the requests that are waiting for the
+/// result.
+#[derive(Debug)]
+#[must_use]
+pub(in crate::proxy::protect) struct ProbeGuard<'a> {
+    table: &'a ProbeTable,
+    record_id: RecordId,
+    /// Set to `true` if the probe leaves the outcome unknown.
+    is_inconclusive: watch::Sender<bool>,
 }
 
 impl ProbeGuard<'_> {
     /// Reports to the waiting requests that the outcome is still unknown, so that they do not probe
     /// again.
     pub(in crate::proxy::protect) fn finish_inconclusive(self) {
-        self.inconclusive.send_replace(true);
+        self.is_inconclusive.send_replace(true);
+    }
+}
+
+impl Drop for ProbeGuard<'_> {
+    fn drop(&mut self) {
+        let mut entries = self.table.entries.lock();
+        entries.running.remove(&self.record_id);
+
+        let finished = &mut entries.recently_finished;
+        finished.retain(|probe| probe.ended_at.elapsed() < FINISHED_RETENTION);
+        finished.push(FinishedProbe {
+            record_id: self.record_id,
+            ended_at: BootTime::now(),
+        });
+    }
+}
+
+/// A probe, as the other requests for its record see it.
+#[derive(Clone, Debug)]
+pub(super) struct OtherProbe {
+    is_inconclusive: watch::Receiver<bool>,
+}
+
+impl OtherProbe {
+    /// Waits for the probe to end, and returns whether it left the outcome unknown. Otherwise the
+    /// record may have changed, and the caller must read it again.
+    pub(super) async fn ends_inconclusive(mut self) -> bool {
+        // The wait fails if the guard is dropped without `finish_inconclusive`.
+        let waited = self.is_inconclusive.wait_for(|value| *value).await;
+        waited.is_ok()
     }
 }
