@@ -1,7 +1,7 @@
 //! The process lifecycle: startup, configuration reload and graceful shutdown.
 //!
 //! [`App`] connects the store, the proxy and the admin API. [`run`] drives it in response to
-//! signals.
+//! signals and admin requests. This file starts and stops an `App`, and [`reload`] reconfigures it.
 
 mod certificates;
 mod changes;
@@ -21,24 +21,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use oncegate_core::routes::id_settings::IdSettings;
 use tokio::{net::TcpListener, sync::mpsc, task::JoinHandle};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::{control_loop::run, error::AppError};
-use self::{
-    certificates::CertificateWatcher,
-    error::ReloadError,
-    signals::{ControlEvent, Signals},
-    systemd::SystemdNotifier,
-};
 use crate::{
-    admin::{Admin, ReloadRequest, api_types::Reloaded},
-    config::{
-        ConfigSource, Diagnostic, Diagnostics, LoadedConfig, Revision, Settings, Severity,
-        min_lease,
-    },
-    failpoint,
+    admin::{Admin, ReloadRequest},
+    config::{Diagnostic, Revision, Settings, Severity},
     jwt::Verifier,
     proxy::{ConfigSnapshot, ListenAddress, Proxy},
     runtime::{
@@ -47,16 +36,10 @@ use crate::{
     },
     server::{Server, listener::Listener},
     store::{
-        self, Location, OpenError, Store,
+        self, OpenError, Store,
         checks::{id_settings::IdCheck, unresolved},
-        open::check_credentials,
     },
-    telemetry::{
-        log::{Log, with_sources},
-        metrics::Metrics,
-        otlp::Tracer,
-    },
-    tls,
+    telemetry::{log::with_sources, metrics::Metrics, otlp::Tracer},
     upstream::Upstream,
 };
 pub(crate) use crate::{
@@ -66,12 +49,12 @@ pub(crate) use crate::{
 pub use crate::{runtime::workers::Workers, telemetry::log};
 
 /// Extra time after `server.shutdown_grace` for writing the outcomes of the last requests to the
-/// store. The rest of [`EXIT_MARGIN`] is needed to stop the admin API, close the store and flush
-/// the log.
+/// store. The rest of `control_loop::EXIT_MARGIN` is needed to stop the admin API, close the store
+/// and flush the log.
 const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(450);
 
-/// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
-const EXIT_MARGIN: Duration = Duration::from_secs(1);
+/// How often an instance that is not ready yet checks its store and its signing keys.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running oncegate instance. Dropping it does not stop it: call [`App::stop`].
 pub struct App {
@@ -86,8 +69,8 @@ pub struct App {
     admin: Arc<Admin>,
     shutdown: Shutdown,
     metrics: Arc<Metrics>,
-    /// Cancelled after the proxy has stopped, so that health checks and metrics stay available
-    /// while draining.
+    /// This token is cancelled only after the proxy has stopped, so that health checks and metrics
+    /// stay available while draining.
     stop_admin: CancellationToken,
     proxy_task: JoinHandle<()>,
     admin_task: Option<JoinHandle<()>>,
@@ -106,15 +89,14 @@ impl App {
     pub async fn start(settings: Settings) -> Result<Self, AppError> {
         let workers = Workers::start(1)
             .map_err(|error| AppError::Internal(format!("cannot start worker threads: {error}")))?;
+        let workers = Arc::new(workers);
+
+        // Without a receiver, the admin API refuses every reload.
         let (reloads, _) = mpsc::channel(1);
-        Self::start_on(
-            settings,
-            ConfigChange::RollbackOnly,
-            reloads,
-            &Arc::new(workers),
-        )
-        .await
-        .map(|(app, _)| app)
+
+        let (app, _id_check) =
+            Self::start_on(settings, ConfigChange::RollbackOnly, reloads, &workers).await?;
+        Ok(app)
     }
 
     /// Opens the store, binds the listeners, then spawns the server tasks on `workers`. `change`
@@ -128,53 +110,36 @@ impl App {
     ) -> Result<(Self, IdCheck), AppError> {
         let metrics = Metrics::new();
         certificates::publish_expiry(&settings, &metrics);
+
+        // Acquire the store and the listeners.
         let memory = MemoryBudget::new(settings.proxy.body_memory);
         let store = open_store(&settings, &memory, workers).await?;
-        let bind_error = |key, address: String| {
-            move |source| AppError::Bind {
-                key,
-                address,
-                source,
-            }
-        };
-        let address = match &settings.proxy.listen {
-            ListenAddress::Tcp(address) => address.clone(),
-            ListenAddress::Unix(path) => format!("unix:{}", path.display()),
-        };
-        let proxy_listener = Listener::bind(&settings.proxy.listen)
-            .await
-            .map_err(bind_error("server.listen", address))?;
-        let admin_listener = match settings.admin.listen.clone() {
-            Some(address) => Some(
-                TcpListener::bind(&address)
-                    .await
-                    .map_err(bind_error("admin.listen", address))?,
-            ),
-            None => None,
-        };
+        let proxy_listener = bind_proxy(&settings.proxy.listen).await?;
+        let admin_listener = bind_admin(settings.admin.listen.as_deref()).await?;
         let admin_address = admin_listener
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
 
-        store
-            .start_health_checks(metrics.register_store(settings.store.location.kind()))
-            .await;
+        // Check the store. This is the last step that can fail.
+        let backend = settings.store.location.kind();
+        let store_metrics = metrics.register_store(backend);
+        store.start_health_checks(store_metrics).await;
         let id_check = IdCheck::start(Arc::clone(&store), settings.id_settings(), change)
             .await
             .map_err(AppError::ConfigChanged)?;
-        scrape_metrics::store(&metrics, &store);
-        scrape_metrics::store_id(&metrics, &store, settings.store.location.kind());
+        scrape_metrics::register_store(&metrics, &store);
+        scrape_metrics::register_store_id(&metrics, &store, backend);
+
+        // Build the proxy.
         let shutdown = Shutdown::default();
-        let stop_admin = CancellationToken::new();
         let upstream = Arc::new(Upstream::new(settings.upstream.clone()));
         let verifier = settings.jwt.clone().map(Verifier::new);
-        let (routes, pool) = (settings.routes.clone(), Arc::clone(&upstream));
         let no_previous_tracer = Tracer::default();
         let tracer = Tracer::start(&settings.telemetry, &no_previous_tracer);
         let snapshot = ConfigSnapshot::new(
             settings.proxy.clone(),
-            routes,
-            pool,
+            settings.routes.clone(),
+            Arc::clone(&upstream),
             verifier.clone(),
             tracer.clone(),
             &metrics,
@@ -188,6 +153,8 @@ impl App {
             memory,
         );
         let server = Server::new(Arc::clone(&proxy));
+
+        // Build the admin API and the sources of its metrics.
         let report = Box::new(move || proxy.report());
         let admin = Admin::new(
             Arc::clone(&store),
@@ -198,15 +165,22 @@ impl App {
         );
         admin.set_token(&settings.admin);
         admin.configure(&settings.store, &settings.routes, verifier.clone());
-        scrape_metrics::server(&metrics, &server);
+        scrape_metrics::register_server(&metrics, &server);
         unresolved::spawn_watcher(Arc::clone(&store), &metrics, shutdown.clone());
 
+        // Start serving.
         let address = proxy_listener.local_address().to_owned();
-        let proxy_task =
-            tokio::spawn(Arc::clone(&server).serve(proxy_listener, Arc::clone(workers)));
-        let stopped = stop_admin.clone().cancelled_owned();
-        let admin_task = admin_listener
-            .map(|listener| tokio::spawn(Arc::clone(&admin).serve(listener, stopped)));
+        let serve_proxy = Arc::clone(&server).serve(proxy_listener, Arc::clone(workers));
+        let proxy_task = tokio::spawn(serve_proxy);
+
+        let stop_admin = CancellationToken::new();
+        let mut admin_task = None;
+        if let Some(listener) = admin_listener {
+            let stopped = stop_admin.clone().cancelled_owned();
+            let serve_admin = Arc::clone(&admin).serve(listener, stopped);
+            admin_task = Some(tokio::spawn(serve_admin));
+        }
+
         let app = Self {
             settings,
             revision: Revision::default(),
@@ -231,15 +205,37 @@ impl App {
     /// available.
     fn log_startup(&self) {
         let location = &self.settings.store.location;
-        let (kind, address) = (location.kind(), location.address());
-        tracing::info!(kind, address, "store");
+        tracing::info!(
+            kind = location.kind(),
+            address = location.address(),
+            "store"
+        );
         tracing::info!(address = self.address, "listening");
+        self.log_admin_startup();
+
+        let routes = self.settings.routes.routes.len();
+        if !has_enforcing_route(&self.settings) {
+            tracing::info!(routes, "ready: no routes are protected");
+            return;
+        }
+
+        // Startup does not wait for the store or the keys.
+        tokio::spawn(log_when_ready(
+            Arc::clone(&self.store),
+            self.verifier.clone(),
+            self.shutdown.clone(),
+            routes,
+        ));
+    }
+
+    fn log_admin_startup(&self) {
         match self.admin_address {
             Some(address) => tracing::info!(%address, "admin listening"),
             None => tracing::info!(
                 "admin API disabled: health checks, metrics and `oncegate drain` are unavailable"
             ),
         }
+
         if self.settings.admin.listen.is_some() && self.settings.admin.token.is_none() {
             tracing::info!(
                 "admin.token is not set: the admin API serves only health checks and /metrics"
@@ -250,17 +246,6 @@ impl App {
                 "web console; `oncegate token` prints the admin token"
             );
         }
-        let routes = self.settings.routes.routes.len();
-        if self.settings.routes.enforcing().next().is_none() {
-            tracing::info!(routes, "ready: no routes are protected");
-            return;
-        }
-        log_when_ready(
-            Arc::clone(&self.store),
-            self.verifier.clone(),
-            self.shutdown.clone(),
-            routes,
-        );
     }
 
     /// Returns the proxy's bound address, such as `127.0.0.1:8080` or `unix:/path`.
@@ -280,11 +265,12 @@ impl App {
     /// Fails if the proxy task panicked or stopped unexpectedly.
     pub async fn stop(mut self, grace: Duration) -> Result<(), AppError> {
         self.begin_shutdown(Duration::ZERO, grace);
+
         let started = Instant::now();
         let result = self.wait_for_proxy().await;
-        self.tracer
-            .flush(trace_flush_timeout(grace.saturating_sub(started.elapsed())))
-            .await;
+
+        let remaining = grace.saturating_sub(started.elapsed());
+        self.flush_traces(remaining).await;
         self.shut_down_admin().await;
         result
     }
@@ -303,31 +289,47 @@ impl App {
             shutdown.reached(Phase::GraceExpired).await;
             tokio::time::sleep(FINAL_WRITE_TIMEOUT).await;
         };
+
         tokio::select! {
             biased;
-            result = &mut self.proxy_task => match result {
-                Ok(()) if self.shutdown.phase() == Phase::Running => {
-                    Err(AppError::Internal("the proxy stopped unexpectedly".to_owned()))
+            joined = &mut self.proxy_task => {
+                if let Err(error) = joined {
+                    return Err(AppError::Internal(format!("the proxy task failed: {error}")));
                 }
-                result => result.map_err(|error| AppError::Internal(format!("the proxy task failed: {error}"))),
-            },
+                if self.shutdown.phase() == Phase::Running {
+                    return Err(AppError::Internal("the proxy stopped unexpectedly".to_owned()));
+                }
+                Ok(())
+            }
             () = overdue => {
                 // The proxy logs failed outcome writes itself. This branch covers a proxy task that
                 // hangs.
                 tracing::error!(
                     "proxy did not stop in time; unsaved outcomes become unknown when their leases \
-                     expire");
+                     expire"
+                );
                 Ok(())
             }
         }
+    }
+
+    /// Exports the last spans, within about the `remaining` grace period. The wait is capped so
+    /// that an unreachable collector cannot delay the exit for long.
+    async fn flush_traces(&self, remaining: Duration) {
+        const MIN_TIMEOUT: Duration = Duration::from_millis(250);
+        const MAX_TIMEOUT: Duration = Duration::from_secs(2);
+
+        let timeout = remaining.clamp(MIN_TIMEOUT, MAX_TIMEOUT);
+        self.tracer.flush(timeout).await;
     }
 
     /// Stops the admin API. Call this after the proxy has stopped.
     async fn shut_down_admin(mut self) {
         self.shutdown.advance(Phase::GraceExpired);
         self.stop_admin.cancel();
-        if let Some(admin) = self.admin_task.take() {
-            let _ = admin.await;
+
+        if let Some(task) = self.admin_task.take() {
+            let _ = task.await;
         }
     }
 }
@@ -339,71 +341,100 @@ async fn open_store(
     memory: &MemoryBudget,
     workers: &Workers,
 ) -> Result<Arc<Store>, OpenError> {
-    let is_required = settings.routes.enforcing().next().is_some();
-    if is_required {
-        store::open_with_budget(&settings.store, memory, &workers.runtimes()).await
+    let runtimes = workers.runtimes();
+    if has_enforcing_route(settings) {
+        store::open_with_budget(&settings.store, memory, &runtimes).await
     } else {
-        Ok(store::open_or_retry(&settings.store, memory, &workers.runtimes()).await)
+        Ok(store::open_or_retry(&settings.store, memory, &runtimes).await)
     }
 }
 
-/// Spawns a task that logs "ready" once the store and the JWT signing keys are available. Startup
-/// does not wait for them.
-fn log_when_ready(
+fn has_enforcing_route(settings: &Settings) -> bool {
+    settings.routes.enforcing().next().is_some()
+}
+
+async fn bind_proxy(listen: &ListenAddress) -> Result<Listener, AppError> {
+    let address = match listen {
+        ListenAddress::Tcp(address) => address.clone(),
+        ListenAddress::Unix(path) => format!("unix:{}", path.display()),
+    };
+
+    Listener::bind(listen)
+        .await
+        .map_err(|source| AppError::Bind {
+            key: "server.listen",
+            address,
+            source,
+        })
+}
+
+/// Returns `None` if `listen` is `None`, which disables the admin API.
+async fn bind_admin(listen: Option<&str>) -> Result<Option<TcpListener>, AppError> {
+    let Some(address) = listen else {
+        return Ok(None);
+    };
+
+    match TcpListener::bind(address).await {
+        Ok(listener) => Ok(Some(listener)),
+        Err(source) => Err(AppError::Bind {
+            key: "admin.listen",
+            address: address.to_owned(),
+            source,
+        }),
+    }
+}
+
+/// Logs "ready" once the store and the JWT signing keys are available, unless shutdown starts
+/// first. `routes` is the number of routes.
+async fn log_when_ready(
     store: Arc<Store>,
     verifier: Option<Arc<Verifier>>,
     shutdown: Shutdown,
     routes: usize,
 ) {
-    tokio::spawn(async move {
-        let mut warned = false;
-        let has_keys = || {
-            verifier
-                .as_ref()
-                .is_none_or(|verifier| verifier.readiness().is_ok())
-        };
-        while shutdown.phase() == Phase::Running {
-            match store.ping().await {
-                // The JWKS refresh task has already logged its error.
-                Ok(()) if !has_keys() => {}
-                Ok(()) => {
+    let mut has_warned = false;
+    while shutdown.phase() == Phase::Running {
+        match store.ping().await {
+            Ok(()) => {
+                // Missing keys need no warning, because the JWKS refresh task logs its own error.
+                let has_keys = verifier
+                    .as_ref()
+                    .is_none_or(|verifier| verifier.readiness().is_ok());
+                if has_keys {
                     tracing::info!(routes, "ready");
                     return;
                 }
-                Err(error) if !warned => {
-                    warned = true;
-                    let error = with_sources(&error);
-                    tracing::warn!(
-                        error,
-                        "not ready: requests with a key get 503 until this store error is resolved"
-                    );
-                }
-                Err(_) => {}
             }
-            let _ = tokio::time::timeout(
-                Duration::from_millis(500),
-                shutdown.reached(Phase::NotReady),
-            )
-            .await;
+            Err(_) if has_warned => {}
+            Err(error) => {
+                has_warned = true;
+                tracing::warn!(
+                    error = with_sources(&error),
+                    "not ready: requests with a key get 503 until this store error is resolved"
+                );
+            }
         }
-    });
-}
 
-/// Returns the timeout for the final span export, given the remaining grace period. It is capped so
-/// that an unreachable collector cannot delay the exit for long.
-fn trace_flush_timeout(remaining: Duration) -> Duration {
-    const MIN: Duration = Duration::from_millis(250);
-    const MAX: Duration = Duration::from_secs(2);
-    remaining.clamp(MIN, MAX)
+        let shutdown_started = shutdown.reached(Phase::NotReady);
+        let _ = tokio::time::timeout(READY_POLL_INTERVAL, shutdown_started).await;
+    }
 }
 
 fn log_diagnostics(diagnostics: &[Diagnostic]) {
     for diagnostic in diagnostics {
-        let (file, line, column) = (&diagnostic.file, diagnostic.line, diagnostic.column);
-        let hint = diagnostic.hint.as_deref();
+        let Diagnostic {
+            file,
+            line,
+            column,
+            hint,
+            message,
+            ..
+        } = diagnostic;
+        let hint = hint.as_deref();
+
         match diagnostic.severity {
-            Severity::Warning => tracing::warn!(file, line, column, hint, "{}", diagnostic.message),
-            Severity::Error => tracing::error!(file, line, column, hint, "{}", diagnostic.message),
+            Severity::Warning => tracing::warn!(file, line, column, hint, "{message}"),
+            Severity::Error => tracing::error!(file, line, column, hint, "{message}"),
         }
     }
 }
@@ -417,11 +448,22 @@ mod tests {
     use super::*;
     use crate::config;
 
+    /// Returns minimal settings. `extra_toml` continues the `[store]` table.
     fn settings(extra_toml: &str) -> Settings {
         let text = format!(
-            "[server]\nlisten = \"127.0.0.1:0\"\n[admin]\nlisten = \"127.0.0.1:0\"\n[upstream]\n\
-             url = \"http://127.0.0.1:9\"\n[store]\nurl = \"memory:\"\n{extra_toml}"
+            r#"
+            [server]
+            listen = "127.0.0.1:0"
+            [admin]
+            listen = "127.0.0.1:0"
+            [upstream]
+            url = "http://127.0.0.1:9"
+            [store]
+            url = "memory:"
+            {extra_toml}
+            "#
         );
+
         config::parse(&text, "test.toml", Path::new(""), &|_| None)
             .expect("a valid configuration")
             .settings
@@ -438,9 +480,11 @@ mod tests {
         let admin = app.admin_address().expect("an admin listener").to_string();
         assert!(is_open(&address).await);
         assert!(is_open(&admin).await);
+
         app.stop(Duration::from_secs(5))
             .await
             .expect("clean shutdown");
+
         assert!(!is_open(&address).await);
         assert!(!is_open(&admin).await);
     }
@@ -449,66 +493,70 @@ mod tests {
     async fn bind_error_includes_config_key_and_hint() {
         let taken = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = taken.local_addr().expect("an address").to_string();
-        let mut proxy = settings("");
-        proxy.proxy.listen = ListenAddress::Tcp(address.clone());
-        let mut admin = settings("");
-        admin.admin.listen = Some(address.clone());
-        for (settings, key) in [(proxy, "server.listen"), (admin, "admin.listen")] {
-            let failure = App::start(settings)
-                .await
-                .err()
-                .expect("the address is taken")
-                .to_string();
-            assert!(
-                failure.starts_with(&format!("cannot listen on {address} ({key}): ")),
-                "{failure}"
-            );
-            assert!(
-                failure.ends_with(
-                    ". Stop the process that is using this address, or choose another address in \
-                     the configuration file or with --listen or --admin"
-                ),
-                "{failure}"
-            );
+        let mut proxy_conflict = settings("");
+        proxy_conflict.proxy.listen = ListenAddress::Tcp(address.clone());
+        let mut admin_conflict = settings("");
+        admin_conflict.admin.listen = Some(address.clone());
+        let hint = ". Stop the process that is using this address, or choose another address in \
+                    the configuration file or with --listen or --admin";
+
+        for (settings, key) in [
+            (proxy_conflict, "server.listen"),
+            (admin_conflict, "admin.listen"),
+        ] {
+            let result = App::start(settings).await;
+
+            let message = result.err().expect("the address is taken").to_string();
+            let prefix = format!("cannot listen on {address} ({key}): ");
+            assert!(message.starts_with(&prefix), "{message}");
+            assert!(message.ends_with(hint), "{message}");
         }
     }
 
     #[tokio::test]
     async fn reload_skips_and_reports_restart_only_settings() {
         let mut app = App::start(settings("")).await.expect("app starts");
-        let mut new =
-            settings("namespace = \"other\"\ntimeout = \"100ms\"\n[defaults]\nretention = \"48h\"");
+        let old = app.settings.clone();
+        let mut new = settings(
+            r#"
+            namespace = "other"
+            timeout = "100ms"
+            [defaults]
+            retention = "48h"
+            "#,
+        );
         new.proxy.listen = ListenAddress::Tcp("127.0.0.1:1".to_owned());
         new.admin.listen = None;
-        let old = app.settings.clone();
-        assert_eq!(
-            app.apply_settings(new),
-            ["server.listen", "admin.listen", "[store]"]
-        );
+
+        let needs_restart = app.apply_settings(new);
+
+        assert_eq!(needs_restart, ["server.listen", "admin.listen", "[store]"]);
         assert_eq!(app.settings.store, old.store);
         assert_eq!(app.settings.proxy, old.proxy);
         assert_eq!(app.settings.admin, old.admin);
-        assert_eq!(
-            app.settings.routes.defaults.policy.retention,
-            Duration::from_secs(48 * 3600)
-        );
+        let retention = app.settings.routes.defaults.policy.retention;
+        assert_eq!(retention, Duration::from_hours(48));
+
         app.stop(Duration::ZERO).await.expect("clean shutdown");
     }
 
     #[tokio::test]
     async fn reload_keeps_pool_if_upstream_is_unchanged() {
         let mut app = App::start(settings("")).await.expect("app starts");
-        let pool = Arc::clone(&app.upstream);
-        assert!(
-            app.apply_settings(settings("[defaults]\nretention = \"48h\""))
-                .is_empty()
-        );
-        assert!(Arc::ptr_eq(&pool, &app.upstream));
-        let mut new = settings("");
-        new.upstream.idle_reuse = Duration::from_secs(9);
-        assert!(app.apply_settings(new).is_empty());
-        assert!(!Arc::ptr_eq(&pool, &app.upstream));
+        let first_pool = Arc::clone(&app.upstream);
+
+        let same_upstream = settings("[defaults]\nretention = \"48h\"");
+        let needs_restart = app.apply_settings(same_upstream);
+        assert!(needs_restart.is_empty());
+        assert!(Arc::ptr_eq(&first_pool, &app.upstream));
+
+        let mut other_upstream = settings("");
+        other_upstream.upstream.idle_reuse = Duration::from_secs(9);
+        let needs_restart = app.apply_settings(other_upstream);
+        assert!(needs_restart.is_empty());
+        assert!(!Arc::ptr_eq(&first_pool, &app.upstream));
         assert_eq!(app.upstream.settings().idle_reuse, Duration::from_secs(9));
+
         app.stop(Duration::ZERO).await.expect("clean shutdown");
     }
 }

@@ -23,14 +23,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct CertificateWatcher {
     ticks: Interval,
-    /// The error from the previous poll, and whether it has been logged.
-    last_error: Option<(ReloadError, bool)>,
+    /// The error from the previous poll.
+    last_error: Option<PollError>,
+}
+
+/// Why a poll could not use the files.
+#[derive(Debug)]
+struct PollError {
+    error: ReloadError,
+    is_logged: bool,
 }
 
 impl CertificateWatcher {
     pub(super) fn new() -> Self {
         let mut ticks = interval(POLL_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         Self {
             ticks,
             last_error: None,
@@ -47,18 +55,25 @@ impl CertificateWatcher {
                 self.last_error = None;
                 continue;
             };
-            // Read on a blocking thread, because a network file system can hang. The next poll
-            // waits for this read.
-            match tokio::task::spawn_blocking(move || current.reload()).await {
-                Ok(Ok(None)) => self.last_error = None,
-                Ok(Ok(Some(new))) => {
+
+            // The read runs on a blocking thread, because a network file system can hang. The next
+            // poll waits for this read.
+            let read = tokio::task::spawn_blocking(move || current.reload());
+            let result = match read.await {
+                Ok(result) => result,
+                Err(error) => {
+                    tracing::error!(%error, "failed to check the server.tls files for changes");
+                    continue;
+                }
+            };
+
+            match result {
+                Ok(None) => self.last_error = None,
+                Ok(Some(new)) => {
                     self.last_error = None;
                     return new;
                 }
-                Ok(Err(error)) => self.report_error(error),
-                Err(error) => {
-                    tracing::error!(%error, "failed to check the server.tls files for changes")
-                }
+                Err(error) => self.report_error(error),
             }
         }
     }
@@ -66,43 +81,48 @@ impl CertificateWatcher {
     /// Logs an error once it has occurred in two consecutive polls. The certificate and key are
     /// separate files, so they briefly mismatch during a normal rotation.
     fn report_error(&mut self, error: ReloadError) {
-        match &mut self.last_error {
-            Some((previous, true)) if *previous == error => {}
-            Some((previous, logged)) if *previous == error => {
-                *logged = true;
-                let ReloadError { file, reason } = &error;
-                tracing::error!(
-                    file = %file.display(), reason,
-                    "the updated server.tls files cannot be used; keeping the previous certificate"
-                );
+        let previous = match &mut self.last_error {
+            Some(previous) if previous.error == error => previous,
+            Some(_) | None => {
+                self.last_error = Some(PollError {
+                    error,
+                    is_logged: false,
+                });
+                return;
             }
-            Some(_) | None => self.last_error = Some((error, false)),
+        };
+
+        if previous.is_logged {
+            return;
         }
+        previous.is_logged = true;
+
+        tracing::error!(
+            file = %error.file.display(),
+            reason = error.reason,
+            "the updated server.tls files cannot be used; keeping the previous certificate"
+        );
     }
 }
 
 /// Returns the section and validity period of each certificate that oncegate presents to a peer.
 pub(super) fn configured(settings: &Settings) -> impl Iterator<Item = (&'static str, Validity)> {
-    let all = [
-        (
-            "server.tls",
-            settings.proxy.tls.as_ref().and_then(Server::validity),
-        ),
-        (
-            "upstream.tls",
-            settings.upstream.tls.as_ref().and_then(Client::validity),
-        ),
-        (
-            "store.tls",
-            settings.store.tls.as_ref().and_then(Client::validity),
-        ),
+    let server = settings.proxy.tls.as_ref().and_then(Server::validity);
+    let upstream = settings.upstream.tls.as_ref().and_then(Client::validity);
+    let store = settings.store.tls.as_ref().and_then(Client::validity);
+
+    let sections = [
+        ("server.tls", server),
+        ("upstream.tls", upstream),
+        ("store.tls", store),
     ];
-    all.into_iter()
+    sections
+        .into_iter()
         .filter_map(|(section, validity)| Some((section, validity?)))
 }
 
+/// Sets the metric that shows when each of the [`configured`] certificates expires.
 pub(super) fn publish_expiry(settings: &Settings, metrics: &Metrics) {
-    metrics.set_certificate_expiry(
-        configured(settings).map(|(section, validity)| (section, validity.not_after)),
-    );
+    let expiries = configured(settings).map(|(section, validity)| (section, validity.not_after));
+    metrics.set_certificate_expiry(expiries);
 }

@@ -8,48 +8,68 @@ use crate::config::{Key, Settings};
 /// Returns one line per change. `old` and `new` are the settings in use before and after the
 /// reload, and `keys` are the keys whose values differ between the two files.
 pub(super) fn describe(old: &Settings, new: &Settings, mut keys: BTreeSet<Key>) -> Vec<String> {
-    // A reload does not apply these keys, except for the store's credentials.
-    keys.retain(|Key { path, .. }| {
-        !(path.starts_with("store.") || path == "server.listen" || path == "admin.listen")
-    });
-    // These can change in a file that the configuration only names.
-    for (path, is_changed) in [
+    keys.retain(|key| !needs_restart(key));
+    add_indirect_changes(old, new, &mut keys);
+
+    let mut lines = describe_routes(old, new);
+    for Key { route, path } in keys {
+        let Some(name) = route else {
+            lines.push(format!("{path} changed"));
+            continue;
+        };
+
+        // A change of mode, and a route that was added or removed, already have a line.
+        let is_in_both = mode_in(old, &name).is_some() && mode_in(new, &name).is_some();
+        if is_in_both && path != "mode" {
+            lines.push(format!("route {name}: {path} changed"));
+        }
+    }
+    lines
+}
+
+/// Returns whether only a restart applies `key`. A reload does apply the store's credentials, which
+/// [`add_indirect_changes`] reports.
+fn needs_restart(key: &Key) -> bool {
+    key.path.starts_with("store.") || key.path == "server.listen" || key.path == "admin.listen"
+}
+
+/// Adds the settings that can change in a file that the configuration only names.
+fn add_indirect_changes(old: &Settings, new: &Settings, keys: &mut BTreeSet<Key>) {
+    let comparisons = [
         ("store credentials", old.store != new.store),
         ("admin.token", old.admin.token != new.admin.token),
         ("server.tls", old.proxy.tls != new.proxy.tls),
         ("upstream.tls", old.upstream.tls != new.upstream.tls),
-    ] {
-        keys.extend(is_changed.then(|| Key {
-            route: None,
-            path: path.to_owned(),
-        }));
-    }
+    ];
 
-    let mut lines = Vec::new();
-    for route in new.routes.all() {
-        let (name, mode) = (&route.name.0, route.policy.mode.as_str());
-        match mode_in(old, name) {
-            None => lines.push(format!("route {name}: added in {mode} mode")),
-            Some(before) if before != mode => {
-                lines.push(format!("route {name}: {before} -> {mode}"))
-            }
-            Some(_) => {}
+    for (path, is_changed) in comparisons {
+        if is_changed {
+            keys.insert(Key {
+                route: None,
+                path: path.to_owned(),
+            });
         }
     }
-    let removed = old
-        .routes
-        .all()
-        .filter(|route| mode_in(new, &route.name.0).is_none());
-    lines.extend(removed.map(|route| format!("route {}: removed", route.name)));
-    let is_in_both = |name: &str| mode_in(old, name).and(mode_in(new, name)).is_some();
-    lines.extend(
-        keys.into_iter()
-            .filter_map(|Key { route, path }| match route {
-                None => Some(format!("{path} changed")),
-                Some(name) => (path != "mode" && is_in_both(&name))
-                    .then(|| format!("route {name}: {path} changed")),
-            }),
-    );
+}
+
+/// Returns a line for each route that was added, was removed or has another mode.
+fn describe_routes(old: &Settings, new: &Settings) -> Vec<String> {
+    let mut lines = Vec::new();
+    for route in new.routes.all() {
+        let name = &route.name.0;
+        let mode = route.policy.mode.as_str();
+        match mode_in(old, name) {
+            None => lines.push(format!("route {name}: added in {mode} mode")),
+            Some(old_mode) if old_mode == mode => {}
+            Some(old_mode) => lines.push(format!("route {name}: {old_mode} -> {mode}")),
+        }
+    }
+
+    for route in old.routes.all() {
+        if mode_in(new, &route.name.0).is_none() {
+            lines.push(format!("route {}: removed", route.name));
+        }
+    }
     lines
 }
 

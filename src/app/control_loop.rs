@@ -1,13 +1,42 @@
-//! Runs an [`App`] until it is told to stop.
+//! Runs an [`App`] as a process: starts it, handles signals and admin requests, and shuts it down.
+//!
+//! To *drain* is to shut down gracefully: readiness fails at once, the listener closes after
+//! `server.shutdown_delay`, and running requests then get `server.shutdown_grace` to finish.
 
-use super::*;
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use tokio::sync::mpsc;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    App, AppError,
+    certificates::CertificateWatcher,
+    fd_limit, log_diagnostics,
+    signals::{SignalEvent, Signals},
+    systemd::SystemdNotifier,
+};
+use crate::{
+    admin::{Admin, ReloadRequest},
+    config::{ConfigSource, LoadedConfig},
+    failpoint,
+    runtime::{shutdown::Phase, workers::Workers},
+    store::checks::id_settings::{ConfigChange, IdCheck, Mismatch},
+    telemetry::log::Log,
+    tls,
+};
+
+/// The process exits within `server.shutdown_delay` + `server.shutdown_grace` + this margin.
+const EXIT_MARGIN: Duration = Duration::from_secs(1);
 
 /// Runs oncegate until a signal or `POST /drain` shuts it down. The caller must stop `workers`
 /// afterwards.
 ///
 /// # Errors
 /// Fails if startup fails, if the proxy stops unexpectedly, or if a store that was unreachable at
-/// startup turns out to have other settings for record IDs.
+/// startup turns out to have other ID settings.
 pub(crate) async fn run(
     source: ConfigSource,
     mut loaded: LoadedConfig,
@@ -17,6 +46,46 @@ pub(crate) async fn run(
 ) -> Result<(), AppError> {
     let mut signals = Signals::install()
         .map_err(|error| AppError::Internal(format!("cannot install signal handlers: {error}")))?;
+
+    log_starting(&source, &loaded);
+    loaded.settings.admin.load_token_file();
+    fd_limit::raise(&loaded.settings);
+
+    let (reloads, reload_requests) = mpsc::channel(1);
+    let (mut app, id_check) = tokio::select! {
+        started = App::start_on(loaded.settings, change, reloads, workers) => started?,
+        // No requests have been accepted yet, so the process can exit without draining.
+        () = signals.wait_for_stop() => return Ok(()),
+    };
+    app.revision = loaded.revision;
+    app.log_startup();
+
+    let systemd = SystemdNotifier::from_environment();
+    systemd.ready(&app.address);
+    let watchdog = systemd.spawn_watchdog();
+
+    let admin = Arc::clone(&app.admin);
+    let mut control = ControlLoop {
+        app,
+        drain: None,
+        has_stop_signal: false,
+        pending_signal: None,
+        mismatch: None,
+        certificates: CertificateWatcher::new(),
+        admin,
+        _watchdog: watchdog,
+        systemd,
+        id_check,
+        reload_requests,
+        signals,
+        log,
+        source,
+    };
+    let proxy_result = control.handle_events().await;
+    control.finish(proxy_result).await
+}
+
+fn log_starting(source: &ConfigSource, loaded: &LoadedConfig) {
     tracing::info!(
         version = env!("CARGO_PKG_VERSION"),
         pid = std::process::id(),
@@ -24,117 +93,177 @@ pub(crate) async fn run(
     );
     failpoint::announce();
     log_diagnostics(&loaded.warnings);
+
     if source.is_quick_start() {
         tracing::info!(
             "no configuration file, using anonymous = \"share\": requests with no credentials or \
              cookies count as one caller"
         );
     }
-    loaded.settings.admin.load_token_file();
-    fd_limit::raise(&loaded.settings);
-    let (reloads, mut reload_requests) = mpsc::channel(1);
-    let (mut app, mut id_check) = tokio::select! {
-        started = App::start_on(loaded.settings, change, reloads, workers) => started?,
-        // No requests have been accepted yet, so exit without draining.
-        () = wait_for_stop_signal(&mut signals) => return Ok(()),
-    };
-    app.revision = loaded.revision;
-    app.log_startup();
-    let systemd = SystemdNotifier::from_environment();
-    systemd.ready(&app.address);
-    let _watchdog = systemd.spawn_watchdog();
-
-    let admin = Arc::clone(&app.admin);
-    let mut drain_started: Option<Instant> = None;
-    // How long the drain may take, once it has started.
-    let mut drain_budget = Duration::ZERO;
-    let mut has_stop_signal = false;
-    // Set if the store's ID settings turn out to differ. The process then drains and exits with an
-    // error.
-    let mut mismatch = None;
-    let mut certificates = CertificateWatcher::new();
-    // A signal that interrupted a reload, to be handled in the next iteration.
-    let mut pending_event = None;
-    let result = loop {
-        let tls = app.settings.proxy.tls.clone();
-        let mut reload_request = None;
-        let event = match pending_event.take() {
-            Some(event) => event,
-            None => tokio::select! {
-                event = signals.next() => event,
-                new = certificates.changed(tls) => {
-                    app.replace_certificate(new);
-                    continue;
-                }
-                differences = id_check.watch(), if mismatch.is_none() => {
-                    mismatch = Some(differences);
-                    ControlEvent::Drain
-                }
-                () = admin.drain.notified() => ControlEvent::Drain,
-                Some(request) = reload_requests.recv() => {
-                    reload_request = Some(request);
-                    ControlEvent::Reload
-                }
-                result = app.wait_for_proxy() => break result,
-            },
-        };
-        match event {
-            ControlEvent::Reload if drain_started.is_some() => {
-                tracing::warn!("not reloaded: shutdown is in progress")
-            }
-            ControlEvent::Reload => {
-                systemd.reloading();
-                tokio::select! {
-                    () = app.reload(&source, &log, &mut id_check, reload_request) => systemd.ready(&app.address),
-                    // A reload can be slow. Cancelling it is safe because it changes nothing before
-                    // its last await.
-                    event = signals.next() => pending_event = Some(event),
-                }
-            }
-            // A second stop signal ends the grace period immediately. `POST /drain` does not count
-            // as a signal, because orchestrators call it from a preStop hook and then send SIGTERM.
-            ControlEvent::Stop if has_stop_signal => {
-                tracing::warn!(
-                    "second signal received, stopping now; running executions are recorded as \
-                     unknown"
-                );
-                app.shutdown.advance(Phase::GraceExpired);
-            }
-            ControlEvent::Stop | ControlEvent::Drain => {
-                has_stop_signal |= event == ControlEvent::Stop;
-                if drain_started.is_none() {
-                    let (delay, grace) = (
-                        app.settings.proxy.shutdown_delay,
-                        app.settings.proxy.shutdown_grace,
-                    );
-                    drain_started = Some(Instant::now());
-                    drain_budget = delay.saturating_add(grace);
-                    tracing::info!(
-                        delay_seconds = delay.as_secs_f64(),
-                        grace_seconds = grace.as_secs_f64(),
-                        "draining"
-                    );
-                    systemd.stopping(drain_budget.saturating_add(EXIT_MARGIN));
-                    app.begin_shutdown(delay, grace);
-                }
-            }
-        }
-    };
-    let remaining = drain_started.map_or(Duration::ZERO, |since| {
-        drain_budget.saturating_sub(since.elapsed())
-    });
-    tokio::select! {
-        () = app.tracer.flush(trace_flush_timeout(remaining)) => {}
-        () = wait_for_stop_signal(&mut signals) => {}
-    }
-    app.shut_down_admin().await;
-    tracing::info!(
-        drain_seconds = drain_started.map(|since| since.elapsed().as_secs_f64()),
-        "oncegate stopped"
-    );
-    mismatch.map_or(result, |mismatch| Err(AppError::ConfigChanged(mismatch)))
 }
 
-async fn wait_for_stop_signal(signals: &mut Signals) {
-    while signals.next().await == ControlEvent::Reload {}
+/// A started [`App`] and the sources of the events that control it.
+///
+/// The fields from `certificates` on are dropped in the reverse order of their creation.
+struct ControlLoop {
+    app: App,
+    /// The drain, once it has started.
+    drain: Option<Drain>,
+    /// Whether SIGTERM or SIGINT has been received.
+    has_stop_signal: bool,
+    /// A signal that interrupted a reload. It is the next event.
+    pending_signal: Option<SignalEvent>,
+    /// How the store's ID settings turned out to differ. The process exits with this error.
+    mismatch: Option<Mismatch>,
+    certificates: CertificateWatcher,
+    admin: Arc<Admin>,
+    _watchdog: Option<AbortOnDropHandle<()>>,
+    systemd: SystemdNotifier,
+    id_check: IdCheck,
+    reload_requests: mpsc::Receiver<ReloadRequest>,
+    signals: Signals,
+    log: Log,
+    source: ConfigSource,
+}
+
+/// Something that the control loop reacts to.
+enum Event {
+    Signal(SignalEvent),
+    /// The admin API has received `POST /drain`.
+    DrainRequested,
+    /// The admin API has received `POST /reload`.
+    ReloadRequested(ReloadRequest),
+    /// The files named in `server.tls` hold a new, valid certificate.
+    CertificateChanged(tls::server::Server),
+    /// A store that was unreachable at startup has other ID settings than this instance.
+    IdSettingsDiffer(Mismatch),
+    /// The proxy has stopped, or has failed to stop in time.
+    ProxyEnded(Result<(), AppError>),
+}
+
+/// A drain that has started.
+#[derive(Clone, Copy)]
+struct Drain {
+    started: Instant,
+    /// How long the drain may take in total.
+    budget: Duration,
+}
+
+impl ControlLoop {
+    /// Handles one event at a time until the proxy ends, and returns the proxy's result.
+    async fn handle_events(&mut self) -> Result<(), AppError> {
+        loop {
+            match self.next_event().await {
+                Event::Signal(SignalEvent::Stop) => self.on_stop_signal(),
+                Event::Signal(SignalEvent::Reload) => self.reload(None).await,
+                Event::DrainRequested => self.start_draining(),
+                Event::ReloadRequested(request) => self.reload(Some(request)).await,
+                Event::CertificateChanged(tls_server) => self.app.replace_certificate(tls_server),
+                Event::IdSettingsDiffer(mismatch) => {
+                    self.mismatch = Some(mismatch);
+                    self.start_draining();
+                }
+                Event::ProxyEnded(result) => return result,
+            }
+        }
+    }
+
+    async fn next_event(&mut self) -> Event {
+        if let Some(signal) = self.pending_signal.take() {
+            return Event::Signal(signal);
+        }
+
+        let current_tls = self.app.settings.proxy.tls.clone();
+        tokio::select! {
+            signal = self.signals.next() => Event::Signal(signal),
+            new = self.certificates.changed(current_tls) => Event::CertificateChanged(new),
+            mismatch = self.id_check.watch(), if self.mismatch.is_none() => {
+                Event::IdSettingsDiffer(mismatch)
+            }
+            () = self.admin.drain.notified() => Event::DrainRequested,
+            Some(request) = self.reload_requests.recv() => Event::ReloadRequested(request),
+            result = self.app.wait_for_proxy() => Event::ProxyEnded(result),
+        }
+    }
+
+    /// Reloads the configuration, unless the process is draining or a signal interrupts the reload.
+    async fn reload(&mut self, request: Option<ReloadRequest>) {
+        if self.drain.is_some() {
+            tracing::warn!("not reloaded: shutdown is in progress");
+            return;
+        }
+
+        self.systemd.reloading();
+        tokio::select! {
+            () = self.app.reload(&self.source, &self.log, &mut self.id_check, request) => {
+                self.systemd.ready(&self.app.address);
+            }
+            // A reload can be slow. Cancelling it is safe because it changes nothing before its
+            // last await.
+            signal = self.signals.next() => self.pending_signal = Some(signal),
+        }
+    }
+
+    /// Drains on the first stop signal, and ends the grace period on the second.
+    ///
+    /// `POST /drain` does not count as a signal, because orchestrators call it from a preStop hook
+    /// and then send SIGTERM.
+    fn on_stop_signal(&mut self) {
+        if self.has_stop_signal {
+            tracing::warn!(
+                "second signal received, stopping now; running executions are recorded as unknown"
+            );
+            self.app.shutdown.advance(Phase::GraceExpired);
+            return;
+        }
+
+        self.has_stop_signal = true;
+        self.start_draining();
+    }
+
+    /// Starts the drain, unless it has already started.
+    fn start_draining(&mut self) {
+        if self.drain.is_some() {
+            return;
+        }
+
+        let delay = self.app.settings.proxy.shutdown_delay;
+        let grace = self.app.settings.proxy.shutdown_grace;
+        let budget = delay.saturating_add(grace);
+        self.drain = Some(Drain {
+            started: Instant::now(),
+            budget,
+        });
+
+        tracing::info!(
+            delay_seconds = delay.as_secs_f64(),
+            grace_seconds = grace.as_secs_f64(),
+            "draining"
+        );
+        self.systemd.stopping(budget.saturating_add(EXIT_MARGIN));
+        self.app.begin_shutdown(delay, grace);
+    }
+
+    /// Stops what remains after the proxy has ended, and returns the result of the process.
+    async fn finish(mut self, proxy_result: Result<(), AppError>) -> Result<(), AppError> {
+        let remaining = match self.drain {
+            Some(drain) => drain.budget.saturating_sub(drain.started.elapsed()),
+            None => Duration::ZERO,
+        };
+        tokio::select! {
+            () = self.app.flush_traces(remaining) => {}
+            () = self.signals.wait_for_stop() => {}
+        }
+        self.app.shut_down_admin().await;
+
+        let drain_seconds = self
+            .drain
+            .map(|drain| drain.started.elapsed().as_secs_f64());
+        tracing::info!(drain_seconds, "oncegate stopped");
+
+        match self.mismatch {
+            Some(mismatch) => Err(AppError::ConfigChanged(mismatch)),
+            None => proxy_result,
+        }
+    }
 }

@@ -24,58 +24,61 @@ use crate::{
 /// Checks the upstream, lookup services, the store, the certificates, the file descriptor limit and
 /// the admin settings. Also returns whether the store is reachable.
 pub(crate) async fn run_checks(settings: &Settings) -> (Vec<Finding>, bool) {
-    // Run sequentially: the checks measure latency, and the store's disk sync would distort
-    // concurrent measurements.
-    let mut results = vec![check_upstream(settings).await];
+    // The checks run one after another, because they measure latency, and the store's disk sync
+    // would distort concurrent measurements.
+    let mut findings = vec![check_upstream(settings).await];
     for (url, service) in &settings.proxy.lookup_services {
-        results.push(check_lookup_service(url, service).await);
+        findings.push(check_lookup_service(url, service).await);
     }
+
     let store_findings = open::inspect(&settings.store).await;
-    let is_reachable = store_findings
+    let is_store_reachable = store_findings
         .iter()
         .all(|finding| finding.severity != CheckStatus::Unreachable);
-    results.extend(store_findings);
-    if is_reachable && settings.store.location != Location::Memory {
-        results.extend(id_settings::diagnose(
-            &settings.id_settings(),
-            open::read_settings(&settings.store).await,
-        ));
+    findings.extend(store_findings);
+
+    if is_store_reachable && settings.store.location != Location::Memory {
+        let own = settings.id_settings();
+        let stored = open::read_settings(&settings.store).await;
+        findings.extend(id_settings::diagnose(&own, stored));
     }
-    results.extend(
-        certificates::configured(settings)
-            .map(|(section, validity)| check_certificate(section, validity)),
-    );
-    results.push(check_fd_limit(settings));
-    results.push(check_admin(settings));
-    (results, is_reachable)
+
+    for (section, validity) in certificates::configured(settings) {
+        findings.push(check_certificate(section, validity));
+    }
+    findings.push(check_fd_limit(settings));
+    findings.push(check_admin(settings));
+
+    (findings, is_store_reachable)
 }
 
 /// Connects to each URL, and reports the first that is unreachable.
 async fn check_upstream(settings: &Settings) -> Finding {
-    let (started, targets) = (Instant::now(), &settings.upstream.targets);
+    let check = "upstream";
+    let targets = &settings.upstream.targets;
+    let started = Instant::now();
+
     for target in targets {
         let single_target = upstream::Settings {
             targets: vec![target.clone()],
             ..settings.upstream.clone()
         };
-        if let Err(error) = upstream::check_connectivity(&single_target).await {
-            let message = if targets.len() > 1 {
-                format!("{target}: {error}")
-            } else {
-                error.to_string()
-            };
-            let remedy = "check upstream.url and that your API is running; clients get 502 while \
-                 it is unreachable";
-            return Finding::unreachable("upstream", message, remedy);
-        }
+        let Err(error) = upstream::check_connectivity(&single_target).await else {
+            continue;
+        };
+
+        let message = if targets.len() > 1 {
+            format!("{target}: {error}")
+        } else {
+            error.to_string()
+        };
+        let remedy = "check upstream.url and that your API is running; clients get 502 while it \
+                      is unreachable";
+        return Finding::unreachable(check, message, remedy);
     }
-    Finding::ok(
-        "upstream",
-        format!(
-            "connected in {:.1} ms",
-            started.elapsed().as_secs_f64() * 1000.0
-        ),
-    )
+
+    let millis = started.elapsed().as_secs_f64() * 1000.0;
+    Finding::ok(check, format!("connected in {millis:.1} ms"))
 }
 
 async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Finding {
@@ -83,10 +86,10 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
     let Err(error) = upstream::check_connectivity(service).await else {
         return Finding::ok(check, format!("connected to {url}"));
     };
-    let message = format!(
-        "{url}: {}",
-        error.to_string().replace("upstream.url", "probe.upstream")
-    );
+
+    // The error is worded for the upstream, so it names the wrong setting.
+    let reason = error.to_string().replace("upstream.url", "probe.upstream");
+    let message = format!("{url}: {reason}");
     let remedy = "check probe.upstream and that the service is running; outcomes stay unknown \
          while it is unreachable";
     Finding::unreachable(check, message, remedy)
@@ -94,8 +97,10 @@ async fn check_lookup_service(url: &str, service: &upstream::Settings) -> Findin
 
 fn check_certificate(section: &str, validity: Validity) -> Finding {
     let check = format!("certificate {section}");
-    let [from, until] = [validity.not_before, validity.not_after].map(timestamp::format_unix);
+    let from = timestamp::format_unix(validity.not_before);
+    let until = timestamp::format_unix(validity.not_after);
     let remedy = format!("replace {section}.cert and {section}.key");
+
     match validity.status_at(timestamp::now_seconds()) {
         ExpiryStatus::Valid => Finding::ok(check, format!("valid until {until}")),
         ExpiryStatus::NotYetValid => {
@@ -110,37 +115,39 @@ fn check_certificate(section: &str, validity: Validity) -> Finding {
 
 fn check_fd_limit(settings: &Settings) -> Finding {
     let check = "file descriptors";
-    let (allowed, needed) = (fd_limit::hard_limit(), fd_limit::needed(settings));
-    match allowed {
-        Some(allowed) if allowed < needed => {
-            let message = format!("limit is {allowed}, but up to {needed} may be needed");
-            let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower \
-                 server.max_connections";
-            Finding::warning(check, message, remedy)
-        }
-        Some(allowed) => Finding::ok(check, format!("limit is {allowed}, up to {needed} needed")),
-        None => Finding::ok(check, "no limit"),
+    let Some(allowed) = fd_limit::hard_limit() else {
+        return Finding::ok(check, "no limit");
+    };
+
+    let needed = fd_limit::needed(settings);
+    if allowed < needed {
+        let message = format!("limit is {allowed}, but up to {needed} may be needed");
+        let remedy = "raise the limit (ulimit -n, or LimitNOFILE for systemd) or lower \
+                      server.max_connections";
+        return Finding::warning(check, message, remedy);
     }
+
+    Finding::ok(check, format!("limit is {allowed}, up to {needed} needed"))
 }
 
 fn check_admin(settings: &Settings) -> Finding {
     let check = "admin";
-    match (&settings.admin.listen, &settings.admin.token) {
-        (None, _) => {
-            let message =
-                "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
-            Finding::warning(check, message, "set admin.listen")
-        }
-        (Some(address), None) if let Some(file) = &settings.admin.token_file => {
-            check_token_file(address, file)
-        }
-        (Some(_), None) => {
-            let message = "no token: `oncegate keys` and `oncegate drain` will not work";
-            let remedy = "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"";
-            Finding::warning(check, message, remedy)
-        }
-        (Some(address), Some(_)) => Finding::ok(check, format!("{address}, token configured")),
+    let Some(address) = &settings.admin.listen else {
+        let message =
+            "disabled: no health checks or metrics, and unknown outcomes cannot be resolved";
+        return Finding::warning(check, message, "set admin.listen");
+    };
+
+    if settings.admin.token.is_some() {
+        return Finding::ok(check, format!("{address}, token configured"));
     }
+    if let Some(file) = &settings.admin.token_file {
+        return check_token_file(address, file);
+    }
+
+    let message = "no token: `oncegate keys` and `oncegate drain` will not work";
+    let remedy = "set admin.token, for example to \"${file:/run/secrets/oncegate-admin}\"";
+    Finding::warning(check, message, remedy)
 }
 
 fn check_token_file(address: &str, file: &TokenFile) -> Finding {
@@ -167,55 +174,56 @@ fn check_token_file(address: &str, file: &TokenFile) -> Finding {
 /// running instance can open.
 pub(crate) async fn check_unknown_in_store(settings: &store::Settings) -> Option<Finding> {
     match settings.location {
-        Location::Memory | Location::File(_) => None,
-        // Opening an unused database would create the schema. Without stored ID settings, it has no
-        // records to count.
-        Location::Postgres(_) if !matches!(open::read_settings(settings).await, Ok(Some(_))) => {
-            None
+        Location::Memory | Location::File(_) => return None,
+        Location::Postgres(_) => {
+            // Opening an unused database would create the schema. A database without stored ID
+            // settings has no records to count.
+            let Ok(Some(_)) = open::read_settings(settings).await else {
+                return None;
+            };
         }
-        Location::Postgres(_)
-        | Location::Redis(_)
-        | Location::Sentinel(_)
-        | Location::Cluster(_) => {
-            // Counting needs no replication, and a wait for replicas would write a dummy key to
-            // Redis.
-            let store = open(&store::Settings {
-                wait_replicas: 0,
-                ..settings.clone()
-            })
-            .await
-            .ok()?;
-            let (totals, is_complete) = unresolved::count(&store).await;
-            Some(describe_unknown_totals(totals, is_complete))
-        }
+        Location::Redis(_) | Location::Sentinel(_) | Location::Cluster(_) => {}
     }
+
+    // Counting needs no replication, and a wait for replicas would write a dummy key to Redis.
+    let without_replicas = store::Settings {
+        wait_replicas: 0,
+        ..settings.clone()
+    };
+    let store = open(&without_replicas).await.ok()?;
+
+    let (totals, is_complete) = unresolved::count(&store).await;
+    Some(describe_unknown_totals(totals, is_complete))
 }
 
 /// Describes `totals`. `is_complete` states whether they include every unknown record.
 pub(crate) fn describe_unknown_totals(totals: UnknownTotals, is_complete: bool) -> Finding {
     let check = "unknown outcomes";
-    match (totals.count, is_complete) {
-        (0, true) => Finding::ok(check, "none"),
-        // This is the normal state of a store that has never been used.
-        (0, false) => Finding::ok(
-            check,
-            "none indexed, but the index is not built yet; `oncegate keys list --state unknown` \
-             checks all records",
-        ),
-        (count, _) => {
-            let format =
-                |time: Duration| humantime::format_duration(Duration::from_secs(time.as_secs()));
-            let message = format!(
-                "{}{count} unresolved, {} near the end of retention; the oldest is {} old, and the \
-                 first expires in {}",
-                if is_complete { "" } else { "at least " },
-                totals.expiring,
-                format(totals.oldest_age),
-                format(totals.earliest_expiry),
-            );
-            let remedy =
-                "resolve them before they expire: see `oncegate keys list --state unknown`";
-            Finding::warning(check, message, remedy)
-        }
+    let UnknownTotals {
+        count, expiring, ..
+    } = totals;
+
+    if count == 0 && is_complete {
+        return Finding::ok(check, "none");
     }
+    if count == 0 {
+        // This is the normal state of a store that has never been used.
+        let message = "none indexed, but the index is not built yet; \
+                       `oncegate keys list --state unknown` checks all records";
+        return Finding::ok(check, message);
+    }
+
+    let at_least = if is_complete { "" } else { "at least " };
+    let oldest_age = format_whole_seconds(totals.oldest_age);
+    let earliest_expiry = format_whole_seconds(totals.earliest_expiry);
+    let message = format!(
+        "{at_least}{count} unresolved, {expiring} near the end of retention; the oldest is \
+         {oldest_age} old, and the first expires in {earliest_expiry}"
+    );
+    let remedy = "resolve them before they expire: see `oncegate keys list --state unknown`";
+    Finding::warning(check, message, remedy)
+}
+
+fn format_whole_seconds(duration: Duration) -> humantime::FormattedDuration {
+    humantime::format_duration(Duration::from_secs(duration.as_secs()))
 }

@@ -46,10 +46,13 @@ impl From<OpenError> for AppError {
 /// Why a reload was not applied.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ReloadError {
+    /// The file has errors.
     #[error("the file is not valid; keeping the previous configuration")]
     Invalid(Diagnostics),
+    /// The configuration does not set `store.url`, although it has to.
     #[error("{0}")]
     NoStore(&'static str),
+    /// The file cannot be read in time, or the running instance cannot apply it.
     #[error("{0}; keeping the previous configuration")]
     Refused(String),
 }
@@ -57,13 +60,18 @@ pub(super) enum ReloadError {
 impl ReloadError {
     /// Returns the message followed by any diagnostics, which the log has as separate events.
     pub(super) fn with_diagnostics(&self) -> String {
-        let Self::Invalid(diagnostics) = self else {
-            return self.to_string();
-        };
-        format!("{self}\n\n{}", diagnostics.render(false).trim_end())
+        match self {
+            Self::Invalid(diagnostics) => {
+                let use_color = false;
+                let rendered = diagnostics.render(use_color);
+                format!("{self}\n\n{}", rendered.trim_end())
+            }
+            Self::NoStore(_) | Self::Refused(_) => self.to_string(),
+        }
     }
 }
 
+/// Returns what the operator can do about a failure to bind a listener.
 fn bind_hint(error: &io::Error) -> &'static str {
     let kind = error.kind();
     if kind == io::ErrorKind::AddrInUse {
@@ -86,14 +94,13 @@ mod tests {
     #[test]
     fn store_open_errors_map_to_app_errors() {
         let file = std::path::PathBuf::from("oncegate.db");
-        assert!(matches!(
-            AppError::from(OpenError::Unusable("evicts".to_owned())),
-            AppError::StoreUnusable(_)
-        ));
-        assert!(matches!(
-            AppError::from(OpenError::InUse(file.clone())),
-            AppError::StoreFile(_)
-        ));
+
+        let unusable = AppError::from(OpenError::Unusable("evicts".to_owned()));
+        assert!(matches!(unusable, AppError::StoreUnusable(_)));
+
+        let in_use = AppError::from(OpenError::InUse(file.clone()));
+        assert!(matches!(in_use, AppError::StoreFile(_)));
+
         let broken = OpenError::File {
             path: file,
             source: "broken".into(),

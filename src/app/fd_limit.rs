@@ -21,11 +21,12 @@ pub(super) fn raise(settings: &Settings) {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    // `None` means unlimited.
-    let allowed = if setrlimit(Resource::Nofile, raised).is_ok() {
-        limit.maximum
-    } else {
-        limit.current
+    let result = setrlimit(Resource::Nofile, raised);
+
+    // A limit of `None` means that there is no limit.
+    let allowed = match result {
+        Ok(()) => limit.maximum,
+        Err(_) => limit.current,
     };
     let needed = needed(settings);
     if let Some(allowed) = allowed
@@ -43,15 +44,17 @@ pub(super) fn raise(settings: &Settings) {
 /// Estimates the peak number of open descriptors.
 pub(super) fn needed(settings: &Settings) -> u64 {
     let worker_fds = workers::default_count().saturating_mul(FDS_PER_WORKER);
-    let connections = [
+    let counts = [
         settings.proxy.max_connections,
         settings.upstream.max_connections,
         UPSTREAM_POOL_FDS,
         worker_fds,
     ];
-    connections.iter().fold(RESERVED_FDS, |sum, &count| {
-        sum.saturating_add(u64::try_from(count).unwrap_or(u64::MAX))
-    })
+
+    counts
+        .into_iter()
+        .map(|count| u64::try_from(count).unwrap_or(u64::MAX))
+        .fold(RESERVED_FDS, u64::saturating_add)
 }
 
 /// Returns the hard limit, or `None` if it is unlimited.

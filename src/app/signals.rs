@@ -4,14 +4,12 @@ use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// A request to stop or reload the process.
+/// What a signal asks the process to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ControlEvent {
-    /// SIGTERM, SIGINT
+pub(super) enum SignalEvent {
+    /// The signal is SIGTERM or SIGINT.
     Stop,
-    /// `POST /drain` on the admin API
-    Drain,
-    /// SIGHUP, or `POST /reload` on the admin API
+    /// The signal is SIGHUP.
     Reload,
 }
 
@@ -34,12 +32,22 @@ impl Signals {
     }
 
     /// Waits for the next signal. Cancel-safe.
-    pub(super) async fn next(&mut self) -> ControlEvent {
+    pub(super) async fn next(&mut self) -> SignalEvent {
         // `recv` returns `None` only after runtime shutdown, when this future is no longer polled.
         tokio::select! {
-            _ = self.terminate.recv() => ControlEvent::Stop,
-            _ = self.interrupt.recv() => ControlEvent::Stop,
-            _ = self.hangup.recv() => ControlEvent::Reload,
+            _ = self.terminate.recv() => SignalEvent::Stop,
+            _ = self.interrupt.recv() => SignalEvent::Stop,
+            _ = self.hangup.recv() => SignalEvent::Reload,
+        }
+    }
+
+    /// Waits for SIGTERM or SIGINT, and discards any SIGHUP in the meantime. Cancel-safe.
+    pub(super) async fn wait_for_stop(&mut self) {
+        loop {
+            match self.next().await {
+                SignalEvent::Stop => return,
+                SignalEvent::Reload => {}
+            }
         }
     }
 }

@@ -22,6 +22,9 @@ use tokio_util::task::AbortOnDropHandle;
 /// Prevents a stalled systemd from blocking the proxy.
 const SEND_TIMEOUT: Duration = Duration::from_millis(200);
 
+/// The lower limit for the watchdog's timeout, because half of that timeout is a timer's period.
+const MIN_WATCHDOG_TIMEOUT: Duration = Duration::from_millis(1);
+
 /// A connection to systemd's notification socket. All methods are no-ops if there is no socket.
 #[derive(Debug, Default)]
 pub(super) struct SystemdNotifier {
@@ -34,13 +37,15 @@ impl SystemdNotifier {
     /// Connects to `$NOTIFY_SOCKET` if it is set. On failure, logs a warning and disables
     /// notifications.
     pub(super) fn from_environment() -> Self {
-        let Some(name) = env::var_os("NOTIFY_SOCKET").filter(|name| !name.is_empty()) else {
+        let name = env::var_os("NOTIFY_SOCKET").unwrap_or_default();
+        if name.is_empty() {
             return Self::default();
-        };
+        }
+
         match connect(&name) {
             Ok(socket) => Self {
                 socket: Some(socket),
-                watchdog_timeout: watchdog_timeout(|name| env::var_os(name), process::id()),
+                watchdog_timeout: watchdog_timeout(|variable| env::var_os(variable), process::id()),
             },
             Err(error) => {
                 tracing::warn!(
@@ -74,23 +79,30 @@ impl SystemdNotifier {
 
     /// Spawns a task that pings the watchdog twice per timeout period, so that systemd detects a
     /// stalled runtime. Drop the result to stop it.
+    #[must_use]
     pub(super) fn spawn_watchdog(&self) -> Option<AbortOnDropHandle<()>> {
         let socket = self.socket.as_ref()?.try_clone().ok()?;
-        let mut ticks = tokio::time::interval(self.watchdog_timeout? / 2);
+        let timeout = self.watchdog_timeout?;
+
+        let mut ticks = tokio::time::interval(timeout / 2);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        Some(AbortOnDropHandle::new(tokio::spawn(async move {
+
+        let task = tokio::spawn(async move {
             loop {
                 ticks.tick().await;
-                // Ignore errors: the next tick retries before the watchdog expires.
+                // An error is ignored, because the next tick retries before the watchdog expires.
                 let _ = rustix::net::send(&socket, b"WATCHDOG=1", SendFlags::DONTWAIT);
             }
-        })))
+        });
+        Some(AbortOnDropHandle::new(task))
     }
 
     fn send(&self, notification: &str) {
-        if let Some(socket) = &self.socket
-            && let Err(error) = socket.send(notification.as_bytes())
-        {
+        let Some(socket) = &self.socket else {
+            return;
+        };
+
+        if let Err(error) = socket.send(notification.as_bytes()) {
             tracing::warn!(%error, notification, "failed to notify systemd");
         }
     }
@@ -108,20 +120,32 @@ fn connect(name: &OsStr) -> io::Result<UnixDatagram> {
             ));
         }
     };
+
     let socket = UnixDatagram::unbound()?;
     socket.connect_addr(&address)?;
     socket.set_write_timeout(Some(SEND_TIMEOUT))?;
     Ok(socket)
 }
 
-/// Returns `$WATCHDOG_USEC`, unless `$WATCHDOG_PID` names another process.
+/// Returns `$WATCHDOG_USEC`, unless it is zero or `$WATCHDOG_PID` names another process than `pid`.
+/// `variable` looks up an environment variable.
 fn watchdog_timeout(variable: impl Fn(&str) -> Option<OsString>, pid: u32) -> Option<Duration> {
-    let number = |name| variable(name)?.to_str()?.parse::<u64>().ok();
-    let micros = number("WATCHDOG_USEC").filter(|&micros| micros > 0)?;
-    let is_this_process =
-        variable("WATCHDOG_PID").is_none() || number("WATCHDOG_PID") == Some(u64::from(pid));
-    // Enforce a 1 ms minimum, because half of this value is used as a timer period.
-    is_this_process.then_some(Duration::from_micros(micros.max(1000)))
+    let micros = parse_number(&variable("WATCHDOG_USEC")?)?;
+    if micros == 0 {
+        return None;
+    }
+
+    if let Some(watched_pid) = variable("WATCHDOG_PID")
+        && parse_number(&watched_pid) != Some(u64::from(pid))
+    {
+        return None;
+    }
+
+    Some(Duration::from_micros(micros).max(MIN_WATCHDOG_TIMEOUT))
+}
+
+fn parse_number(text: &OsStr) -> Option<u64> {
+    text.to_str()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -131,6 +155,7 @@ mod tests {
 
     use super::*;
 
+    /// Returns the timeout of process 7, given `$WATCHDOG_USEC` and `$WATCHDOG_PID`.
     fn timeout_for(usec: Option<&'static str>, pid: Option<&'static str>) -> Option<Duration> {
         let variable = move |name: &str| if name == "WATCHDOG_USEC" { usec } else { pid };
         watchdog_timeout(|name| variable(name).map(OsString::from), 7)
@@ -141,11 +166,14 @@ mod tests {
         let expected = Some(Duration::from_secs(30));
         assert_eq!(timeout_for(Some("30000000"), None), expected);
         assert_eq!(timeout_for(Some("30000000"), Some("7")), expected);
+
         assert_eq!(timeout_for(Some("30000000"), Some("8")), None);
         assert_eq!(timeout_for(Some("30000000"), Some("seven")), None);
+
         for invalid in [None, Some("0"), Some(""), Some("-1"), Some("30s")] {
             assert_eq!(timeout_for(invalid, None), None, "{invalid:?}");
         }
+
         assert_eq!(timeout_for(Some("1"), None), Some(Duration::from_millis(1)));
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use http::Request;
+use http::{Request, request::Parts};
 use oncegate_core::{
     idempotency::{
         FieldSource, IdempotencyKey, RecordId, RequestHead, StoredBody, StoredResponse, WallMillis,
@@ -40,121 +40,151 @@ impl TrialProbe<'_> {
         settings: &Settings,
         steps: &mut Vec<String>,
     ) -> Result<String, String> {
-        let Self {
-            route,
-            head,
-            body,
-            key,
-            record_id,
-            stamp,
-            started_at,
-        } = *self;
-        let RequestHead {
-            authority,
-            target,
-            headers,
-            ..
-        } = head;
-        let plan = route.policy.probe();
-        let plan = plan
-            .ok_or_else(|| format!("route `{}` does not set `unknown = \"probe\"`", route.name))?;
-        if stamp.is_none()
-            && plan
-                .placeholders()
-                .any(|placeholder| *placeholder == Placeholder::Stamp)
-        {
-            return Err(
-                "the probe is inconclusive: it needs a stamp, so pass one with --stamp".to_owned(),
-            );
+        let route = self.route;
+        let Some(plan) = route.policy.probe() else {
+            return Err(format!(
+                "route `{}` does not set `unknown = \"probe\"`",
+                route.name
+            ));
+        };
+
+        let needs_stamp = plan
+            .placeholders()
+            .any(|placeholder| *placeholder == Placeholder::Stamp);
+        if needs_stamp && self.stamp.is_none() {
+            let message = "the probe is inconclusive: it needs a stamp, so pass one with --stamp";
+            return Err(message.to_owned());
         }
-        let head = &mut Request::get(target)
-            .body(())
-            .map_err(|error| error.to_string())?
-            .into_parts()
-            .0;
-        head.headers.clone_from(headers);
-        let started_at = started_at.unwrap_or_else(timestamp::now);
-        let mut subject = Subject::new(
-            route,
-            head,
-            body,
-            key,
-            record_id,
-            FirstAttempt {
-                started_at,
-                stamp: None,
-            },
-        );
-        subject
-            .values
-            .extend(stamp.map(|stamp| (Placeholder::Stamp, stamp.to_owned())));
+
+        let parts = self.request_parts()?;
+        let subject = self.subject(&parts);
         let credentials = self.credentials(&subject.values);
+
         let api = &settings.upstream;
-        let destination = plan
+        let lookup_service = plan
             .upstream
             .as_ref()
-            .and_then(|url| settings.proxy.lookup_services.get(url))
-            .unwrap_or(api);
+            .and_then(|url| settings.proxy.lookup_services.get(url));
+        let destination = lookup_service.unwrap_or(api);
+        let authority = self.head.authority;
         let outcome =
-            run_for_operator(api, destination, route, head, authority, subject, steps).await;
-        for step in steps {
-            *step = credentials.iter().fold(step.clone(), |step, credential| {
-                step.replace(credential, "…")
-            });
-        }
-        match outcome.map_err(|reason| format!("the probe is inconclusive: {reason}"))? {
-            Proof::Executed(StoredResponse {
-                status: Some(status),
-                body: StoredBody::Full { bytes, .. },
-                ..
-            }) => Ok(format!(
-                "executed: a retry would get {} {}",
-                status.as_u16(),
-                String::from_utf8_lossy(&bytes)
-            )),
-            Proof::Executed(_) => {
-                Ok("executed: a retry would get 409 response-not-stored".to_owned())
+            run_for_operator(api, destination, route, &parts, authority, subject, steps).await;
+        redact(steps, &credentials);
+
+        match outcome {
+            Ok(Proof::Executed(response)) => Ok(describe_executed(&response)),
+            Ok(Proof::NotExecuted) => {
+                let description = if plan.settle.is_some() {
+                    "not executed: a retry would execute once probe.settle has passed"
+                } else {
+                    "not executed: a retry would get 409, because probe.settle is not set"
+                };
+                Ok(description.to_owned())
             }
-            Proof::NotExecuted => Ok(match plan.settle {
-                Some(_) => {
-                    "not executed: a retry would execute once probe.settle has passed".to_owned()
-                }
-                None => "not executed: a retry would get 409, because probe.settle is not set"
-                    .to_owned(),
-            }),
+            Err(reason) => Err(format!("the probe is inconclusive: {reason}")),
         }
+    }
+
+    /// Returns the sample's target and headers as the head of a GET request.
+    fn request_parts(&self) -> Result<Parts, String> {
+        let request = Request::get(self.head.target)
+            .body(())
+            .map_err(|error| error.to_string())?;
+
+        let (mut parts, ()) = request.into_parts();
+        parts.headers.clone_from(self.head.headers);
+        Ok(parts)
+    }
+
+    /// Collects the values for the probe's placeholders.
+    fn subject(&self, parts: &Parts) -> Subject {
+        let attempt = FirstAttempt {
+            started_at: self.started_at.unwrap_or_else(timestamp::now),
+            stamp: None,
+        };
+        let mut subject = Subject::new(
+            self.route,
+            parts,
+            self.body,
+            self.key,
+            self.record_id,
+            attempt,
+        );
+
+        // The operator's stamp is used as it was typed, without being parsed.
+        if let Some(stamp) = self.stamp {
+            subject.values.insert(Placeholder::Stamp, stamp.to_owned());
+        }
+        subject
     }
 
     /// Returns each spelling of the credentials that the probe's URL can contain. A redirect often
     /// repeats that URL.
     fn credentials(&self, values: &HashMap<Placeholder, String>) -> Vec<String> {
-        let scope = &self.route.policy.scope;
-        let mut credentials = Vec::new();
-        for pair in self.head.query().split('&') {
-            if let Some((name, value)) = form_urlencoded::parse(pair.as_bytes()).next()
-                && scope.query_names().any(|listed| listed == name)
+        let mut credentials = self.query_credentials();
+        for (placeholder, value) in values {
+            if let Placeholder::Field(field) = placeholder
+                && self.is_credential(field)
             {
-                credentials.extend([
-                    pair.split_once('=').unwrap_or_default().1.to_owned(),
-                    value.into_owned(),
-                ]);
+                credentials.push(value.clone());
             }
         }
-        let is_credential = |field: &FieldSource| {
-            is_credential_name(field.name())
-                || scope
-                    .sources
-                    .iter()
-                    .any(|source| source.name() == field.name())
-        };
-        let placeholders = values
-            .iter()
-            .filter(|(name, _)| matches!(name, Placeholder::Field(field) if is_credential(field)));
-        credentials.extend(placeholders.map(|(_, value)| value.clone()));
-        credentials.retain(|credential| !credential.is_empty());
+
         credentials
             .into_iter()
+            .filter(|credential| !credential.is_empty())
             .flat_map(|credential| [escape(&credential), credential])
             .collect()
     }
+
+    /// Returns the value of each query parameter that identifies the caller, both as it was sent
+    /// and decoded.
+    fn query_credentials(&self) -> Vec<String> {
+        let scope = &self.route.policy.scope;
+
+        let mut credentials = Vec::new();
+        for pair in self.head.query().split('&') {
+            let Some((name, decoded)) = form_urlencoded::parse(pair.as_bytes()).next() else {
+                continue;
+            };
+
+            if scope.query_names().any(|listed| listed == name) {
+                let (_, as_sent) = pair.split_once('=').unwrap_or_default();
+                credentials.push(as_sent.to_owned());
+                credentials.push(decoded.into_owned());
+            }
+        }
+        credentials
+    }
+
+    fn is_credential(&self, field: &FieldSource) -> bool {
+        let scope = &self.route.policy.scope;
+        let identifies_caller = scope
+            .sources
+            .iter()
+            .any(|source| source.name() == field.name());
+
+        identifies_caller || is_credential_name(field.name())
+    }
+}
+
+/// Replaces every occurrence of one of the `credentials` with an ellipsis.
+fn redact(lines: &mut [String], credentials: &[String]) {
+    for line in lines {
+        for credential in credentials {
+            *line = line.replace(credential, "…");
+        }
+    }
+}
+
+/// Says what a retry would get after the probe has stored `response`.
+fn describe_executed(response: &StoredResponse) -> String {
+    if let Some(status) = response.status
+        && let StoredBody::Full { bytes, .. } = &response.body
+    {
+        let body = String::from_utf8_lossy(bytes);
+        return format!("executed: a retry would get {} {body}", status.as_u16());
+    }
+
+    "executed: a retry would get 409 response-not-stored".to_owned()
 }
