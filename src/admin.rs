@@ -27,7 +27,7 @@ use axum::{
     routing::{get, post},
 };
 use http::{HeaderMap, StatusCode, header};
-use oncegate_core::routes::RouteTable;
+use oncegate_core::routes::{Route, RouteTable};
 use serde_json::{Value, json};
 use tokio::{
     net::TcpListener,
@@ -39,7 +39,7 @@ use self::{
     auth::Auth,
     error::ApiError,
     extract::Json,
-    readiness::{NotReady, ReadinessCheck},
+    readiness::{NotReady, ReadinessCheck, StoreCheck},
     token_file::TokenFile,
 };
 use crate::{
@@ -68,7 +68,10 @@ impl Settings {
     ///
     /// A failure is only logged, because the proxy can serve requests without the admin API.
     pub fn load_token_file(&mut self) {
-        let (Some(_), None, Some(file)) = (&self.listen, &self.token, &self.token_file) else {
+        if self.listen.is_none() || self.token.is_some() {
+            return;
+        }
+        let Some(file) = &self.token_file else {
             return;
         };
 
@@ -95,7 +98,7 @@ pub(crate) struct Admin {
     readiness_check: ReadinessCheck,
     store: Arc<Store>,
     shutdown: Shutdown,
-    /// Notified on each `POST /drain`.
+    /// Each `POST /drain` notifies this.
     pub(crate) drain: Notify,
     reloads: mpsc::Sender<ReloadRequest>,
     metrics: Arc<Metrics>,
@@ -115,17 +118,16 @@ impl Admin {
         report: Box<dyn Fn() -> Report + Send + Sync>,
     ) -> Arc<Self> {
         let readiness_check = ReadinessCheck::new(Arc::clone(&store), shutdown.clone());
-        let (auth, drain, configuration) = Default::default();
         Arc::new(Self {
-            auth,
+            auth: Arc::default(),
             readiness_check,
             store,
             shutdown,
-            drain,
+            drain: Notify::new(),
             reloads,
             metrics,
             report,
-            configuration,
+            configuration: ArcSwap::default(),
         })
     }
 
@@ -142,26 +144,20 @@ impl Admin {
         routes: &RouteTable,
         verifier: Option<Arc<Verifier>>,
     ) {
+        let has_protected_routes = routes.enforcing().next().is_some();
         self.readiness_check
-            .configure(routes.enforcing().next().is_some(), verifier);
-        let routes = routes.all().map(|route| {
-            json!({
-                "name": route.name.to_string(),
-                "mode": route.policy.mode.as_str(),
-                "methods": route.policy.methods.iter().map(http::Method::as_str).collect::<Vec<_>>(),
-                "host": route.matcher.host.as_ref().map(ToString::to_string),
-                "path": route.template(),
-            })
+            .configure(has_protected_routes, verifier);
+
+        let route_descriptions: Vec<_> = routes.all().map(describe_route).collect();
+        let configuration = json!({
+            "store": {
+                "kind": store.location.kind(),
+                "address": store.location.address(),
+                "namespace": store.namespace,
+            },
+            "routes": route_descriptions,
         });
-        let store::Settings {
-            location,
-            namespace,
-            ..
-        } = store;
-        self.configuration.store(Arc::new(json!({
-            "store": { "kind": location.kind(), "address": location.address(), "namespace": namespace },
-            "routes": routes.collect::<Vec<_>>(),
-        })));
+        self.configuration.store(Arc::new(configuration));
     }
 
     /// Serves until `stop` completes, then waits briefly for pending responses to be written.
@@ -180,27 +176,20 @@ impl Admin {
             .route("/drain", post(drain))
             .route("/reload", post(reload))
             .route("/overview", get(overview))
-            .route(
-                "/report",
-                get(async |State(admin): State<Arc<Self>>| Json((admin.report)())),
-            )
+            .route("/report", get(report))
             .method_not_allowed_fallback(method_not_allowed)
-            .fallback(async || {
-                ApiError::new(
-                    StatusCode::NOT_FOUND,
-                    "The admin API has no endpoint at this path.",
-                )
-            })
+            .fallback(not_found)
             .with_state(Arc::clone(self));
+
         // A layer on `token_routes` itself would run after routing, and axum would add an `Allow`
         // header to a 401.
-        let authenticated: Router =
-            Router::new()
-                .fallback_service(token_routes)
-                .layer(middleware::map_request_with_state(
-                    Arc::clone(&self.auth),
-                    auth::require_token,
-                ));
+        let require_token =
+            middleware::map_request_with_state(Arc::clone(&self.auth), auth::require_token);
+        let authenticated: Router = Router::new()
+            .fallback_service(token_routes)
+            .layer(require_token);
+
+        // These routes need no token. Every other path does, even one that does not exist.
         Router::new()
             .merge(console::router(authenticated.clone()))
             .route("/livez", get(async || "ok\n"))
@@ -214,55 +203,64 @@ impl Admin {
     }
 }
 
+/// Describes `route` for `/overview`.
+fn describe_route(route: &Route) -> Value {
+    let methods: Vec<_> = route
+        .policy
+        .methods
+        .iter()
+        .map(http::Method::as_str)
+        .collect();
+
+    json!({
+        "name": route.name.to_string(),
+        "mode": route.policy.mode.as_str(),
+        "methods": methods,
+        "host": route.matcher.host.as_ref().map(ToString::to_string),
+        "path": route.template(),
+    })
+}
+
 async fn readyz(
     State(admin): State<Arc<Admin>>,
     uri: http::Uri,
 ) -> Result<impl IntoResponse, ApiError> {
-    Ok(health_response(
-        admin
-            .readiness_check
-            .reasons(readiness::excludes_store(uri.query())?)
-            .await,
-    ))
+    let store_check = StoreCheck::from_query(uri.query())?;
+    let reasons = admin.readiness_check.reasons(store_check).await;
+    Ok(health_response(reasons))
 }
 
 async fn startupz(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
-    health_response(
-        admin
-            .readiness_check
-            .startup_reason()
-            .await
-            .into_iter()
-            .collect(),
-    )
+    let reason = admin.readiness_check.startup_reason().await;
+    health_response(Vec::from_iter(reason))
 }
 
+/// Responds with 200 if there are no `reasons`, and otherwise with 503.
 fn health_response(reasons: Vec<NotReady>) -> impl IntoResponse {
-    let reasons: Vec<_> = reasons.into_iter().map(NotReady::description).collect();
-    let status = if reasons.is_empty() {
+    let is_ready = reasons.is_empty();
+    let status = if is_ready {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
-    (
-        status,
-        Json(json!({ "ready": reasons.is_empty(), "reasons": reasons })),
-    )
+
+    let descriptions: Vec<_> = reasons.into_iter().map(NotReady::description).collect();
+    let body = json!({ "ready": is_ready, "reasons": descriptions });
+    (status, Json(body))
 }
 
 async fn metrics(State(admin): State<Arc<Admin>>, headers: HeaderMap) -> impl IntoResponse {
     let accept = headers
         .get(header::ACCEPT)
         .and_then(|accept| accept.to_str().ok());
+
     let (content_type, body) = admin.metrics.encode(accept);
     ([(header::CONTENT_TYPE, content_type)], body)
 }
 
 async fn openapi() -> impl IntoResponse {
-    (
-        [(header::CONTENT_TYPE, "application/json")],
-        include_str!("admin/openapi.json"),
-    )
+    let headers = [(header::CONTENT_TYPE, "application/json")];
+    (headers, include_str!("admin/openapi.json"))
 }
 
 async fn drain(
@@ -270,10 +268,12 @@ async fn drain(
     Extension(peer): Extension<SocketAddr>,
 ) -> impl IntoResponse {
     audit::requested(peer, "drain", "drain requested");
-    // Change the phase before responding, so that `/readyz` already fails when the client receives
-    // the 202.
+
+    // The phase changes before the response is sent, so that `/readyz` already fails when the
+    // client receives the 202.
     admin.shutdown.advance(Phase::NotReady);
     admin.drain.notify_one();
+
     (StatusCode::ACCEPTED, Json(json!({ "draining": true })))
 }
 
@@ -282,33 +282,47 @@ async fn reload(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<Reloaded>, ApiError> {
     audit::requested(peer, "reload", "reload requested");
-    let (request, result) = oneshot::channel();
-    // If nothing receives requests, this drops `request`, which ends the wait.
+
+    // If nothing receives requests, the failed send drops `request`, which ends the wait below.
+    let (request, reply) = oneshot::channel();
     let _ = admin.reloads.send(request).await;
-    match result.await {
-        Ok(Ok(reloaded)) => Ok(Json(reloaded)),
-        Ok(Err(reason)) => Err(ApiError::new(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            format!("not reloaded: {reason}"),
-        )),
-        Err(_) => Err(ApiError::conflict(
-            "not reloaded: the instance is shutting down, was interrupted by a signal, or is a \
-             demo",
-        )),
+
+    let Ok(result) = reply.await else {
+        let detail = "not reloaded: the instance is shutting down, was interrupted by a signal, \
+                      or is a demo";
+        return Err(ApiError::conflict(detail));
+    };
+
+    match result {
+        Ok(reloaded) => Ok(Json(reloaded)),
+        Err(reason) => {
+            let detail = format!("not reloaded: {reason}");
+            Err(ApiError::new(StatusCode::UNPROCESSABLE_ENTITY, detail))
+        }
     }
 }
 
 async fn overview(State(admin): State<Arc<Admin>>) -> impl IntoResponse {
-    let exclude_store = false;
-    let reasons = admin.readiness_check.reasons(exclude_store).await;
+    let reasons = admin.readiness_check.reasons(StoreCheck::Include).await;
+    let descriptions: Vec<_> = reasons.into_iter().map(NotReady::description).collect();
+
     Json(json!({
         "version": env!("CARGO_PKG_VERSION"),
         "since": timestamp::rfc3339(admin.metrics.started_at),
-        "ready": reasons.is_empty(),
-        "reasons": reasons.into_iter().map(NotReady::description).collect::<Vec<_>>(),
+        "ready": descriptions.is_empty(),
+        "reasons": descriptions,
         "routes": admin.metrics.route_totals(),
         "configuration": **admin.configuration.load(),
     }))
+}
+
+async fn report(State(admin): State<Arc<Admin>>) -> Json<Report> {
+    Json((admin.report)())
+}
+
+async fn not_found() -> ApiError {
+    let detail = "The admin API has no endpoint at this path.";
+    ApiError::new(StatusCode::NOT_FOUND, detail)
 }
 
 /// Responds with 405. axum adds the `Allow` header.

@@ -120,8 +120,10 @@ pub(crate) struct RecordDetails {
     pub(crate) resolved_by_probe: bool,
 }
 
+/// Describes a record's response, without its headers and body.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct ResponseInfo {
+    /// Whether the body was stored.
     pub(crate) stored: bool,
     pub(crate) status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -189,4 +191,5 @@ pub(crate) struct PurgePage {
     pub(crate) cursor: Option<String>,
 }
 
+/// The maximum number of records that one dry run of a purge lists.
 pub(crate) const MAX_PURGE_SAMPLE: usize = 100;

@@ -35,34 +35,34 @@ pub(super) struct AuditEntry<'a> {
 impl AuditEntry<'_> {
     /// Logs a successful change. `after` describes the record's new state.
     pub(super) fn changed(&self, after: &str) {
-        let Self {
-            peer,
-            action,
-            record_id,
-            route,
-            before,
-            force,
-            reason,
-        } = self;
         tracing::info!(
-            target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, after, force, reason,
+            target: AUDIT_TARGET,
+            audit = true,
+            peer = %self.peer,
+            action = self.action,
+            record_id = %self.record_id,
+            route = self.route,
+            before = self.before,
+            after,
+            force = self.force,
+            reason = self.reason,
             "record changed by operator"
         );
     }
 
     /// Logs a change that was rejected, or that the store did not confirm.
     pub(super) fn failed(&self, error: &str) {
-        let Self {
-            peer,
-            action,
-            record_id,
-            route,
-            before,
-            force,
-            reason,
-        } = self;
         tracing::info!(
-            target: AUDIT_TARGET, audit = true, %peer, action, %record_id, route, before, force, reason, error,
+            target: AUDIT_TARGET,
+            audit = true,
+            peer = %self.peer,
+            action = self.action,
+            record_id = %self.record_id,
+            route = self.route,
+            before = self.before,
+            force = self.force,
+            reason = self.reason,
+            error,
             "operator action failed"
         );
     }
@@ -80,25 +80,32 @@ pub(super) fn purge_ended(
     purged: usize,
     error: Option<&str>,
 ) {
-    let PurgeRequest {
-        route,
-        status,
-        older_than_seconds,
-        newer_than_seconds,
-        reason,
-        ..
-    } = request;
-    let statuses = (!status.is_empty()).then(|| status.join(","));
+    let statuses = if request.status.is_empty() {
+        None
+    } else {
+        Some(request.status.join(","))
+    };
+
     tracing::info!(
-        target: AUDIT_TARGET, audit = true, %peer, action = "purge", route, statuses, older_than_seconds,
-        newer_than_seconds, purged, reason, error,
+        target: AUDIT_TARGET,
+        audit = true,
+        %peer,
+        action = "purge",
+        route = request.route,
+        statuses,
+        older_than_seconds = request.older_than_seconds,
+        newer_than_seconds = request.newer_than_seconds,
+        purged,
+        reason = request.reason,
+        error,
         "records purged by operator"
     );
 }
 
-/// Logs requests that failed authorization. Rate-limited so that an attacker cannot flood the log.
+/// Logs requests that failed authorization.
 #[derive(Debug, Default)]
 pub(super) struct RejectionLog {
+    /// This allows ten lines per second, so that an attacker cannot flood the log.
     limiter: LogLimiter<1, (), 10>,
     /// Rejections that were not logged. The next line reports and resets this count.
     suppressed: AtomicU64,
@@ -112,16 +119,24 @@ impl RejectionLog {
         path: &str,
         status: StatusCode,
     ) {
-        if !self.limiter.allow() {
+        let is_allowed = self.limiter.allow();
+        if !is_allowed {
             self.suppressed.fetch_add(1, Relaxed);
             return;
         }
+
         let suppressed_lines = self.suppressed.swap(0, Relaxed);
-        let path = path
-            .get(..path.floor_char_boundary(MAX_LOGGED_PATH_BYTES))
-            .unwrap_or_default();
+        let end = path.floor_char_boundary(MAX_LOGGED_PATH_BYTES);
+        let truncated_path = path.get(..end).unwrap_or_default();
+
         tracing::info!(
-            target: AUDIT_TARGET, audit = true, %peer, %method, path, status = status.as_u16(), suppressed_lines,
+            target: AUDIT_TARGET,
+            audit = true,
+            %peer,
+            %method,
+            path = truncated_path,
+            status = status.as_u16(),
+            suppressed_lines,
             "unauthorized admin request"
         );
     }

@@ -23,53 +23,72 @@ pub(super) struct Auth {
 }
 
 impl Auth {
+    /// Replaces the token. Without one, every request fails [`Self::check`].
     pub(super) fn set_token(&self, token: Option<&str>) {
-        self.token_hash
-            .store(token.map(|token| Arc::new(Sha256::digest(token).into())));
+        let hash = token.map(|token| Arc::new(Sha256::digest(token).into()));
+        self.token_hash.store(hash);
     }
 
+    /// Checks that a request with these `headers` may use the endpoints that need the token.
+    ///
+    /// # Errors
+    /// Fails with 401 if the token is missing or incorrect, and with 403 if no token is configured
+    /// or the request comes from another site.
     pub(super) fn check(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let Some(expected) = self.token_hash.load_full() else {
+        let Some(expected_hash) = self.token_hash.load_full() else {
             let detail = "This endpoint is disabled because `admin.token` is not set. Only health \
-                 checks and /metrics work without a token.";
+                          checks and /metrics work without a token.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         };
-        let is_correct =
-            |token| verify_slices_are_equal(&Sha256::digest(token), &*expected).is_ok();
-        if !bearer_token(headers).ok().flatten().is_some_and(is_correct) {
+
+        if !has_token(headers, &expected_hash) {
             let detail = "The admin token is missing or incorrect. Send the value of `admin.token` \
-                 as `Authorization: Bearer TOKEN`.";
+                          as `Authorization: Bearer TOKEN`.";
             return Err(ApiError::new(StatusCode::UNAUTHORIZED, detail));
         }
-        // Reject requests from other sites, even with a valid token. DNS rebinding is not a threat,
-        // because browsers never attach a bearer token automatically, so any `Host` is accepted.
+
+        // A request from another site is rejected even with a valid token. Any `Host` is accepted,
+        // because browsers never attach a bearer token automatically, so DNS rebinding is harmless.
         if is_cross_origin(headers) {
             let detail = "Cross-origin requests are not allowed. Use the console at /ui/, or \
-                 remove the `Origin` header.";
+                          remove the `Origin` header.";
             return Err(ApiError::new(StatusCode::FORBIDDEN, detail));
         }
+
         Ok(())
     }
 }
 
-/// Prefers `Sec-Fetch-Site`, which stays correct behind a proxy that rewrites `Host`. Browsers send
-/// that header only to HTTPS and loopback addresses, so the fallback compares `Origin` with `Host`.
+/// Returns whether `headers` have exactly one bearer token, whose SHA-256 hash is `expected_hash`.
+fn has_token(headers: &HeaderMap, expected_hash: &[u8; 32]) -> bool {
+    let Ok(Some(token)) = bearer_token(headers) else {
+        return false;
+    };
+
+    verify_slices_are_equal(&Sha256::digest(token), expected_hash).is_ok()
+}
+
+/// Returns whether a browser may have sent the request for a page of another origin.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else {
         return false;
     };
+
+    // This header is preferred, because it stays correct behind a proxy that rewrites `Host`.
+    // Browsers send it only to HTTPS and loopback addresses.
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin";
     }
-    let authority = origin
-        .to_str()
-        .ok()
-        .and_then(|origin| origin.split_once("://"))
-        .map(|(_, authority)| authority);
-    let (Some(authority), Some(host)) = (authority, headers.get(header::HOST)) else {
+
+    let Ok(origin) = origin.to_str() else {
         return true;
     };
-    host != authority
+    let Some((_scheme, authority)) = origin.split_once("://") else {
+        return true;
+    };
+    headers
+        .get(header::HOST)
+        .is_none_or(|host| host != authority)
 }
 
 /// Middleware that rejects and logs requests that fail [`Auth::check`].
@@ -78,10 +97,13 @@ pub(super) async fn require_token(
     Extension(peer): Extension<SocketAddr>,
     request: Request,
 ) -> Result<Request, ApiError> {
-    auth.check(request.headers()).inspect_err(|error| {
+    if let Err(error) = auth.check(request.headers()) {
+        let path = request.uri().path();
         auth.rejections
-            .log(peer, request.method(), request.uri().path(), error.status)
-    })?;
+            .log(peer, request.method(), path, error.status);
+        return Err(error);
+    }
+
     Ok(request)
 }
 

@@ -9,49 +9,73 @@ use http::header;
 /// Records contain text from clients. Trusted Types without a policy makes the browser refuse to
 /// parse any string as HTML, so a mistake in the scripts cannot turn that text into markup.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors \
-     'none'; require-trusted-types-for 'script'; trusted-types 'none'";
+     img-src 'self'; connect-src 'self'; base-uri 'none'; form-action 'none'; \
+     frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 
 const JAVASCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The path, media type and content of each file.
-const FILES: [(&str, &str, &str); 10] = [
-    (
-        "/ui/",
-        "text/html; charset=utf-8",
-        include_str!("console/index.html"),
-    ),
-    (
-        "/ui/style.css",
-        "text/css; charset=utf-8",
-        include_str!("console/style.css"),
-    ),
-    (
-        "/ui/icon.svg",
-        "image/svg+xml",
-        include_str!("console/icon.svg"),
-    ),
-    ("/ui/api.js", JAVASCRIPT, include_str!("console/api.js")),
-    ("/ui/dom.js", JAVASCRIPT, include_str!("console/dom.js")),
-    ("/ui/main.js", JAVASCRIPT, include_str!("console/main.js")),
-    (
-        "/ui/overview.js",
-        JAVASCRIPT,
-        include_str!("console/overview.js"),
-    ),
-    ("/ui/queue.js", JAVASCRIPT, include_str!("console/queue.js")),
-    (
-        "/ui/record.js",
-        JAVASCRIPT,
-        include_str!("console/record.js"),
-    ),
-    (
-        "/ui/resolve.js",
-        JAVASCRIPT,
-        include_str!("console/resolve.js"),
-    ),
+/// A file that is compiled into the binary.
+struct StaticFile {
+    path: &'static str,
+    media_type: &'static str,
+    content: &'static str,
+}
+
+const FILES: &[StaticFile] = &[
+    StaticFile {
+        path: "/ui/",
+        media_type: "text/html; charset=utf-8",
+        content: include_str!("console/index.html"),
+    },
+    StaticFile {
+        path: "/ui/style.css",
+        media_type: "text/css; charset=utf-8",
+        content: include_str!("console/style.css"),
+    },
+    StaticFile {
+        path: "/ui/icon.svg",
+        media_type: "image/svg+xml",
+        content: include_str!("console/icon.svg"),
+    },
+    StaticFile {
+        path: "/ui/api.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/api.js"),
+    },
+    StaticFile {
+        path: "/ui/dom.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/dom.js"),
+    },
+    StaticFile {
+        path: "/ui/main.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/main.js"),
+    },
+    StaticFile {
+        path: "/ui/overview.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/overview.js"),
+    },
+    StaticFile {
+        path: "/ui/queue.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/queue.js"),
+    },
+    StaticFile {
+        path: "/ui/record.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/record.js"),
+    },
+    StaticFile {
+        path: "/ui/resolve.js",
+        media_type: JAVASCRIPT,
+        content: include_str!("console/resolve.js"),
+    },
 ];
 
+/// Returns the routes for the console's files, and redirects to them from `/` and `/ui`.
+///
 /// `fallback` gets the other methods on `/`, which is not a file of the console.
 pub(super) fn router<S: Clone + Send + Sync + 'static>(fallback: Router) -> Router<S> {
     // The target is relative, so that it also works behind a reverse proxy that adds a path prefix.
@@ -59,13 +83,14 @@ pub(super) fn router<S: Clone + Send + Sync + 'static>(fallback: Router) -> Rout
     let mut router = Router::new()
         .route("/", redirect().fallback_service(fallback))
         .route("/ui", redirect());
-    for (path, media_type, content) in FILES {
+
+    for file in FILES {
         let headers = [
-            (header::CONTENT_TYPE, media_type),
+            (header::CONTENT_TYPE, file.media_type),
             (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
             (header::REFERRER_POLICY, "no-referrer"),
         ];
-        router = router.route(path, get((headers, content)));
+        router = router.route(file.path, get((headers, file.content)));
     }
     router
 }

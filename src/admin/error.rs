@@ -47,6 +47,7 @@ impl IntoResponse for ApiError {
             .unwrap_or_default()
             .to_ascii_lowercase()
             .replace(' ', "-");
+
         // `error` repeats the problem in the format that Stripe SDKs expect, as in the proxy's own
         // error responses.
         let body = json!({
@@ -56,15 +57,14 @@ impl IntoResponse for ApiError {
             "detail": detail,
             "error": SdkError { category: status.into(), code: &code, message: &detail },
         });
-        let challenge = (status == StatusCode::UNAUTHORIZED)
-            .then_some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")]);
-        (
-            status,
-            challenge,
-            [(header::CONTENT_TYPE, "application/problem+json")],
-            format!("{body}\n"),
-        )
-            .into_response()
+
+        let challenge = if status == StatusCode::UNAUTHORIZED {
+            Some([(header::WWW_AUTHENTICATE, "Bearer realm=\"oncegate\"")])
+        } else {
+            None
+        };
+        let content_type = [(header::CONTENT_TYPE, "application/problem+json")];
+        (status, challenge, content_type, format!("{body}\n")).into_response()
     }
 }
 
@@ -78,12 +78,21 @@ impl From<StoreError> for ApiError {
     /// Includes the store's own message, so use this conversion only in endpoints that require the
     /// token.
     fn from(error: StoreError) -> Self {
-        let detail =
-            if let StoreError::Unreachable(cause) | StoreError::Indeterminate(cause) = &error {
+        let detail = match &error {
+            // The messages of these two errors do not include their cause.
+            StoreError::Unreachable(cause) | StoreError::Indeterminate(cause) => {
                 format!("{error}: {cause}")
-            } else {
-                error.to_string()
-            };
+            }
+            StoreError::Refused(_)
+            | StoreError::ReadOnly(_)
+            | StoreError::Frozen(_)
+            | StoreError::Suspended(_)
+            | StoreError::UnsafeClaim(_)
+            | StoreError::Busy
+            | StoreError::NotLoaded(_)
+            | StoreError::Corrupt(_) => error.to_string(),
+        };
+
         Self::new(StatusCode::SERVICE_UNAVAILABLE, detail)
     }
 }

@@ -22,22 +22,22 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Json<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<Self, ApiError> {
-        let body = Bytes::from_request(request, state).await.map_err(|_| {
-            ApiError::new(
-                StatusCode::PAYLOAD_TOO_LARGE,
-                "The request body is incomplete or larger than 1 MiB.",
-            )
-        })?;
+        let Ok(body) = Bytes::from_request(request, state).await else {
+            let detail = "The request body is incomplete or larger than 1 MiB.";
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, detail));
+        };
+
         // serde would also accept an array and map its elements to the fields by position.
         if !body.trim_ascii_start().starts_with(b"{") {
             return Err(ApiError::bad_request(
                 "The request body must be a JSON object.",
             ));
         }
-        let parsed = serde_json::from_slice(&body);
-        parsed
-            .map(Self)
-            .map_err(|error| ApiError::bad_request(format!("Invalid JSON request body: {error}.")))
+
+        let value = serde_json::from_slice(&body).map_err(|error| {
+            ApiError::bad_request(format!("Invalid JSON request body: {error}."))
+        })?;
+        Ok(Self(value))
     }
 }
 
@@ -60,13 +60,14 @@ impl<S: Send + Sync> FromRequestParts<S> for RecordPath {
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, ApiError> {
         // A segment that is not UTF-8 gets the same error as any other malformed ID.
-        let text = Path::<String>::from_request_parts(parts, state)
-            .await
-            .map(|path| path.0)
-            .unwrap_or_default();
+        let text = match Path::<String>::from_request_parts(parts, state).await {
+            Ok(Path(text)) => text,
+            Err(_) => String::new(),
+        };
         let id = text
             .parse()
             .map_err(|error| ApiError::bad_request(format!("Invalid record ID: {error}.")))?;
+
         match parts.uri.query() {
             None | Some("") => Ok(Self(id)),
             Some(query) => Err(ApiError::bad_request(format!(

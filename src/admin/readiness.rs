@@ -14,7 +14,10 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use tokio::{sync::Mutex, time::Instant};
+use tokio::{
+    sync::Mutex,
+    time::{Instant, timeout},
+};
 
 use super::error::ApiError;
 use crate::{
@@ -30,6 +33,14 @@ const PING_CACHE_TTL: Duration = Duration::from_millis(250);
 /// The timeout for pinging the store. It applies even if `store.timeout` is longer, because
 /// readiness probes typically time out after 1 to 3 seconds.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The suspensions that do not fail `/startupz`. They come from a store that has accepted the
+/// login, and they affect the old instances too.
+const SHARED_SUSPENSIONS: [SuspendReason; 3] = [
+    SuspendReason::Full,
+    SuspendReason::LowDisk,
+    SuspendReason::DataLoss,
+];
 
 /// Why an instance is not ready.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -57,13 +68,44 @@ impl NotReady {
     }
 }
 
+/// Whether the state of the store counts towards readiness.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StoreCheck {
+    Include,
+    Exclude,
+}
+
+impl StoreCheck {
+    /// Parses the query of `/readyz`. Anything but `exclude=store` is an error, so that a typo is
+    /// found before an outage.
+    pub(super) fn from_query(query: Option<&str>) -> Result<Self, ApiError> {
+        let parameters = form_urlencoded::parse(query.unwrap_or_default().as_bytes());
+
+        let mut check = Self::Include;
+        for (name, value) in parameters {
+            if name != "exclude" || value != "store" {
+                let detail = "The only query that /readyz accepts is `exclude=store`.";
+                return Err(ApiError::bad_request(detail));
+            }
+            check = Self::Exclude;
+        }
+        Ok(check)
+    }
+}
+
+/// A finished ping of the store.
+#[derive(Clone, Copy)]
+struct Ping {
+    finished_at: Instant,
+    result: Result<(), NotReady>,
+}
+
 /// Evaluates readiness on demand from the shutdown phase, the store and the JWT keys.
 pub(super) struct ReadinessCheck {
     store: Arc<Store>,
     shutdown: Shutdown,
-    /// The time and result of the last ping. The lock is held during a ping so that only one runs
-    /// at a time.
-    last_ping: Mutex<Option<(Instant, Result<(), NotReady>)>>,
+    /// This lock is held during a ping, so that only one runs at a time.
+    last_ping: Mutex<Option<Ping>>,
     /// The JWT verifier, if one is configured.
     verifier: ArcSwapOption<Verifier>,
     /// Whether any route enforces idempotency. If none does (for example, all routes are in shadow
@@ -90,7 +132,7 @@ impl ReadinessCheck {
     }
 
     /// Returns the reasons why the instance is not ready, or none if it is.
-    pub(super) async fn reasons(&self, exclude_store: bool) -> Vec<NotReady> {
+    pub(super) async fn reasons(&self, store_check: StoreCheck) -> Vec<NotReady> {
         let mut reasons = Vec::new();
         if self.shutdown.phase() > Phase::Running {
             reasons.push(NotReady::Draining);
@@ -98,14 +140,16 @@ impl ReadinessCheck {
         if !self.has_protected_routes.load(Relaxed) {
             return reasons;
         }
-        if !exclude_store && let Err(reason) = self.ping_store().await {
-            reasons.push(reason);
+
+        if store_check == StoreCheck::Include {
+            let ping = self.ping_store().await;
+            if let Err(reason) = ping {
+                reasons.push(reason);
+            }
         }
-        if self
-            .verifier
-            .load()
-            .as_ref()
-            .is_some_and(|verifier| verifier.readiness().is_err())
+
+        if let Some(verifier) = self.verifier.load().as_ref()
+            && verifier.readiness().is_err()
         {
             reasons.push(NotReady::NoSigningKeys);
         }
@@ -115,75 +159,72 @@ impl ReadinessCheck {
     /// Returns the reason if this instance has not shown that it can use its store, whatever the
     /// routes' modes.
     pub(super) async fn startup_reason(&self) -> Option<NotReady> {
-        // These come from a store that has accepted the login, and affect the old instances too.
-        const SHARED: [SuspendReason; 3] = [
-            SuspendReason::Full,
-            SuspendReason::LowDisk,
-            SuspendReason::DataLoss,
-        ];
-        let reason = self.ping_store().await.err()?;
+        let Err(reason) = self.ping_store().await else {
+            return None;
+        };
         let NotReady::Suspended(reported) = reason else {
             return Some(reason);
         };
-        // A full store may be unable to save the ID settings, and that suspension is the one that a
-        // ping reports.
-        let is_shared =
-            |shared: &SuspendReason| *shared == reported || self.store.is_suspended_for(*shared);
-        (!SHARED.iter().any(is_shared)).then_some(reason)
+
+        // A ping reports only one suspension, which can be the consequence of a shared one. For
+        // example, a full store may be unable to save the ID settings.
+        for shared in SHARED_SUSPENSIONS {
+            if shared == reported || self.store.is_suspended_for(shared) {
+                return None;
+            }
+        }
+        Some(reason)
     }
 
     /// Returns the reason if the store is not ready. Logs only when the result changes.
     async fn ping_store(&self) -> Result<(), NotReady> {
         let mut last_ping = self.last_ping.lock().await;
-        if let Some((at, result)) = *last_ping
-            && at.elapsed() < PING_CACHE_TTL
+        if let Some(ping) = *last_ping
+            && ping.finished_at.elapsed() < PING_CACHE_TTL
         {
-            return result;
+            return ping.result;
         }
-        let previous = last_ping.map(|(_, result)| result);
-        let ping = tokio::time::timeout(PING_TIMEOUT, self.store.ping())
-            .await
-            .ok();
-        let result = ping
-            .as_ref()
-            .map_or(Err(NotReady::StoreNoResponse), |ping| {
-                ping.as_ref().map_err(not_ready_reason).copied()
-            });
-        match (ping, previous) {
-            _ if previous == Some(result) => {}
-            (Some(Ok(())), Some(Err(reason))) => {
+
+        // `reply` is `None` if the ping timed out.
+        let reply = timeout(PING_TIMEOUT, self.store.ping()).await.ok();
+        let result = match &reply {
+            Some(Ok(())) => Ok(()),
+            Some(Err(error)) => Err(not_ready_reason(error)),
+            None => Err(NotReady::StoreNoResponse),
+        };
+
+        let previous = last_ping.map(|ping| ping.result);
+        if previous != Some(result) {
+            log_change(reply, previous);
+        }
+
+        *last_ping = Some(Ping {
+            finished_at: Instant::now(),
+            result,
+        });
+        result
+    }
+}
+
+/// Logs the `reply` to a ping whose result differs from the `previous` one.
+fn log_change(reply: Option<Result<(), StoreError>>, previous: Option<Result<(), NotReady>>) {
+    match reply {
+        Some(Ok(())) => {
+            if let Some(Err(reason)) = previous {
                 tracing::info!(
                     previous_reason = reason.description(),
                     "store is healthy again"
                 );
             }
-            (Some(Ok(())), _) => {}
-            (Some(Err(error)), _) => {
-                tracing::warn!(
-                    error = with_sources(&error),
-                    "not ready: store health check failed"
-                )
-            }
-            (None, _) => tracing::warn!("not ready: store health check timed out"),
         }
-        *last_ping = Some((Instant::now(), result));
-        result
-    }
-}
-
-/// Parses the query of `/readyz`. Anything but `exclude=store` is an error, so that a typo is found
-/// before an outage.
-pub(super) fn excludes_store(query: Option<&str>) -> Result<bool, ApiError> {
-    let mut excludes_store = false;
-    for (name, value) in form_urlencoded::parse(query.unwrap_or_default().as_bytes()) {
-        if name != "exclude" || value != "store" {
-            return Err(ApiError::bad_request(
-                "The only query that /readyz accepts is `exclude=store`.",
-            ));
+        Some(Err(error)) => {
+            tracing::warn!(
+                error = with_sources(&error),
+                "not ready: store health check failed"
+            );
         }
-        excludes_store = true;
+        None => tracing::warn!("not ready: store health check timed out"),
     }
-    Ok(excludes_store)
 }
 
 fn not_ready_reason(error: &StoreError) -> NotReady {

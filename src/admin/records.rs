@@ -57,7 +57,8 @@ async fn list(
     query: Result<Query<ListQuery>, QueryRejection>,
 ) -> Result<Json<RecordPage>, ApiError> {
     let Query(query) = query?;
-    list::page(&admin.store, &query).await.map(Json)
+    let page = list::page(&admin.store, &query).await?;
+    Ok(Json(page))
 }
 
 async fn reindex(
@@ -65,10 +66,13 @@ async fn reindex(
     Extension(peer): Extension<SocketAddr>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
     audit::requested(peer, "reindex", "index rebuild requested");
-    // Only marks the index of unresolved records as incomplete. `store::checks::unresolved` then rebuilds
-    // it.
+
+    // A restart only marks the index of unresolved records as incomplete.
+    // `store::checks::unresolved` then rebuilds it.
     let restart = true;
-    let rebuilding = admin.store.rebuild_index(restart).await? == IndexProgress::Rebuilding;
+    let progress = admin.store.rebuild_index(restart).await?;
+
+    let rebuilding = progress == IndexProgress::Rebuilding;
     Ok(Json(serde_json::json!({ "rebuilding": rebuilding })))
 }
 
@@ -97,7 +101,9 @@ async fn purge(
             "This endpoint takes no query parameters. Put them in the JSON body.",
         ));
     }
-    purge::page(&admin.store, peer, &request).await.map(Json)
+
+    let page = purge::page(&admin.store, peer, &request).await?;
+    Ok(Json(page))
 }
 
 async fn resolve_or_release<R: TryInto<Change, Error = String>>(
@@ -107,10 +113,8 @@ async fn resolve_or_release<R: TryInto<Change, Error = String>>(
     Json(request): Json<R>,
 ) -> Result<Json<StateChange>, ApiError> {
     let change = request.try_into().map_err(ApiError::bad_request)?;
-    change
-        .apply(&admin.store, &admin.metrics, peer, id)
-        .await
-        .map(Json)
+    let state_change = change.apply(&admin.store, &admin.metrics, peer, id).await?;
+    Ok(Json(state_change))
 }
 
 #[cfg(test)]
@@ -119,7 +123,7 @@ mod tests {
     use futures_util::FutureExt;
     use http::StatusCode;
     use oncegate_core::idempotency::{
-        StoredBody,
+        StoredBody, StoredResponse,
         protocol::operator::{OperatorAction, Resolution},
     };
     use serde::de::DeserializeOwned;
@@ -127,26 +131,57 @@ mod tests {
     use super::*;
 
     fn parse_query(text: &str) -> Result<(), ApiError> {
-        let Query(query) = Query::try_from_uri(&format!("/records?{text}").parse().unwrap())?;
-        list::cursor_and_limit(&query).map(drop)
+        let uri = format!("/records?{text}").parse().unwrap();
+        let Query(query) = Query::<ListQuery>::try_from_uri(&uri)?;
+
+        list::parse_cursor(query.cursor.as_deref())?;
+        list::check_limit(query.limit)?;
+        Ok(())
     }
 
-    fn parse<R: DeserializeOwned + TryInto<Change, Error = String>>(
-        body: &str,
-    ) -> Result<Change, String> {
-        let extracted =
-            Json::<R>::from_request(Request::new(body.to_owned().into()), &()).now_or_never();
-        extracted
-            .expect("the body is in memory")
-            .map_err(|error| error.detail)?
-            .0
-            .try_into()
+    /// Extracts and validates `body` as a request of type `R`.
+    fn parse<R>(body: &str) -> Result<Change, String>
+    where
+        R: DeserializeOwned + TryInto<Change, Error = String>,
+    {
+        let request = Request::new(body.to_owned().into());
+        let extracted = Json::<R>::from_request(request, &())
+            .now_or_never()
+            .expect("the body is in memory");
+
+        let Json(parsed) = extracted.map_err(|error| error.detail)?;
+        parsed.try_into()
+    }
+
+    /// Asserts that `body` is not a valid `R`, and that the error contains `cause`.
+    #[track_caller]
+    fn assert_rejected<R>(body: &str, cause: &str)
+    where
+        R: DeserializeOwned + TryInto<Change, Error = String>,
+    {
+        let Err(error) = parse::<R>(body) else {
+            panic!("{body} was accepted");
+        };
+        assert!(error.contains(cause), "{body}: {error}");
+    }
+
+    fn resolve_action(body: &str) -> OperatorAction {
+        parse::<ResolveRequest>(body).unwrap().action
+    }
+
+    /// Returns the response that `action` stores for replay.
+    #[track_caller]
+    fn response_of(action: OperatorAction) -> StoredResponse {
+        let OperatorAction::Resolve(Resolution::Executed(Some(response))) = action else {
+            panic!("expected a stored response, got {action:?}");
+        };
+        response
     }
 
     #[test]
     fn query_error_names_invalid_parameter() {
-        let id = "00".repeat(32);
-        for good in [
+        let id_cursor = format!("cursor=b{}", "00".repeat(32));
+        let valid = [
             "",
             "&",
             "state=unknown",
@@ -154,11 +189,14 @@ mod tests {
             "route=a+b%2Fc",
             "cursor=",
             "cursor=s0-1f&limit=1",
-        ] {
-            parse_query(good).unwrap_or_else(|error| panic!("{good}: {error:?}"));
+            &id_cursor,
+        ];
+        for query in valid {
+            parse_query(query).unwrap_or_else(|error| panic!("{query}: {error:?}"));
         }
-        parse_query(&format!("cursor=b{id}")).unwrap();
-        for (bad, part) in [
+
+        // Each row has a query and a part of its error message.
+        let invalid = [
             ("stat=unknown", "`stat`"),
             ("=x", "``"),
             ("state=expired", "state: unknown variant"),
@@ -171,15 +209,17 @@ mod tests {
             ("cursor=b00", "`cursor`"),
             ("state=unknown&state=unknown", "duplicate field `state`"),
             ("token=s3cret", "`token`"),
-        ] {
-            let error = parse_query(bad).expect_err(bad).detail;
-            assert!(error.contains(part), "{bad}: {error}");
+        ];
+        for (query, cause) in invalid {
+            let error = parse_query(query).expect_err(query).detail;
+            assert!(error.contains(cause), "{query}: {error}");
         }
     }
 
     #[test]
     fn invalid_body_error_names_cause() {
-        for (bad, part) in [
+        // Each row has a body and a part of its error message.
+        let cases = [
             ("", "JSON"),
             ("[]", "JSON"),
             ("{}", "executed"),
@@ -189,46 +229,6 @@ mod tests {
             (r#"{"executed": true, "reason": 1}"#, "JSON"),
             (r#"{"executed": "yes", "reason": "r"}"#, "JSON"),
             (
-                r#"{"executed": true, "reason": "r", "executed": false}"#,
-                "executed",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "force": true}"#,
-                "`force`",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "body": "x"}"#,
-                "status",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "content_type": "a/b"}"#,
-                "status",
-            ),
-            (r#"{"executed": true, "reason": "r", "status": 99}"#, "99"),
-            (r#"{"executed": true, "reason": "r", "status": 103}"#, "103"),
-            (r#"{"executed": true, "reason": "r", "status": 600}"#, "600"),
-            (
-                r#"{"executed": true, "reason": "r", "status": 70000}"#,
-                "JSON",
-            ),
-            (r#"{"executed": true, "reason": "r", "status": -1}"#, "JSON"),
-            (
-                r#"{"executed": true, "reason": "r", "status": 204, "body": "x"}"#,
-                "204",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "status": 304, "content_type": "a/b"}"#,
-                "304",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "status": 200, "content_type": "a/b\r\nx: y"}"#,
-                "content_type",
-            ),
-            (
-                r#"{"executed": true, "reason": "r", "status": 200, "content_type": "text"}"#,
-                "content_type",
-            ),
-            (
                 r#"{"executed": false, "reason": "r", "status": 200}"#,
                 "not executed",
             ),
@@ -236,69 +236,110 @@ mod tests {
                 r#"{"executed": false, "reason": "r", "body": "x"}"#,
                 "status",
             ),
-        ] {
-            let error = parse::<ResolveRequest>(bad).map(|_| ()).expect_err(bad);
-            assert!(error.contains(part), "{bad}: {error}");
+        ];
+
+        for (body, cause) in cases {
+            assert_rejected::<ResolveRequest>(body, cause);
         }
-        for (bad, part) in [
+    }
+
+    #[test]
+    fn invalid_optional_member_error_names_cause() {
+        // Each row has the members that are added to a valid body, and a part of the error message.
+        let cases = [
+            (r#""executed": false"#, "executed"),
+            (r#""force": true"#, "`force`"),
+            (r#""body": "x""#, "status"),
+            (r#""content_type": "a/b""#, "status"),
+            (r#""status": 99"#, "99"),
+            (r#""status": 103"#, "103"),
+            (r#""status": 600"#, "600"),
+            (r#""status": 70000"#, "JSON"),
+            (r#""status": -1"#, "JSON"),
+            (r#""status": 204, "body": "x""#, "204"),
+            (r#""status": 304, "content_type": "a/b""#, "304"),
+            (
+                r#""status": 200, "content_type": "a/b\r\nx: y""#,
+                "content_type",
+            ),
+            (r#""status": 200, "content_type": "text""#, "content_type"),
+        ];
+
+        for (members, cause) in cases {
+            let body = format!(r#"{{"executed": true, "reason": "r", {members}}}"#);
+            assert_rejected::<ResolveRequest>(&body, cause);
+        }
+    }
+
+    #[test]
+    fn invalid_release_body_error_names_cause() {
+        // Each row has a body and a part of its error message.
+        let cases = [
             ("{}", "reason"),
             (r#"{"reason": ""}"#, "reason"),
             (r#"{"reason": "r", "executed": true}"#, "`executed`"),
             (r#"{"reason": "r", "force": "yes"}"#, "JSON"),
             (r#"[true, "r"]"#, "JSON object"),
-        ] {
-            let error = parse::<ReleaseRequest>(bad).map(|_| ()).expect_err(bad);
-            assert!(error.contains(part), "{bad}: {error}");
+        ];
+        for (body, cause) in cases {
+            assert_rejected::<ReleaseRequest>(body, cause);
         }
-        let long = format!(r#"{{"reason": "{}"}}"#, "r".repeat(501));
-        assert!(parse::<ReleaseRequest>(&long).is_err());
+
+        let long_reason = format!(r#"{{"reason": "{}"}}"#, "r".repeat(501));
+        assert_rejected::<ReleaseRequest>(&long_reason, "longer than 500");
     }
 
     #[test]
     fn valid_body_parses_to_action() {
-        let change = r#"{"executed": true, "status": 201, "body": "{\"id\":1}", "content_type": "application/json", "reason": " seen in the ledger\n"}"#;
-        let change = parse::<ResolveRequest>(change).unwrap();
+        let body = r#"{
+            "executed": true,
+            "status": 201,
+            "body": "{\"id\":1}",
+            "content_type": "application/json",
+            "reason": " seen in the ledger\n"
+        }"#;
+
+        let change = parse::<ResolveRequest>(body).unwrap();
+
         assert_eq!(change.reason, "seen in the ledger");
-        let OperatorAction::Resolve(Resolution::Executed(Some(response))) = change.action else {
-            panic!("{:?}", change.action)
-        };
+        let response = response_of(change.action);
         assert_eq!(response.status, Some(StatusCode::CREATED));
         assert_eq!(response.headers.len(), 1);
-        assert_eq!(response.headers[0].1, "application/json");
-        assert_eq!(
-            response.body,
-            StoredBody::Full {
-                bytes: r#"{"id":1}"#.into(),
-                trailers: Vec::new()
-            }
-        );
+        let (_, content_type) = &response.headers[0];
+        assert_eq!(content_type, "application/json");
+        let expected_body = StoredBody::Full {
+            bytes: r#"{"id":1}"#.into(),
+            trailers: Vec::new(),
+        };
+        assert_eq!(response.body, expected_body);
+    }
 
-        let parse_action = |text: &str| parse::<ResolveRequest>(text).unwrap().action;
+    #[test]
+    fn response_and_its_body_are_optional() {
+        let executed = resolve_action(r#"{"executed": true, "reason": "r"}"#);
         assert_eq!(
-            parse_action(r#"{"executed": true, "reason": "r"}"#),
+            executed,
             OperatorAction::Resolve(Resolution::Executed(None))
         );
+
+        let not_executed = resolve_action(r#"{"executed": false, "reason": "r"}"#);
         assert_eq!(
-            parse_action(r#"{"executed": false, "reason": "r"}"#),
+            not_executed,
             OperatorAction::Resolve(Resolution::NotExecuted)
         );
-        let OperatorAction::Resolve(Resolution::Executed(Some(empty))) =
-            parse_action(r#"{"executed": true, "status": 204, "reason": "r"}"#)
-        else {
-            panic!("expected a stored response")
-        };
-        assert_eq!(
-            (empty.status, empty.headers.len()),
-            (Some(StatusCode::NO_CONTENT), 0)
-        );
-        for (text, force) in [
-            (r#"{"reason": "r"}"#, false),
-            (r#"{"reason": "r", "force": true}"#, true),
-        ] {
-            assert_eq!(
-                parse::<ReleaseRequest>(text).unwrap().action,
-                OperatorAction::Release { force }
-            );
-        }
+
+        let status_only = resolve_action(r#"{"executed": true, "status": 204, "reason": "r"}"#);
+        let response = response_of(status_only);
+        assert_eq!(response.status, Some(StatusCode::NO_CONTENT));
+        assert!(response.headers.is_empty());
+    }
+
+    #[test]
+    fn release_is_forced_only_on_request() {
+        let plain = parse::<ReleaseRequest>(r#"{"reason": "r"}"#).unwrap();
+        assert_eq!(plain.action, OperatorAction::Release { force: false });
+
+        let forced = parse::<ReleaseRequest>(r#"{"reason": "r", "force": true}"#).unwrap();
+        assert_eq!(forced.action, OperatorAction::Release { force: true });
     }
 }

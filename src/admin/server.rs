@@ -41,18 +41,29 @@ use super::{auth::Auth, error::ApiError};
 use crate::{BoxError, telemetry::log::with_sources};
 
 const MAX_CONNECTIONS: usize = 64;
+
+/// How long the listener pauses after it has failed to accept a connection.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
+
+/// How long a client may take to send the request line and headers.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The maximum lifetime of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How long pending responses may take after the listener stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_millis(150);
+
 /// The maximum size of the request line and headers.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
-/// Large enough for a resolve request that includes a response body to replay.
-const MAX_AUTHORIZED_BODY_BYTES: usize = 1 << 20;
+
+/// The body limit for requests with a valid token. A resolve request can include a response body.
+const MAX_AUTHORIZED_BODY_BYTES: usize = 1024 * 1024;
+
 /// The body limit for requests without a valid token. Their body is unused but must still be read:
 /// closing a socket with unread data resets the connection, and the client may lose the response.
-const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 << 10;
+const MAX_UNAUTHORIZED_BODY_BYTES: usize = 64 * 1024;
+
 /// An oversized body is read and discarded up to this multiple of its limit, so that the client
 /// receives the error response instead of a connection reset.
 const BODY_DISCARD_FACTOR: usize = 4;
@@ -70,72 +81,88 @@ pub(super) async fn serve(
         () = accept(listener, router, auth, &tracker) => {}
         () = stop => {}
     }
+
     tracker.close();
     let _ = timeout(SHUTDOWN_GRACE, tracker.wait()).await;
 }
 
+/// Accepts connections and serves each in a task of `tracker`.
 async fn accept(listener: TcpListener, router: Router, auth: Arc<Auth>, tracker: &TaskTracker) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    // The open connections, oldest first.
+    // This lists the open connections, oldest first.
     let mut open: Vec<Weak<Connection>> = Vec::new();
+
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Usually the process is temporarily out of file descriptors. Back off to avoid a
-                // busy loop.
+                // Usually the process is temporarily out of file descriptors, so retrying at once
+                // would be a busy loop.
                 tracing::warn!(
                     error = with_sources(&error),
                     "failed to accept an admin connection"
                 );
-                sleep(Duration::from_millis(100)).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
+
         open.retain(|connection| connection.strong_count() > 0);
-        // At the limit, evict the oldest connection that is still receiving its request. `swap`
-        // clears its flag, so it is chosen only once. If there is none, all are already being
-        // served, so one will close soon anyway.
-        if permits.available_permits() == 0
-            && let Some(oldest) = open
-                .iter()
-                .filter_map(Weak::upgrade)
-                .find(|open| open.evictable.swap(false, Relaxed))
-        {
-            tracing::debug!(peer = %oldest.peer, "admin connection limit reached, closed oldest incomplete request");
-            oldest.evicted.notify_one();
+        if permits.available_permits() == 0 {
+            evict_oldest_incomplete(&open);
         }
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else {
             return;
         };
-        let (router, auth) = (router.clone(), Arc::clone(&auth));
+
         let connection = Arc::new(Connection {
             peer,
-            router,
-            auth,
-            evictable: true.into(),
+            router: router.clone(),
+            auth: Arc::clone(&auth),
+            evictable: AtomicBool::new(true),
             evicted: Notify::new(),
         });
         open.push(Arc::downgrade(&connection));
+
         tracker.spawn(async move {
             tokio::select! {
                 _ = timeout(CONNECTION_TIMEOUT, connection.serve(stream)) => {}
                 () = connection.evicted.notified() => {}
             }
-            // Leave `open` before freeing the permit. Otherwise `accept` could evict this
-            // connection and free nothing.
+
+            // The connection must leave `open` before its permit is freed. Otherwise `accept` could
+            // evict this connection and free nothing.
             drop(connection);
             drop(permit);
         });
     }
 }
 
+/// Closes the oldest connection that is still receiving its request. If there is none, all are
+/// already being served, so one will close soon anyway.
+fn evict_oldest_incomplete(open: &[Weak<Connection>]) {
+    for connection in open.iter().filter_map(Weak::upgrade) {
+        // Clearing the flag ensures that a connection is chosen only once.
+        let was_evictable = connection.evictable.swap(false, Relaxed);
+        if was_evictable {
+            tracing::debug!(
+                peer = %connection.peer,
+                "admin connection limit reached, closed oldest incomplete request"
+            );
+            connection.evicted.notify_one();
+            return;
+        }
+    }
+}
+
+/// The state of one client connection.
 struct Connection {
     peer: SocketAddr,
     router: Router,
     auth: Arc<Auth>,
     /// True until the request has been fully received or the connection has been evicted.
     evictable: AtomicBool,
+    /// Notifying this closes the connection.
     evicted: Notify,
 }
 
@@ -151,32 +178,42 @@ impl Connection {
                 service_fn(|request| self.respond(request)),
             )
             .await;
+
         if let Err(error) = result {
-            tracing::debug!(peer = %self.peer, error = with_sources(&error), "admin connection failed");
+            tracing::debug!(
+                peer = %self.peer,
+                error = with_sources(&error),
+                "admin connection failed"
+            );
         }
     }
 
     async fn respond(&self, request: Request<Incoming>) -> Result<Response, Infallible> {
         let (mut head, body) = request.into_parts();
         head.extensions.insert(self.peer);
-        let authorized = self.auth.check(&head.headers).is_ok();
-        let limit = if authorized {
+
+        let is_authorized = self.auth.check(&head.headers).is_ok();
+        let limit = if is_authorized {
             MAX_AUTHORIZED_BODY_BYTES
         } else {
             MAX_UNAUTHORIZED_BODY_BYTES
         };
+        let read_result = read_body(body, limit).await;
+        self.evictable.store(false, Relaxed);
+
         // A read error is passed on in the body, so that authentication and routing errors take
         // precedence over it.
-        let body = Body::from_stream(stream::iter([read_body(body, limit).await]));
-        self.evictable.store(false, Relaxed);
-        // Spawned so that an operator's change is completed and audited even if the client
-        // disconnects.
-        let handler = tokio::spawn(
-            TowerToHyperService::new(self.router.clone()).call(Request::from_parts(head, body)),
-        );
+        let buffered_body = Body::from_stream(stream::iter([read_result]));
+        let request = Request::from_parts(head, buffered_body);
+
+        // The handler runs in its own task, so that an operator's change is completed and audited
+        // even if the client disconnects.
+        let service = TowerToHyperService::new(self.router.clone());
+        let handler = tokio::spawn(service.call(request));
         let result = handler
             .await
             .map_err(|_| ApiError::internal("The request handler panicked. See the oncegate log."));
+
         let headers = [
             (header::CACHE_CONTROL, "no-store"),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -189,7 +226,9 @@ impl Connection {
 /// of the excess.
 async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
     let mut body = Limited::new(body, limit * BODY_DISCARD_FACTOR);
-    let (mut collected, mut length) = (Vec::new(), 0);
+    let mut collected = Vec::new();
+    let mut length = 0;
+
     while let Some(frame) = body.frame().await {
         let data = frame?.into_data().unwrap_or_default();
         length += data.len();
@@ -197,9 +236,9 @@ async fn read_body(body: Incoming, limit: usize) -> Result<Vec<u8>, BoxError> {
             collected.extend_from_slice(&data);
         }
     }
-    if length <= limit {
-        Ok(collected)
-    } else {
-        Err("the request body is too large".into())
+
+    if length > limit {
+        return Err("the request body is too large".into());
     }
+    Ok(collected)
 }

@@ -10,6 +10,7 @@ use oncegate_core::idempotency::record::codec::DecodeError;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
+    time::timeout,
 };
 
 use super::*;
@@ -19,34 +20,11 @@ use crate::store::{
     tests::{Faults, stub},
 };
 
+/// An admin API over a stub store.
 struct Fixture {
     admin: Arc<Admin>,
     faults: Arc<parking_lot::Mutex<Faults>>,
     shutdown: Shutdown,
-}
-
-fn fixture(token: Option<&str>) -> Fixture {
-    let (store, faults) = stub();
-    let shutdown = Shutdown::default();
-    let settings = Settings {
-        listen: None,
-        token_file: None,
-        token: token.map(str::to_owned),
-    };
-    let (reloads, _) = mpsc::channel(1);
-    let admin = Admin::new(
-        store,
-        shutdown.clone(),
-        reloads,
-        Metrics::new(),
-        Box::new(Report::default),
-    );
-    admin.set_token(&settings);
-    Fixture {
-        admin,
-        faults,
-        shutdown,
-    }
 }
 
 #[derive(Debug, PartialEq)]
@@ -56,19 +34,51 @@ struct TestResponse {
     body: String,
 }
 
+/// Creates the error with which the stub store answers a ping.
+type PingError = fn() -> StoreError;
+
 impl Fixture {
-    async fn request(&self, method: Method, path: &str, authorization: &[&str]) -> TestResponse {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .extension(SocketAddr::from(([127, 0, 0, 1], 1)));
-        for line in authorization {
-            request = request.header(header::AUTHORIZATION, *line);
+    fn new(token: Option<&str>) -> Self {
+        let (store, faults) = stub();
+        let shutdown = Shutdown::default();
+        let (reloads, _) = mpsc::channel(1);
+
+        let admin = Admin::new(
+            store,
+            shutdown.clone(),
+            reloads,
+            Metrics::new(),
+            Box::new(Report::default),
+        );
+        admin.set_token(&settings_with_token(token));
+
+        Self {
+            admin,
+            faults,
+            shutdown,
         }
-        let request = request.body(Body::empty()).expect("valid request");
-        let Ok(response) = TowerToHyperService::new(self.admin.router())
-            .call(request)
-            .await;
+    }
+
+    async fn get(&self, path: &str) -> TestResponse {
+        self.request(Method::GET, path, &[]).await
+    }
+
+    async fn post(&self, path: &str, authorization: &[&str]) -> TestResponse {
+        self.request(Method::POST, path, authorization).await
+    }
+
+    /// Calls the router directly, with one `Authorization` header per element of `authorization`.
+    async fn request(&self, method: Method, path: &str, authorization: &[&str]) -> TestResponse {
+        let peer = SocketAddr::from(([127, 0, 0, 1], 1));
+        let mut builder = Request::builder().method(method).uri(path).extension(peer);
+        for line in authorization {
+            builder = builder.header(header::AUTHORIZATION, *line);
+        }
+        let request = builder.body(Body::empty()).expect("valid request");
+
+        let service = TowerToHyperService::new(self.admin.router());
+        let Ok(response) = service.call(request).await;
+
         let (mut head, body) = response.into_parts();
         // axum sets this header on some responses, and hyper adds it to the rest.
         head.headers.remove(header::CONTENT_LENGTH);
@@ -79,28 +89,58 @@ impl Fixture {
             body: String::from_utf8_lossy(&body).into_owned(),
         }
     }
+
+    /// Serves on a free port until the test ends, and returns the address.
+    async fn listen(&self) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address");
+
+        tokio::spawn(Arc::clone(&self.admin).serve(listener, std::future::pending()));
+        address
+    }
+}
+
+fn settings_with_token(token: Option<&str>) -> Settings {
+    Settings {
+        listen: None,
+        token: token.map(str::to_owned),
+        token_file: None,
+    }
+}
+
+async fn connect_and_send(address: SocketAddr, text: &str) -> TcpStream {
+    let mut client = TcpStream::connect(address).await.expect("a connection");
+    client.write_all(text.as_bytes()).await.expect("written");
+    client
+}
+
+/// Returns the response to `GET /readyz` if the store's ping fails with `error`.
+async fn readiness_with(error: PingError) -> TestResponse {
+    let fixture = Fixture::new(None);
+    fixture.faults.lock().ping_error = Some(error);
+    fixture.get("/readyz").await
 }
 
 #[tokio::test]
 async fn rejection_does_not_depend_on_path_or_method() {
+    let paths = [
+        "*",
+        "/drain",
+        "/reload",
+        "/report",
+        "/records?limit=x",
+        "/records/%ff",
+        "/records/x/resolve",
+    ];
+
     for token in [None, Some("t")] {
-        let fixture = fixture(token);
-        let expected = fixture.request(Method::GET, "/nothing", &[]).await;
-        for path in [
-            "*",
-            "/drain",
-            "/reload",
-            "/report",
-            "/records?limit=x",
-            "/records/%ff",
-            "/records/x/resolve",
-        ] {
+        let fixture = Fixture::new(token);
+        let expected = fixture.get("/nothing").await;
+
+        for path in paths {
             for method in [Method::GET, Method::POST, Method::OPTIONS, Method::CONNECT] {
-                assert_eq!(
-                    fixture.request(method.clone(), path, &[]).await,
-                    expected,
-                    "{method} {path}"
-                );
+                let response = fixture.request(method.clone(), path, &[]).await;
+                assert_eq!(response, expected, "{method} {path}");
             }
         }
     }
@@ -108,31 +148,29 @@ async fn rejection_does_not_depend_on_path_or_method() {
 
 #[tokio::test]
 async fn draining_fails_readiness_but_not_liveness() {
-    let fixture = fixture(None);
-    assert_eq!(
-        fixture.request(Method::GET, "/livez", &[]).await.body,
-        "ok\n"
-    );
-    let ready = fixture.request(Method::GET, "/readyz", &[]).await;
-    assert_eq!(
-        (ready.status, ready.body.as_str()),
-        (StatusCode::OK, "{\"ready\":true,\"reasons\":[]}\n")
-    );
+    let fixture = Fixture::new(None);
+    assert_eq!(fixture.get("/livez").await.body, "ok\n");
+    let running = fixture.get("/readyz").await;
+    assert_eq!(running.status, StatusCode::OK);
+    assert_eq!(running.body, "{\"ready\":true,\"reasons\":[]}\n");
+
     fixture.shutdown.advance(Phase::NotReady);
-    let ready = fixture.request(Method::GET, "/readyz", &[]).await;
-    assert_eq!(ready.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(ready.body, "{\"ready\":false,\"reasons\":[\"draining\"]}\n");
+
+    let draining = fixture.get("/readyz").await;
+    assert_eq!(draining.status, StatusCode::SERVICE_UNAVAILABLE);
     assert_eq!(
-        fixture.request(Method::GET, "/livez", &[]).await.status,
-        StatusCode::OK
+        draining.body,
+        "{\"ready\":false,\"reasons\":[\"draining\"]}\n"
     );
+    assert_eq!(fixture.get("/livez").await.status, StatusCode::OK);
 }
 
 #[tokio::test]
 async fn readiness_hides_store_error_details() {
-    let cases = [
+    // Each row has the store's error and the reason that `/readyz` shows.
+    let cases: [(PingError, &str); _] = [
         (
-            (|| StoreError::Unreachable("redis://:hunter2@db:6379".into())) as fn() -> StoreError,
+            || StoreError::Unreachable("redis://:hunter2@db:6379".into()),
             "store: unreachable",
         ),
         (
@@ -148,46 +186,50 @@ async fn readiness_hides_store_error_details() {
             "store: data loss detected, new keys suspended",
         ),
     ];
+
     for (error, reason) in cases {
-        let fixture = fixture(None);
-        fixture.faults.lock().ping_error = Some(error);
-        let response = fixture.request(Method::GET, "/readyz", &[]).await;
+        let response = readiness_with(error).await;
+
+        let expected_body = format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n");
         assert_eq!(response.status, StatusCode::SERVICE_UNAVAILABLE);
-        assert_eq!(
-            response.body,
-            format!("{{\"ready\":false,\"reasons\":[\"{reason}\"]}}\n")
-        );
+        assert_eq!(response.body, expected_body);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn readiness_caches_store_ping() {
-    let fixture = fixture(None);
+    let fixture = Fixture::new(None);
+
     for _ in 0..20 {
-        fixture.request(Method::GET, "/readyz", &[]).await;
+        fixture.get("/readyz").await;
     }
+
     assert_eq!(fixture.faults.lock().pings, 1);
 }
 
 #[tokio::test]
 async fn protected_endpoints_return_403_without_configured_token() {
-    let fixture = fixture(None);
+    let fixture = Fixture::new(None);
+
     for path in ["/drain", "/records", "/nothing"] {
-        let response = fixture.request(Method::POST, path, &["Bearer "]).await;
+        let response = fixture.post(path, &["Bearer "]).await;
         assert_eq!(response.status, StatusCode::FORBIDDEN, "{path}");
         assert_eq!(
             response.headers[header::CONTENT_TYPE],
             "application/problem+json"
         );
     }
+
     assert_eq!(fixture.shutdown.phase(), Phase::Running);
 }
 
 #[tokio::test]
 async fn authorization_requires_single_exact_bearer_token() {
-    let fixture = fixture(Some("s3cret"));
-    for lines in [
-        &[][..],
+    let fixture = Fixture::new(Some("s3cret"));
+
+    // Each row has the `Authorization` headers of one request.
+    let rejected: [&[&str]; _] = [
+        &[],
         &["Bearer wrong"],
         &["Bearer s3cre"],
         &["Bearer s3crett"],
@@ -195,129 +237,94 @@ async fn authorization_requires_single_exact_bearer_token() {
         &["s3cret"],
         &["Bearer"],
         &["Bearer s3cret", "Bearer s3cret"],
-    ] {
-        let response = fixture.request(Method::POST, "/drain", lines).await;
-        assert_eq!(response.status, StatusCode::UNAUTHORIZED, "{lines:?}");
+    ];
+    for lines in rejected {
+        let drain = fixture.post("/drain", lines).await;
+        assert_eq!(drain.status, StatusCode::UNAUTHORIZED, "{lines:?}");
         assert_eq!(
-            response.headers[header::WWW_AUTHENTICATE],
+            drain.headers[header::WWW_AUTHENTICATE],
             "Bearer realm=\"oncegate\""
         );
-        assert_eq!(
-            fixture
-                .request(Method::POST, "/nothing", lines)
-                .await
-                .status,
-            StatusCode::UNAUTHORIZED
-        );
+
+        let unknown_path = fixture.post("/nothing", lines).await;
+        assert_eq!(unknown_path.status, StatusCode::UNAUTHORIZED);
     }
     assert_eq!(fixture.shutdown.phase(), Phase::Running);
-    assert_eq!(
-        fixture
-            .request(Method::POST, "/nothing", &["bearer s3cret"])
-            .await
-            .status,
-        StatusCode::NOT_FOUND
-    );
-    let response = fixture
-        .request(Method::POST, "/drain", &["Bearer  s3cret"])
-        .await;
-    assert_eq!(
-        (response.status, response.body.as_str()),
-        (StatusCode::ACCEPTED, "{\"draining\":true}\n")
-    );
+
+    // The case of the scheme does not matter.
+    let unknown_path = fixture.post("/nothing", &["bearer s3cret"]).await;
+    assert_eq!(unknown_path.status, StatusCode::NOT_FOUND);
+
+    // The number of spaces after the scheme does not matter either.
+    let drain = fixture.post("/drain", &["Bearer  s3cret"]).await;
+    assert_eq!(drain.status, StatusCode::ACCEPTED);
+    assert_eq!(drain.body, "{\"draining\":true}\n");
     assert_eq!(fixture.shutdown.phase(), Phase::NotReady);
     fixture.admin.drain.notified().await;
 }
 
 #[tokio::test]
 async fn reload_replaces_token() {
-    let fixture = fixture(Some("old"));
-    fixture.admin.set_token(&Settings {
-        listen: None,
-        token_file: None,
-        token: Some("new".to_owned()),
-    });
-    assert_eq!(
-        fixture
-            .request(Method::POST, "/x", &["Bearer old"])
-            .await
-            .status,
-        StatusCode::UNAUTHORIZED
-    );
-    assert_eq!(
-        fixture
-            .request(Method::POST, "/x", &["Bearer new"])
-            .await
-            .status,
-        StatusCode::NOT_FOUND
-    );
-    fixture.admin.set_token(&Settings {
-        listen: None,
-        token_file: None,
-        token: None,
-    });
-    assert_eq!(
-        fixture
-            .request(Method::POST, "/x", &["Bearer new"])
-            .await
-            .status,
-        StatusCode::FORBIDDEN
-    );
+    let fixture = Fixture::new(Some("old"));
+
+    fixture.admin.set_token(&settings_with_token(Some("new")));
+    let with_old = fixture.post("/x", &["Bearer old"]).await;
+    assert_eq!(with_old.status, StatusCode::UNAUTHORIZED);
+    let with_new = fixture.post("/x", &["Bearer new"]).await;
+    assert_eq!(with_new.status, StatusCode::NOT_FOUND);
+
+    fixture.admin.set_token(&settings_with_token(None));
+    let with_removed = fixture.post("/x", &["Bearer new"]).await;
+    assert_eq!(with_removed.status, StatusCode::FORBIDDEN);
 }
 
 #[tokio::test]
 async fn wrong_method_returns_allow_header() {
-    let fixture = fixture(Some("t"));
-    for (method, path, allow) in [
+    let fixture = Fixture::new(Some("t"));
+    let cases = [
         (Method::POST, "/livez", "GET,HEAD"),
         (Method::PUT, "/readyz", "GET,HEAD"),
         (Method::PUT, "/metrics", "GET,HEAD"),
         (Method::GET, "/drain", "POST"),
         (Method::POST, "/records", "GET,HEAD"),
-    ] {
-        let response = fixture.request(method, path, &["Bearer t"]).await;
+    ];
+
+    for (wrong_method, path, allowed) in cases {
+        let response = fixture.request(wrong_method, path, &["Bearer t"]).await;
+
         assert_eq!(response.status, StatusCode::METHOD_NOT_ALLOWED);
-        assert_eq!(response.headers[header::ALLOW], allow);
-        assert_eq!(
-            response.headers[header::CONTENT_TYPE],
-            "application/problem+json",
-            "{path}"
-        );
+        assert_eq!(response.headers[header::ALLOW], allowed);
+        let content_type = &response.headers[header::CONTENT_TYPE];
+        assert_eq!(content_type, "application/problem+json", "{path}");
     }
 }
 
 #[test]
 fn settings_debug_redacts_token() {
-    let settings = Settings {
-        listen: None,
-        token_file: None,
-        token: Some("s3cret".to_owned()),
-    };
+    let settings = settings_with_token(Some("s3cret"));
     assert!(!format!("{settings:?}").contains("s3cret"));
 }
 
 #[tokio::test]
 async fn pending_response_is_written_before_shutdown() {
-    let fixture = fixture(Some("t"));
+    let fixture = Fixture::new(Some("t"));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let address = listener.local_addr().expect("an address");
+
+    // The server stops as soon as the handler runs, which is before the response is written.
     let admin = Arc::clone(&fixture.admin);
-    let serving = tokio::spawn(
-        Arc::clone(&fixture.admin).serve(listener, async move { admin.drain.notified().await }),
-    );
-    let mut client = TcpStream::connect(address).await.expect("a connection");
-    client
-        .write_all(
-            b"POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\n\
-             Content-Length: 2\r\n\r\n{}",
-        )
-        .await
-        .expect("written");
+    let stop = async move { admin.drain.notified().await };
+    let serving = tokio::spawn(Arc::clone(&fixture.admin).serve(listener, stop));
+
+    let request = "POST /drain HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer t\r\n\
+                   Content-Length: 2\r\n\r\n{}";
+    let mut client = connect_and_send(address, request).await;
     let mut response = String::new();
     client
         .read_to_string(&mut response)
         .await
         .expect("response followed by EOF");
+
     assert!(
         response.starts_with("HTTP/1.1 202 Accepted\r\n"),
         "{response}"
@@ -332,18 +339,13 @@ async fn pending_response_is_written_before_shutdown() {
 
 #[tokio::test(start_paused = true)]
 async fn stalled_client_is_disconnected() {
-    let fixture = fixture(None);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
-    tokio::spawn(Arc::clone(&fixture.admin).serve(listener, std::future::pending()));
-    let mut client = TcpStream::connect(address).await.expect("a connection");
-    client
-        .write_all(b"GET /livez HTTP/1.1\r\n")
-        .await
-        .expect("written");
+    let fixture = Fixture::new(None);
+    let address = fixture.listen().await;
+
+    let mut client = connect_and_send(address, "GET /livez HTTP/1.1\r\n").await;
     let mut response = Vec::new();
-    let ended =
-        tokio::time::timeout(Duration::from_secs(3), client.read_to_end(&mut response)).await;
+    let ended = timeout(Duration::from_secs(3), client.read_to_end(&mut response)).await;
+
     assert!(
         ended.is_ok(),
         "connection should close after the header timeout"
@@ -352,59 +354,51 @@ async fn stalled_client_is_disconnected() {
 
 #[tokio::test(start_paused = true)]
 async fn incomplete_requests_do_not_block_health_probe() {
+    // This is shorter than the header timeout, so only eviction can free a connection in time.
+    const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+
     // A running blocking task stops tokio from advancing the paused clock, so no timeout fires
     // for 30 real seconds.
     let (_hold_clock, released) = std::sync::mpsc::channel::<()>();
     tokio::task::spawn_blocking(move || released.recv_timeout(Duration::from_secs(30)));
-    let fixture = fixture(None);
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = listener.local_addr().expect("an address");
-    tokio::spawn(Arc::clone(&fixture.admin).serve(listener, std::future::pending()));
-    for partial_request in [
+
+    let fixture = Fixture::new(None);
+    let address = fixture.listen().await;
+    let partial_requests = [
         "GET /livez HTTP/1.1\r\nHost:",
         "POST /drain HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n{",
         "",
-    ] {
+    ];
+
+    for partial_request in partial_requests {
         let mut slow_clients = Vec::new();
         for _ in 0..200 {
-            let mut client = TcpStream::connect(address).await.expect("a connection");
-            client
-                .write_all(partial_request.as_bytes())
-                .await
-                .expect("written");
-            slow_clients.push(client);
+            slow_clients.push(connect_and_send(address, partial_request).await);
         }
-        let mut probe = TcpStream::connect(address).await.expect("a connection");
-        probe
-            .write_all(b"GET /livez HTTP/1.1\r\nHost: x\r\n\r\n")
-            .await
-            .expect("written");
+
+        let mut probe = connect_and_send(address, "GET /livez HTTP/1.1\r\nHost: x\r\n\r\n").await;
         let mut response = String::new();
-        // Shorter than the header timeout, so only eviction can free a connection in time.
-        let read = tokio::time::timeout(
-            Duration::from_millis(1500),
-            probe.read_to_string(&mut response),
-        )
-        .await;
+        let read = timeout(PROBE_TIMEOUT, probe.read_to_string(&mut response)).await;
         read.expect("probe does not time out")
             .expect("read response");
         assert!(response.starts_with("HTTP/1.1 200 OK\r\n"), "{response}");
-        // The oldest connection was evicted and the newest is still open.
-        let mut end = Vec::new();
-        slow_clients[0].read_to_end(&mut end).await.ok();
-        assert_eq!(end, b"");
-        let newest = slow_clients.last_mut().expect("at least one slow client");
-        assert!(
-            newest
-                .try_read(&mut [0])
-                .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
-        );
+
+        // The oldest connection was closed without a response.
+        let oldest = &mut slow_clients[0];
+        let mut received = Vec::new();
+        oldest.read_to_end(&mut received).await.ok();
+        assert_eq!(received, b"");
+
+        // The newest connection is still open.
+        let newest = slow_clients.last().expect("at least one slow client");
+        let error = newest.try_read(&mut [0]).expect_err("nothing to read");
+        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
     }
 }
 
 #[tokio::test]
 async fn all_readiness_reasons_are_documented() {
-    let errors: [fn() -> StoreError; 6] = [
+    let errors: [PingError; _] = [
         || StoreError::Unreachable("".into()),
         || StoreError::Refused(String::new()),
         || StoreError::Frozen(String::new()),
@@ -412,22 +406,21 @@ async fn all_readiness_reasons_are_documented() {
         || StoreError::Busy,
         || StoreError::Corrupt(DecodeError::Corrupt("")),
     ];
-    let mut reasons: Vec<String> = SuspendReason::ALL
-        .iter()
-        .map(|reason| reason.description().to_owned())
-        .collect();
-    reasons.push(crate::jwt::NO_KEYS.to_owned());
-    for error in errors {
-        let fixture = fixture(None);
-        fixture.faults.lock().ping_error = Some(error);
-        let response = fixture.request(Method::GET, "/readyz", &[]).await.body;
-        reasons.push(response.split('"').nth(5).expect("a reason").to_owned());
+
+    let mut reasons = vec![crate::jwt::NO_KEYS.to_owned()];
+    for suspension in SuspendReason::ALL {
+        reasons.push(suspension.description().to_owned());
     }
+    for error in errors {
+        let response = readiness_with(error).await;
+        let body: Value = serde_json::from_str(&response.body).expect("a JSON body");
+        let reason = body["reasons"][0].as_str().expect("a reason");
+        reasons.push(reason.to_owned());
+    }
+
+    let reference = include_str!("../../docs/reference/admin-api.md");
     for reason in reasons {
-        assert!(
-            include_str!("../../docs/reference/admin-api.md")
-                .contains(&format!("\n| `{reason}` | ")),
-            "{reason}"
-        );
+        let table_row = format!("\n| `{reason}` | ");
+        assert!(reference.contains(&table_row), "{reason}");
     }
 }

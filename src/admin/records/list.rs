@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use oncegate_core::idempotency::{WallMillis, record::details::RequestDetails};
 use tokio::time::Instant;
 
 use super::view;
 use crate::{
     admin::{
-        api_types::{ListQuery, MAX_PAGE_SIZE, RecordPage, RecordState},
+        api_types::{ListQuery, MAX_PAGE_SIZE, RecordInfo, RecordPage, RecordState},
         error::ApiError,
     },
     store::{Cursor, ListedRecord, Page, Store, StoreError, backend::Selection},
@@ -15,30 +16,38 @@ use crate::{
 };
 
 const DEFAULT_LIMIT: usize = 100;
+
 /// The maximum number of store pages that one list request scans. If few records match the filter,
 /// the client gets a short page and a cursor to continue from.
 const MAX_STORE_PAGES: usize = 8;
+
 /// A list request fetches no further pages after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
+/// Returns the next records that match `query`. The page can be short even if more records follow.
 pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage, ApiError> {
-    let (mut cursor, limit) = cursor_and_limit(query)?;
-    let (started, now) = (Instant::now(), timestamp::now());
+    let mut cursor = parse_cursor(query.cursor.as_deref())?;
+    let limit = check_limit(query.limit)?;
+    let started = Instant::now();
+    let now = timestamp::now();
+
     let mut records = Vec::new();
     for _ in 0..MAX_STORE_PAGES {
-        let page = match read_page(store, query, &cursor, limit - records.len()).await {
-            // Return the partial result. The client can resume from the cursor.
-            Err(_) if !records.is_empty() => break,
-            result => result?.ok_or_else(invalid_cursor)?,
+        let missing = limit - records.len();
+        let page = match read_page(store, query, &cursor, missing).await {
+            Ok(Some(page)) => page,
+            Ok(None) => return Err(invalid_cursor()),
+            Err(error) if records.is_empty() => return Err(error.into()),
+            // The client gets the partial result, and can resume from the cursor.
+            Err(_) => break,
         };
-        let matching = page
-            .records
-            .iter()
-            .filter(|entry| matches_query(query, entry));
-        records.extend(matching.map(|entry| match &entry.summary {
-            Ok(summary) => view::info(&entry.id, summary, now),
-            Err(error) => view::unreadable(&entry.id, *error),
-        }));
+
+        for entry in &page.records {
+            if matches_query(query, entry) {
+                records.push(describe(entry, now));
+            }
+        }
+
         let Some(next) = page.next else {
             return Ok(RecordPage {
                 records,
@@ -46,12 +55,15 @@ pub(super) async fn page(store: &Store, query: &ListQuery) -> Result<RecordPage,
             });
         };
         cursor = next;
-        // Stop once half of the requested records have been found. Each read fetches only the
-        // number still missing, so reaching the exact limit could take many small reads.
-        if records.len() * 2 >= limit || started.elapsed() >= TIME_BUDGET {
+
+        // Half of the requested records are enough. Each read fetches only the number still
+        // missing, so reaching the exact limit could take many small reads.
+        let has_enough = records.len() * 2 >= limit;
+        if has_enough || started.elapsed() >= TIME_BUDGET {
             break;
         }
     }
+
     Ok(RecordPage {
         records,
         cursor: Some(cursor.to_string()),
@@ -67,37 +79,48 @@ async fn read_page(
     cursor: &Cursor,
     limit: usize,
 ) -> Result<Option<Page>, StoreError> {
-    let is_indexed = matches!(
-        query.state,
-        Some(RecordState::Unknown | RecordState::Claimed)
-    );
+    let is_indexed = match query.state {
+        Some(RecordState::Unknown | RecordState::Claimed) => true,
+        Some(RecordState::Completed | RecordState::Unreadable) | None => false,
+    };
     // A cursor into the index is the start or a record ID. Any other one continues a Redis scan
     // from an earlier page.
     let continues_scan = cursor.in_id_order().is_none();
     if !is_indexed || continues_scan {
         return store.list(Selection::All, cursor, limit).await;
     }
-    match store.list(Selection::Unresolved, cursor, limit).await? {
-        Some(Page {
-            is_complete: false, ..
-        }) => store.list(Selection::All, &Cursor::Start, limit).await,
-        page => Ok(page),
+
+    let Some(page) = store.list(Selection::Unresolved, cursor, limit).await? else {
+        return Ok(None);
+    };
+    if !page.is_complete {
+        return store.list(Selection::All, &Cursor::Start, limit).await;
+    }
+    Ok(Some(page))
+}
+
+fn describe(entry: &ListedRecord, now: WallMillis) -> RecordInfo {
+    match &entry.summary {
+        Ok(summary) => view::info(&entry.id, summary, now),
+        Err(error) => view::unreadable(&entry.id, *error),
     }
 }
 
-pub(super) fn cursor_and_limit(query: &ListQuery) -> Result<(Cursor, usize), ApiError> {
-    let cursor = query
-        .cursor
-        .as_deref()
-        .unwrap_or_default()
+/// Parses the `cursor` of a request. A missing or empty one stands for the start of the store.
+pub(super) fn parse_cursor(text: Option<&str>) -> Result<Cursor, ApiError> {
+    text.unwrap_or_default()
         .parse()
-        .map_err(|_| invalid_cursor())?;
-    match query.limit.unwrap_or(DEFAULT_LIMIT) {
-        limit @ 1..=MAX_PAGE_SIZE => Ok((cursor, limit)),
-        limit => Err(ApiError::bad_request(format!(
-            "`limit` must be between 1 and {MAX_PAGE_SIZE}, got `{limit}`."
-        ))),
+        .map_err(|_| invalid_cursor())
+}
+
+/// Returns the `limit` of a request, or its default. Fails if it is out of range.
+pub(super) fn check_limit(limit: Option<usize>) -> Result<usize, ApiError> {
+    let limit = limit.unwrap_or(DEFAULT_LIMIT);
+    if !(1..=MAX_PAGE_SIZE).contains(&limit) {
+        let detail = format!("`limit` must be between 1 and {MAX_PAGE_SIZE}, got `{limit}`.");
+        return Err(ApiError::bad_request(detail));
     }
+    Ok(limit)
 }
 
 pub(super) fn invalid_cursor() -> ApiError {
@@ -113,42 +136,55 @@ fn matches_query(query: &ListQuery, entry: &ListedRecord) -> bool {
         Ok(summary) => (view::state(summary), Some(&*summary.route.0)),
         Err(_) => (RecordState::Unreadable, None),
     };
-    query.state.is_none_or(|filter| filter == state)
-        && query
-            .route
-            .as_deref()
-            .is_none_or(|name| route == Some(name))
-        && query
-            .search
-            .as_deref()
-            .is_none_or(|text| matches_search(text, entry))
+
+    if let Some(wanted) = query.state
+        && state != wanted
+    {
+        return false;
+    }
+    if let Some(wanted) = query.route.as_deref()
+        && route != Some(wanted)
+    {
+        return false;
+    }
+
+    match &query.search {
+        Some(text) => matches_search(text, entry),
+        None => true,
+    }
 }
 
 /// Returns whether `text` occurs in the record ID, request ID, trace ID, stamp or a reference,
 /// ignoring case.
 fn matches_search(text: &str, entry: &ListedRecord) -> bool {
-    let text = fold_case(text.trim());
-    let occurs_in = |value: &str| fold_case(value).contains(&text);
-    let details = entry
-        .summary
-        .as_ref()
-        .ok()
-        .and_then(|summary| summary.details.as_deref());
-    occurs_in(&entry.id.to_string())
-        || details.is_some_and(|details| {
-            details.request_id.as_deref().is_some_and(occurs_in)
-                || details
-                    .trace_id
-                    .is_some_and(|id| occurs_in(&hex::encode(id)))
-                || details
-                    .stamp
-                    .is_some_and(|stamp| occurs_in(&stamp.to_string()))
-                || details
-                    .references
-                    .readable()
-                    .iter()
-                    .any(|reference| occurs_in(&reference.value))
-        })
+    let mut values = vec![entry.id.to_string()];
+    if let Ok(summary) = &entry.summary
+        && let Some(details) = &summary.details
+    {
+        values.extend(searchable_values(details));
+    }
+
+    let wanted = fold_case(text.trim());
+    values
+        .iter()
+        .any(|value| fold_case(value).contains(&wanted))
+}
+
+fn searchable_values(details: &RequestDetails) -> Vec<String> {
+    let mut values = Vec::new();
+    if let Some(request_id) = &details.request_id {
+        values.push(request_id.clone());
+    }
+    if let Some(trace_id) = details.trace_id {
+        values.push(hex::encode(trace_id));
+    }
+    if let Some(stamp) = details.stamp {
+        values.push(stamp.to_string());
+    }
+    for reference in details.references.readable() {
+        values.push(reference.value.clone());
+    }
+    values
 }
 
 /// Uses upper case, because the lower case of a Greek sigma depends on its position in the word.

@@ -9,7 +9,11 @@ use oncegate_core::idempotency::{
 };
 use tokio::time::Instant;
 
-use super::{list::invalid_cursor, resolve_release::check_reason, view};
+use super::{
+    list::{invalid_cursor, parse_cursor},
+    resolve_release::check_reason,
+    view,
+};
 use crate::{
     admin::{
         api_types::{MAX_PURGE_SAMPLE, PurgePage, PurgeRequest, RecordInfo},
@@ -20,10 +24,13 @@ use crate::{
     telemetry::timestamp,
 };
 
+/// How many records are listed at once.
 const PAGE_SIZE: usize = 128;
+
 /// How many records are read at once. A read loads the stored response, which competes with replays
 /// for memory.
 const CONCURRENT_RECORDS: usize = 16;
+
 /// A request starts no further page after this time.
 const TIME_BUDGET: Duration = Duration::from_secs(1);
 
@@ -35,53 +42,51 @@ pub(super) async fn page(
     request: &PurgeRequest,
 ) -> Result<PurgePage, ApiError> {
     validate(request).map_err(ApiError::bad_request)?;
-    let cursor = request
-        .cursor
-        .as_deref()
-        .unwrap_or_default()
-        .parse()
-        .map_err(|_| invalid_cursor())?;
+    let cursor = parse_cursor(request.cursor.as_deref())?;
+
     let mut progress = PurgePage::default();
     let result = scan(store, request, cursor, &mut progress).await;
+
     if !request.dry_run {
+        let purged = progress.purged.values().sum();
         let error = result.as_ref().err().map(|error| error.detail.as_str());
-        audit::purge_ended(peer, request, progress.purged.values().sum(), error);
+        audit::purge_ended(peer, request, purged, error);
     }
-    Ok(PurgePage {
-        cursor: result?.map(|cursor| cursor.to_string()),
-        ..progress
-    })
+
+    let next = result?;
+    progress.cursor = next.map(|cursor| cursor.to_string());
+    Ok(progress)
 }
 
 fn validate(request: &PurgeRequest) -> Result<(), String> {
-    let PurgeRequest {
-        route,
-        status,
-        older_than_seconds: older,
-        newer_than_seconds: newer,
-        ..
-    } = request;
-    if route.is_none() && status.is_empty() && older.is_none() && newer.is_none() {
-        return Err(
-            "Set at least one of `route`, `status`, `older_than_seconds` and `newer_than_seconds`."
-                .to_owned(),
-        );
+    let has_filter = request.route.is_some()
+        || !request.status.is_empty()
+        || request.older_than_seconds.is_some()
+        || request.newer_than_seconds.is_some();
+    if !has_filter {
+        let message =
+            "Set at least one of `route`, `status`, `older_than_seconds` and `newer_than_seconds`.";
+        return Err(message.to_owned());
     }
-    for text in status {
+
+    for text in &request.status {
         if text.parse::<StatusPattern>().is_err() {
             let hint = "Use a code such as 404, a class such as 4xx or a range such as 411-415.";
             return Err(format!("Invalid status `{text:.20}`. {hint}"));
         }
     }
-    if let (Some(older), Some(newer)) = (older, newer)
+
+    if let Some(older) = request.older_than_seconds
+        && let Some(newer) = request.newer_than_seconds
         && older >= newer
     {
         return Err(format!(
             "No record can be both older than {older} s and newer than {newer} s."
         ));
     }
+
     if !request.dry_run {
-        check_reason(request.reason.clone())?;
+        check_reason(request.reason.as_deref())?;
     }
     Ok(())
 }
@@ -96,34 +101,15 @@ async fn scan(
 ) -> Result<Option<Cursor>, ApiError> {
     let started = Instant::now();
     while started.elapsed() < TIME_BUDGET {
-        let page = store
-            .list(Selection::All, &cursor, PAGE_SIZE)
-            .await?
-            .ok_or_else(invalid_cursor)?;
+        let Some(page) = store.list(Selection::All, &cursor, PAGE_SIZE).await? else {
+            return Err(invalid_cursor());
+        };
+
         progress.scanned += page.records.len();
         for entries in page.records.chunks(CONCURRENT_RECORDS) {
-            let results = join_all(
-                entries
-                    .iter()
-                    .map(|entry| purge_if_selected(store, request, entry)),
-            )
-            .await;
-            // Count every deletion in this chunk before returning an error.
-            let (successes, failures): (Vec<_>, Vec<_>) =
-                results.into_iter().partition(Result::is_ok);
-            for record in successes.into_iter().filter_map(|result| result.ok()?) {
-                *progress
-                    .purged
-                    .entry(record.route.clone().unwrap_or_default())
-                    .or_default() += 1;
-                if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
-                    progress.records.push(record);
-                }
-            }
-            if let Some(error) = failures.into_iter().find_map(Result::err) {
-                return Err(error.into());
-            }
+            purge_concurrently(store, request, entries, progress).await?;
         }
+
         let Some(next) = page.next else {
             return Ok(None);
         };
@@ -132,42 +118,86 @@ async fn scan(
     Ok(Some(cursor))
 }
 
+/// Purges the selected ones among `entries`. Every deletion is added to `progress`, even if another
+/// one fails.
+async fn purge_concurrently(
+    store: &Store,
+    request: &PurgeRequest,
+    entries: &[ListedRecord],
+    progress: &mut PurgePage,
+) -> Result<(), StoreError> {
+    let purges = entries
+        .iter()
+        .map(|entry| purge_if_selected(store, request, entry));
+    let results = join_all(purges).await;
+
+    let mut first_error = None;
+    for result in results {
+        match result {
+            Ok(Some(record)) => count_purged(request, record, progress),
+            Ok(None) => {}
+            Err(error) => {
+                first_error.get_or_insert(error);
+            }
+        }
+    }
+
+    match first_error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
+}
+
+fn count_purged(request: &PurgeRequest, record: RecordInfo, progress: &mut PurgePage) {
+    let route = record.route.clone().unwrap_or_default();
+    *progress.purged.entry(route).or_default() += 1;
+
+    if request.dry_run && progress.records.len() < MAX_PURGE_SAMPLE {
+        progress.records.push(record);
+    }
+}
+
 /// Returns the record if it was deleted, or would be.
 async fn purge_if_selected(
     store: &Store,
     request: &PurgeRequest,
     entry: &ListedRecord,
 ) -> Result<Option<RecordInfo>, StoreError> {
-    if !entry
-        .summary
-        .as_ref()
-        .is_ok_and(|summary| matches_summary(request, summary))
-    {
+    let Ok(listed) = &entry.summary else {
+        return Ok(None);
+    };
+    if !matches_summary(request, listed) {
         return Ok(None);
     }
+
     let stored = match store.read(&entry.id).await {
         Ok(Some(stored)) => stored,
-        // Skip a record that is already gone. Keep an unreadable one, because its outcome may be
-        // unknown.
-        Ok(None) | Err(StoreError::Corrupt(_) | StoreError::NotLoaded(LoadError::Disappeared)) => {
-            return Ok(None);
-        }
+        Ok(None) | Err(StoreError::NotLoaded(LoadError::Disappeared)) => return Ok(None),
+        // An unreadable record is kept, because its outcome may be unknown.
+        Err(StoreError::Corrupt(_)) => return Ok(None),
         Err(error) => return Err(error),
     };
-    // Check again, because the record may have been replaced since it was listed.
-    let State::Completed(response) = &stored.record.state else {
-        return Ok(None);
+
+    // The filters are checked again, because the record may have been replaced since it was listed.
+    let response = match &stored.record.state {
+        State::Completed(response) => response,
+        State::Claimed | State::Unknown { .. } => return Ok(None),
     };
     let summary = RecordSummary::from(&stored);
     if !matches_status(request, response) || !matches_summary(request, &summary) {
         return Ok(None);
     }
-    let is_purged = request.dry_run || store.purge(&entry.id, stored.record.token).await?;
-    let status = response.status.map(u16::from);
-    Ok(is_purged.then(|| RecordInfo {
-        status,
-        ..view::info(&entry.id, &summary, timestamp::now())
-    }))
+
+    if !request.dry_run {
+        let is_deleted = store.purge(&entry.id, stored.record.token).await?;
+        if !is_deleted {
+            return Ok(None);
+        }
+    }
+
+    let mut info = view::info(&entry.id, &summary, timestamp::now());
+    info.status = response.status.map(u16::from);
+    Ok(Some(info))
 }
 
 fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
@@ -181,30 +211,44 @@ fn matches_status(request: &PurgeRequest, response: &StoredResponse) -> bool {
         return false;
     }
 
-    let mut patterns = request
+    let Some(status) = response.status else {
+        return false;
+    };
+    request
         .status
         .iter()
-        .filter_map(|text| text.parse::<StatusPattern>().ok());
-    response
-        .status
-        .is_some_and(|status| patterns.any(|pattern| pattern.covers(status.into())))
+        .filter_map(|text| text.parse::<StatusPattern>().ok())
+        .any(|pattern| pattern.covers(status.into()))
 }
 
-/// Checks every filter except `status`, which a summary does not contain. `idle` is the time since
-/// completion. The separate records that shadow mode keeps for its predictions never match.
+/// Checks every filter except `status`, which a summary does not contain. The separate records that
+/// shadow mode keeps for its predictions never match.
 fn matches_summary(request: &PurgeRequest, summary: &RecordSummary) -> bool {
+    let is_completed = match summary.state {
+        StateKind::Completed => true,
+        StateKind::Claimed | StateKind::Unknown(_) => false,
+    };
+    if !is_completed || summary.route.is_shadow() {
+        return false;
+    }
+
+    if let Some(route) = request.route.as_deref()
+        && route != &*summary.route.0
+    {
+        return false;
+    }
+
+    let since_completion = summary.idle;
+    if let Some(min_age) = request.older_than_seconds
+        && since_completion.as_secs() < min_age
+    {
+        return false;
+    }
+
     // A migration restarts `idle`, which must not make an old record look new.
     let since_arrival = timestamp::now().since(summary.started_at);
-    summary.state == StateKind::Completed
-        && !summary.route.is_shadow()
-        && request
-            .route
-            .as_deref()
-            .is_none_or(|route| route == &*summary.route.0)
-        && request
-            .older_than_seconds
-            .is_none_or(|age| summary.idle.as_secs() >= age)
-        && request
-            .newer_than_seconds
-            .is_none_or(|age| summary.idle.max(since_arrival).as_secs() < age)
+    let age = since_completion.max(since_arrival);
+    request
+        .newer_than_seconds
+        .is_none_or(|max_age| age.as_secs() < max_age)
 }

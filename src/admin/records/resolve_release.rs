@@ -3,12 +3,12 @@
 //! Both read the record, check that the change is allowed, and write with compare-and-swap. If the
 //! record changes in between, the operator gets 409 and the newer record is preserved.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, ops::Range, time::Duration};
 
 use http::{HeaderValue, StatusCode, header};
 use oncegate_core::idempotency::{
-    ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredResponse, SwapResult,
-    Write,
+    ClaimToken, Expect, RecordId, RecordSummary, State, StoredBody, StoredRecord, StoredResponse,
+    SwapResult, Write,
     protocol::{
         claim::Attempt,
         operator::{self, ActionError, Lookup, OperatorAction, Resolution},
@@ -32,7 +32,11 @@ use crate::{
 /// The `timeout` for [`swap_with_retry`], which retries for four times as long. That is still
 /// shorter than the lifetime of an admin connection.
 const STORE_TIMEOUT: Duration = Duration::from_secs(1);
+
 const MAX_REASON_CHARS: usize = 500;
+
+/// The statuses that an operator can store for replay.
+const FINAL_STATUSES: Range<u16> = 200..600;
 
 /// A validated resolve or release request.
 pub(super) struct Change {
@@ -51,52 +55,77 @@ impl Change {
         peer: SocketAddr,
         record_id: RecordId,
     ) -> Result<StateChange, ApiError> {
-        let audit = AuditEntry {
+        let mut audit = self.audit_entry(peer, record_id);
+
+        let read = store.read(&record_id).await;
+        let current = match read {
+            Ok(ref stored) => lookup(stored.as_ref()),
+            Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
+            Err(error) => {
+                audit.failed("store error");
+                return Err(error.into());
+            }
+        };
+        audit.before = state_label(current);
+        if let Lookup::Record(stored) = current {
+            audit.route = Some(&*stored.record.route.0);
+        }
+
+        // A record that is resolved as executed gets this new token, which identifies the write.
+        let token = random_operator_token()?;
+        let (expect, write) = operator::decide(&self.action, current, token)
+            .inspect_err(|error| audit.failed(describe_refusal(*error)))?;
+
+        // The write expects the token that was read, so the attempt cannot change after this check.
+        self.check_attempt(current, &audit)?;
+
+        let result = apply_write(store, &record_id, expect, &write)
+            .await
+            .inspect_err(|error| audit.failed(describe_write_error(error)))?;
+        check_applied(result, &write, token, &audit)?;
+
+        audit.changed(&describe_write(&write));
+        if let Lookup::Record(stored) = current
+            && stored.is_outcome_unknown()
+        {
+            metrics.record_operator_resolution(audit.route);
+        }
+
+        let after = if deletes_record(&write) {
+            "free"
+        } else {
+            "completed"
+        };
+        Ok(StateChange {
+            id: record_id.to_string(),
+            before: audit.before.to_owned(),
+            after: after.to_owned(),
+        })
+    }
+
+    /// Returns the audit entry for a record that has not been read yet.
+    fn audit_entry(&self, peer: SocketAddr, record_id: RecordId) -> AuditEntry<'_> {
+        let (action, force) = match self.action {
+            OperatorAction::Resolve(_) => ("resolve", false),
+            OperatorAction::Release { force } => ("release", force),
+        };
+
+        AuditEntry {
             peer,
-            action: if matches!(self.action, OperatorAction::Resolve(_)) {
-                "resolve"
-            } else {
-                "release"
-            },
+            action,
             record_id,
             route: None,
             before: "unavailable",
-            force: matches!(self.action, OperatorAction::Release { force: true }),
+            force,
             reason: &self.reason,
-        };
-        let stored;
-        let current = match store.read(&record_id).await {
-            Err(StoreError::Corrupt(_)) => Lookup::Unreadable,
-            result => {
-                stored = result.inspect_err(|_| audit.failed("store error"))?;
-                stored.as_ref().map_or(Lookup::NotFound, Lookup::Record)
-            }
-        };
-        let route = if let Lookup::Record(stored) = current {
-            Some(&*stored.record.route.0)
-        } else {
-            None
-        };
-        let audit = AuditEntry {
-            route,
-            before: state_label(current),
-            ..audit
-        };
-        // A record that is resolved as executed gets this new token, which identifies the write
-        // below.
-        let token = random_operator_token()?;
-        let (expect, write) =
-            operator::decide(&self.action, current, token).inspect_err(|error| {
-                audit.failed(match error {
-                    ActionError::NotFound => "record not found",
-                    ActionError::InProgress => "request still in progress",
-                    ActionError::AlreadyCompleted => "outcome already known",
-                    ActionError::Unreadable => "record is unreadable",
-                });
-            })?;
-        // The write expects the token that was read, so the attempt cannot change after this check.
-        if let (Some(attempt), Lookup::Record(stored)) = (self.attempt, current)
-            && attempt != Attempt::new(stored.record.token, stored.record.started_at)
+        }
+    }
+
+    /// Fails, and audits the failure, if the operator checked another attempt than the record's.
+    fn check_attempt(&self, current: Lookup<'_>, audit: &AuditEntry<'_>) -> Result<(), ApiError> {
+        if let Some(checked) = self.attempt
+            && let Lookup::Record(stored) = current
+            && checked != Attempt::new(stored.record.token, stored.record.started_at)
         {
             audit.failed("record belongs to another attempt");
             return Err(ApiError::conflict(
@@ -105,43 +134,7 @@ impl Change {
                  executed.",
             ));
         }
-        let result = apply_write(store, &record_id, expect, &write)
-            .await
-            .inspect_err(|error| {
-                audit.failed(if matches!(error, StoreError::Indeterminate(_)) {
-                    "store did not confirm the write, which may have been applied"
-                } else {
-                    "store error"
-                });
-            })?;
-        // `apply_write` follows `MarkUnknown` with a delete, so only `Complete` leaves a record.
-        let deletes_record = !matches!(write, Write::Complete(_));
-        match result.swapped {
-            SwapResult::Applied | SwapResult::Recreated => {}
-            // In these two cases an earlier try of this write was applied, but its reply was lost.
-            SwapResult::Conflict { current: None } if result.delayed_write && deletes_record => {}
-            SwapResult::Conflict {
-                current: Some(stored),
-            } if stored.record.token == token => {}
-            SwapResult::Conflict { current } => {
-                audit.failed("record changed concurrently");
-                return Err(ApiError::conflict(format!(
-                    "The record changed concurrently and is now {}. Your change was not applied. \
-                     Check the record before retrying.",
-                    state_label(current.as_ref().map_or(Lookup::NotFound, Lookup::Record))
-                )));
-            }
-        }
-        audit.changed(&describe_write(&write));
-        if matches!(current, Lookup::Record(stored) if stored.is_outcome_unknown()) {
-            metrics.record_operator_resolution(audit.route);
-        }
-        let after = if deletes_record { "free" } else { "completed" };
-        Ok(StateChange {
-            id: record_id.to_string(),
-            before: audit.before.to_owned(),
-            after: after.to_owned(),
-        })
+        Ok(())
     }
 }
 
@@ -158,25 +151,74 @@ async fn apply_write(
     let Write::MarkUnknown(record) = write else {
         return Ok(result);
     };
-    let marked_unknown = match &result.swapped {
+
+    let is_marked_unknown = match &result.swapped {
         SwapResult::Applied | SwapResult::Recreated => true,
-        // An earlier try was applied but its reply was lost, or the outcome has become unknown by
-        // itself.
-        SwapResult::Conflict { current: stored } => stored.as_ref().is_some_and(|stored| {
-            stored.record.token == record.token && stored.is_outcome_unknown()
-        }),
+        // An earlier try may have been applied although its reply was lost, or the outcome may have
+        // become unknown by itself.
+        SwapResult::Conflict {
+            current: Some(stored),
+        } => stored.record.token == record.token && stored.is_outcome_unknown(),
+        SwapResult::Conflict { current: None } => false,
     };
-    if marked_unknown {
-        return swap_with_retry(
-            store,
-            record_id,
-            Expect::OutcomeUnknown(record.token),
-            &Write::Delete,
-            STORE_TIMEOUT,
-        )
-        .await;
+    if !is_marked_unknown {
+        return Ok(result);
     }
-    Ok(result)
+
+    let still_unknown = Expect::OutcomeUnknown(record.token);
+    swap_with_retry(
+        store,
+        record_id,
+        still_unknown,
+        &Write::Delete,
+        STORE_TIMEOUT,
+    )
+    .await
+}
+
+/// Fails, and audits the failure, unless `result` shows that `write` was applied. `token` is the
+/// one that the write gives to a record that it completes.
+fn check_applied(
+    result: RetriedSwap,
+    write: &Write,
+    token: ClaimToken,
+    audit: &AuditEntry<'_>,
+) -> Result<(), ApiError> {
+    let current = match result.swapped {
+        SwapResult::Applied | SwapResult::Recreated => return Ok(()),
+        SwapResult::Conflict { current } => current,
+    };
+
+    // The conflict may be with an earlier try of this write, whose reply was lost.
+    let was_applied_earlier = match &current {
+        Some(stored) => stored.record.token == token,
+        None => result.delayed_write && deletes_record(write),
+    };
+    if was_applied_earlier {
+        return Ok(());
+    }
+
+    audit.failed("record changed concurrently");
+    let state = state_label(lookup(current.as_ref()));
+    Err(ApiError::conflict(format!(
+        "The record changed concurrently and is now {state}. Your change was not applied. Check \
+         the record before retrying."
+    )))
+}
+
+/// Returns whether [`apply_write`] leaves no record. It follows `MarkUnknown` with a deletion.
+fn deletes_record(write: &Write) -> bool {
+    match write {
+        Write::Delete | Write::MarkUnknown(_) => true,
+        Write::Complete(_) | Write::Claim(_) | Write::Renew(_) | Write::Restore(_) => false,
+    }
+}
+
+fn lookup(stored: Option<&StoredRecord>) -> Lookup<'_> {
+    match stored {
+        Some(stored) => Lookup::Record(stored),
+        None => Lookup::NotFound,
+    }
 }
 
 fn random_operator_token() -> Result<ClaimToken, ApiError> {
@@ -194,29 +236,57 @@ fn state_label(current: Lookup<'_>) -> &'static str {
     }
 }
 
+/// Says for the audit log why the record's state does not allow the action.
+fn describe_refusal(error: ActionError) -> &'static str {
+    match error {
+        ActionError::NotFound => "record not found",
+        ActionError::InProgress => "request still in progress",
+        ActionError::AlreadyCompleted => "outcome already known",
+        ActionError::Unreadable => "record is unreadable",
+    }
+}
+
+/// Says for the audit log whether a failed write may have been applied.
+fn describe_write_error(error: &StoreError) -> &'static str {
+    match error {
+        StoreError::Indeterminate(_) => {
+            "store did not confirm the write, which may have been applied"
+        }
+        StoreError::Unreachable(_)
+        | StoreError::Refused(_)
+        | StoreError::ReadOnly(_)
+        | StoreError::Frozen(_)
+        | StoreError::Suspended(_)
+        | StoreError::UnsafeClaim(_)
+        | StoreError::Busy
+        | StoreError::NotLoaded(_)
+        | StoreError::Corrupt(_) => "store error",
+    }
+}
+
 /// Describes the new state for the audit log, omitting the response headers and body.
 fn describe_write(write: &Write) -> String {
-    match write.record().map(|record| &record.state) {
-        Some(State::Completed(StoredResponse {
-            status: Some(status),
-            ..
-        })) => {
-            format!("completed, {}", status.as_u16())
-        }
-        Some(State::Completed(_)) => "completed, no response".to_owned(),
-        Some(State::Claimed | State::Unknown { .. }) | None => "free".to_owned(),
+    let response = match write.record().map(|record| &record.state) {
+        Some(State::Completed(response)) => response,
+        Some(State::Claimed | State::Unknown { .. }) | None => return "free".to_owned(),
+    };
+
+    match response.status {
+        Some(status) => format!("completed, {}", status.as_u16()),
+        None => "completed, no response".to_owned(),
     }
 }
 
 impl TryFrom<ReleaseRequest> for Change {
     type Error = String;
 
-    fn try_from(ReleaseRequest { force, reason }: ReleaseRequest) -> Result<Self, String> {
+    fn try_from(request: ReleaseRequest) -> Result<Self, String> {
+        let force = request.force.unwrap_or(false);
+        let reason = check_reason(request.reason.as_deref())?;
+
         Ok(Self {
-            action: OperatorAction::Release {
-                force: force.unwrap_or(false),
-            },
-            reason: check_reason(reason)?,
+            action: OperatorAction::Release { force },
+            reason,
             attempt: None,
         })
     }
@@ -233,36 +303,15 @@ impl TryFrom<ResolveRequest> for Change {
     type Error = String;
 
     fn try_from(request: ResolveRequest) -> Result<Self, String> {
-        let ResolveRequest {
-            executed,
-            attempt,
-            status,
-            body,
-            content_type,
-            reason,
-        } = request;
-        let attempt = attempt
-            .map(|text| text.parse::<Attempt>())
+        let attempt = request
+            .attempt
+            .as_deref()
+            .map(str::parse::<Attempt>)
             .transpose()
             .map_err(|error| format!("{error}."))?;
-        let reason = check_reason(reason)?;
-        let resolution = match (executed, status) {
-            (_, None) if body.is_some() || content_type.is_some() => {
-                return Err("`body` and `content_type` require `status`.".to_owned());
-            }
-            (false, Some(_)) => {
-                return Err(
-                    "An operation that was not executed has no response. Remove `status`, `body` \
-                     and `content_type`."
-                        .to_owned(),
-                );
-            }
-            (false, None) => Resolution::NotExecuted,
-            (true, None) => Resolution::Executed(None),
-            (true, Some(status)) => {
-                Resolution::Executed(Some(stored_response(status, body, content_type)?))
-            }
-        };
+        let reason = check_reason(request.reason.as_deref())?;
+        let resolution = resolution(request)?;
+
         Ok(Self {
             action: OperatorAction::Resolve(resolution),
             reason,
@@ -271,57 +320,81 @@ impl TryFrom<ResolveRequest> for Change {
     }
 }
 
-fn stored_response(
-    status: u16,
-    body: Option<String>,
-    content_type: Option<String>,
-) -> Result<StoredResponse, String> {
-    let Some(status) = StatusCode::from_u16(status)
-        .ok()
-        .filter(|status| (200..600).contains(&status.as_u16()))
-    else {
-        return Err(format!(
-            "`status` must be between 200 and 599, got {status}."
-        ));
+/// Returns the outcome that `request` states. Fails if its members contradict each other.
+fn resolution(request: ResolveRequest) -> Result<Resolution, String> {
+    let Some(status) = request.status else {
+        if request.body.is_some() || request.content_type.is_some() {
+            return Err("`body` and `content_type` require `status`.".to_owned());
+        }
+        if request.executed {
+            return Ok(Resolution::Executed(None));
+        }
+        return Ok(Resolution::NotExecuted);
     };
-    let bytes = body.unwrap_or_default();
+
+    if !request.executed {
+        let message = "An operation that was not executed has no response. Remove `status`, \
+                       `body` and `content_type`.";
+        return Err(message.to_owned());
+    }
+
+    let body = request.body.unwrap_or_default();
+    let response = stored_response(status, body, request.content_type.as_deref())?;
+    Ok(Resolution::Executed(Some(response)))
+}
+
+/// Builds the response that retries will get. Fails if it would not be a valid HTTP response.
+fn stored_response(
+    code: u16,
+    body: String,
+    content_type: Option<&str>,
+) -> Result<StoredResponse, String> {
+    let status = match StatusCode::from_u16(code) {
+        Ok(status) if FINAL_STATUSES.contains(&code) => status,
+        Ok(_) | Err(_) => return Err(format!("`status` must be between 200 and 599, got {code}.")),
+    };
+
     let is_bodiless = matches!(
         status,
         StatusCode::NO_CONTENT | StatusCode::RESET_CONTENT | StatusCode::NOT_MODIFIED
     );
-    if is_bodiless && (!bytes.is_empty() || content_type.is_some()) {
+    if is_bodiless && (!body.is_empty() || content_type.is_some()) {
         return Err(format!(
-            "A {} response cannot have a body (RFC 9110). Remove `body` and `content_type`.",
-            status.as_u16()
+            "A {code} response cannot have a body (RFC 9110). Remove `body` and `content_type`."
         ));
     }
+
     let mut headers = Vec::new();
     if let Some(text) = content_type {
-        let is_media_type =
-            |value: &HeaderValue| value.to_str().is_ok_and(|text| text.contains('/'));
-        let value = HeaderValue::try_from(text.trim())
-            .ok()
-            .filter(is_media_type);
-        headers.push((
-            header::CONTENT_TYPE,
-            value.ok_or("`content_type` must be a media type, such as application/json.")?,
-        ));
+        let value = parse_media_type(text)
+            .ok_or("`content_type` must be a media type, such as application/json.")?;
+        headers.push((header::CONTENT_TYPE, value));
     }
-    let body = StoredBody::Full {
-        bytes: bytes.into(),
-        trailers: Vec::new(),
-    };
+
     Ok(StoredResponse {
         status: Some(status),
         headers,
-        body,
+        body: StoredBody::Full {
+            bytes: body.into(),
+            trailers: Vec::new(),
+        },
     })
+}
+
+/// Accepts any ASCII header value that contains a slash.
+fn parse_media_type(text: &str) -> Option<HeaderValue> {
+    let value = HeaderValue::try_from(text.trim()).ok()?;
+    let ascii = value.to_str().ok()?;
+    if !ascii.contains('/') {
+        return None;
+    }
+    Some(value)
 }
 
 /// Returns the operator's justification without surrounding whitespace. Fails if it is missing or
 /// too long.
-pub(super) fn check_reason(reason: Option<String>) -> Result<String, String> {
-    let reason = reason.unwrap_or_default().trim().to_owned();
+pub(super) fn check_reason(reason: Option<&str>) -> Result<String, String> {
+    let reason = reason.unwrap_or_default().trim();
     if reason.is_empty() {
         return Err("`reason` is missing or blank. It is required for the audit log.".to_owned());
     }
@@ -330,5 +403,6 @@ pub(super) fn check_reason(reason: Option<String>) -> Result<String, String> {
             "`reason` is longer than {MAX_REASON_CHARS} characters."
         ));
     }
-    Ok(reason)
+
+    Ok(reason.to_owned())
 }
