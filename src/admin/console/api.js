@@ -1,4 +1,5 @@
-// Calls the admin API. The token goes in a header and not in a cookie, so other sites cannot make requests with it.
+// Calls the admin API. The token goes in a header and not in a cookie, so other sites cannot make
+// requests with it.
 
 const TOKEN_KEY = "oncegate-admin-token";
 const TIMEOUT_MS = 15_000;
@@ -16,7 +17,10 @@ class ApiError extends Error {
   }
 }
 
-/** Sends a GET, or a POST if `body` is given, and returns the JSON response. A 401 also fires `unauthorized`. */
+/**
+ * Sends a GET, or a POST if `body` is given, and returns the JSON response. A 401 for the stored
+ * token also fires `unauthorized` on the window.
+ */
 export async function request(path, { body, token = storedToken() } = {}) {
   const response = await fetch(`../${path}`, {
     method: body ? "POST" : "GET",
@@ -26,16 +30,23 @@ export async function request(path, { body, token = storedToken() } = {}) {
   }).catch(() => {
     throw new ApiError(0, "oncegate did not respond. Check that it is running and reachable.");
   });
+
   const json = await response.json().catch(() => null);
   if (response.ok && json) return json;
+
   if (response.status === 401) {
     if (token === storedToken()) dispatchEvent(new Event("unauthorized"));
     throw new ApiError(401, "The admin token is incorrect.");
   }
-  throw new ApiError(response.status, json?.detail ?? `Unexpected response with status ${response.status}.`);
+
+  const message = json?.detail ?? `Unexpected response with status ${response.status}.`;
+  throw new ApiError(response.status, message);
 }
 
-/** Yields pages of the records that match the query parameters in `filter`. The last page has no `cursor`. */
+/**
+ * Yields pages of the records that match the query parameters in `filter`. The last page has no
+ * `cursor`.
+ */
 export async function* recordPages(filter) {
   const query = new URLSearchParams({ ...filter, limit: PAGE_SIZE });
   for (;;) {

@@ -16,18 +16,25 @@ export function svgElement(tag, attributes, ...children) {
   return fill(document.createElementNS("http://www.w3.org/2000/svg", tag), attributes, children);
 }
 
-/** Shows text from a client. Invisible characters are escaped, because they could disguise one value as another. */
+/**
+ * Shows text from a client. Invisible characters are escaped, because they could disguise one value
+ * as another.
+ */
 export function untrusted(text) {
   const escape = (character) => `\\u{${character.codePointAt(0).toString(16)}}`;
   return element("bdi", {}, text.replace(/[\p{Cc}\p{Cf}]/gu, escape));
 }
 
+/** The route name under which the admin API reports the requests that match no route. */
 export const DEFAULTS = "_defaults";
 
 /** Returns the name under which a route is shown. */
 export const routeLabel = (name) => (name === DEFAULTS ? "All other requests" : name);
 
-/** Fills a table's `body`. Each cell gets its column's heading as a label, which a narrow screen shows instead. */
+/**
+ * Fills a table's `body`. Each cell gets its column's heading as a label, which a narrow screen
+ * shows instead.
+ */
 export function showRows(body, rows) {
   const headings = body.closest("table").tHead.rows[0].cells;
   for (const row of rows) {
@@ -36,15 +43,24 @@ export function showRows(body, rows) {
   body.replaceChildren(...rows);
 }
 
-export const countRecords = (count) => `${count.toLocaleString()} ${count === 1 ? "record" : "records"}`;
+export function countRecords(count) {
+  const noun = count === 1 ? "record" : "records";
+  return `${count.toLocaleString()} ${noun}`;
+}
 
 const RELATIVE_TIME = new Intl.RelativeTimeFormat("en");
-const UNIT_SECONDS = Object.entries({ day: 86400, hour: 3600, minute: 60 });
+const SECOND = { name: "second", seconds: 1 };
+const LARGER_UNITS = [
+  { name: "day", seconds: 86400 },
+  { name: "hour", seconds: 3600 },
+  { name: "minute", seconds: 60 },
+];
 
 /** Shows an RFC 3339 timestamp as, for example, "5 minutes ago". */
 export function relativeTime(timestamp) {
   const seconds = (Date.parse(timestamp) - Date.now()) / 1000;
-  const [unit, size] = UNIT_SECONDS.find(([, size]) => Math.abs(seconds) >= size) ?? ["second", 1];
-  const text = RELATIVE_TIME.format(Math.trunc(seconds / size), unit);
+  const unit = LARGER_UNITS.find((larger) => Math.abs(seconds) >= larger.seconds) ?? SECOND;
+
+  const text = RELATIVE_TIME.format(Math.trunc(seconds / unit.seconds), unit.name);
   return element("time", { datetime: timestamp, title: timestamp }, text);
 }

@@ -1,20 +1,31 @@
-// Sign-in, navigation and polling.
+// The console's entry point. It handles sign-in, navigation and polling.
 
 import { forgetToken, request, storeToken, storedToken } from "./api.js";
 import { byId } from "./dom.js";
 import { POLL_SECONDS, refreshOverview, refreshUnknownCount } from "./overview.js";
 import { loadQueue } from "./queue.js";
 
+const PRINTABLE_ASCII = /^[!-~]+$/;
+
 let pollTimer;
 
+/** Returns the URL fragment of the page to show, or null if the operator has not signed in. */
+function currentPage() {
+  if (!storedToken()) return null;
+  return location.hash === "#unknown" ? "#unknown" : "#overview";
+}
+
 function showPage() {
-  const page = !storedToken() ? null : location.hash === "#unknown" ? "#unknown" : "#overview";
+  const page = currentPage();
+
   byId("sign-in").hidden = Boolean(page);
   byId("nav").hidden = !page;
   byId("overview-page").hidden = page !== "#overview";
   byId("unknown-page").hidden = page !== "#unknown";
+
   for (const link of byId("nav").querySelectorAll("a")) link.ariaCurrent = link.hash === page;
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+
   if (!page) byId("token").focus();
   if (page === "#unknown") loadQueue();
 }
@@ -22,6 +33,7 @@ function showPage() {
 async function poll() {
   if (!storedToken()) return;
   await Promise.all([refreshOverview(), refreshUnknownCount()]);
+
   // Signing in again can start a second poll while one is pending.
   clearTimeout(pollTimer);
   pollTimer = setTimeout(poll, POLL_SECONDS * 1000);
@@ -31,8 +43,11 @@ byId("sign-in").addEventListener("submit", async (event) => {
   event.preventDefault();
   const token = byId("token").value.trim();
   byId("sign-in-error").textContent = "";
+
   try {
-    if (!/^[!-~]+$/.test(token)) throw new Error("An admin token consists of ASCII characters without spaces.");
+    if (!PRINTABLE_ASCII.test(token)) {
+      throw new Error("An admin token consists of ASCII characters without spaces.");
+    }
     await request("overview", { token });
     storeToken(token);
   } catch (error) {
@@ -40,6 +55,7 @@ byId("sign-in").addEventListener("submit", async (event) => {
     byId("token").select();
     return;
   }
+
   event.target.reset();
   showPage();
   poll();

@@ -10,8 +10,10 @@ const CAUSES = {
   internal_error: "Error in oncegate",
 };
 
+/** Says why the outcome of a record is unknown. */
 export function cause({ unknown_reason, upstream_status }) {
-  return upstream_status ? `API returned ${upstream_status}` : (CAUSES[unknown_reason] ?? unknown_reason);
+  if (upstream_status) return `API returned ${upstream_status}`;
+  return CAUSES[unknown_reason] ?? unknown_reason;
 }
 
 /** Returns `[source, value]` pairs. */
@@ -19,9 +21,15 @@ export const references = (record) => Object.entries(record.references ?? {});
 
 export const shortId = (record) => record.id.slice(0, 12);
 
-export const displayName = (record) => references(record).map(([, value]) => value).join(" ") || shortId(record);
+export const referenceValues = (record) => Object.values(record.references ?? {});
 
-/** Resolves to the operator's choice: "executed", "not-executed", or "" if the dialog was only closed. */
+/** Names a record by its references, or by its ID if it has none. */
+export const displayName = (record) => referenceValues(record).join(" ") || shortId(record);
+
+/**
+ * Resolves to the operator's choice: "executed", "not-executed", or "" if the dialog was only
+ * closed.
+ */
 export function showDetails(record) {
   const fields = [
     ...references(record),
@@ -37,12 +45,19 @@ export function showDetails(record) {
     ["Trace ID", record.trace_id],
     ["Record ID", record.id],
   ];
-  const nodes = fields
-    .filter(([, value]) => value)
-    .flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, element("code", {}, untrusted(value)))]);
+
+  const nodes = [];
+  for (const [name, value] of fields) {
+    if (!value) continue;
+    const code = element("code", {}, untrusted(value));
+    nodes.push(element("dt", {}, name), element("dd", {}, code));
+  }
   byId("details-fields").replaceChildren(...nodes);
+
   const dialog = byId("details");
   dialog.returnValue = "";
   dialog.showModal();
-  return new Promise((done) => dialog.addEventListener("close", () => done(dialog.returnValue), { once: true }));
+  return new Promise((resolve) => {
+    dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true });
+  });
 }

@@ -1,8 +1,13 @@
-// The confirmation dialog that resolves records. It fires `resolved` on the window when it has finished.
+// The confirmation dialog that resolves records. It fires `resolved` on the window when it has
+// finished.
 
 import { recordPages, request } from "./api.js";
 import { byId, countRecords, element, untrusted } from "./dom.js";
-import { displayName, references } from "./record.js";
+import { displayName, referenceValues } from "./record.js";
+
+const RECORD_CHANGED =
+  "Your verdict was not applied, because the record changed after you listed it. " +
+  "Another operator may have resolved it; see the audit log.";
 
 const dialog = byId("resolve");
 const fields = byId("resolve-fields");
@@ -12,33 +17,53 @@ let pending;
 
 const verdictName = (executed) => (executed ? "executed" : "not executed");
 
+/** Opens the dialog, which asks whether to mark `records` as `executed` or as not executed. */
 export function confirmResolution(records, executed) {
-  // The browser lets the operator close the dialog while a batch is running. Show that batch again.
-  if (fields.disabled) return dialog.showModal();
+  // The browser lets the operator close the dialog while a batch is running. The dialog then shows
+  // that batch again.
+  const isBusy = fields.disabled;
+  if (isBusy) {
+    dialog.showModal();
+    return;
+  }
+
   pending = { records, executed };
-  const action = `Mark ${countRecords(records.length)} as ${verdictName(executed)}`;
   byId("resolve-form").reset();
+
+  const action = `Mark ${countRecords(records.length)} as ${verdictName(executed)}`;
   byId("resolve-title").textContent = `${action}?`;
-  byId("resolve-records")
-    .replaceChildren(...records.flatMap((record) => [", ", untrusted(displayName(record))]).slice(1));
-  Object.assign(byId("confirm"), { textContent: action, className: executed ? "primary" : "primary danger" });
+  byId("resolve-records").replaceChildren(...nameList(records));
+  byId("confirm").textContent = action;
+  byId("confirm").className = executed ? "primary" : "primary danger";
+
   byId("status-field").hidden = !executed;
   byId("force-field").hidden = true;
   byId("resolve-error").textContent = "";
   // A body describes one operation and must not be replayed to other callers.
   byId("body-field").hidden = !executed || records.length > 1;
+
   updateForm();
   dialog.showModal();
 }
 
+/** Returns nodes with the names of `records`, separated by commas. */
+function nameList(records) {
+  const nodes = [];
+  for (const record of records) {
+    if (nodes.length) nodes.push(", ");
+    nodes.push(untrusted(displayName(record)));
+  }
+  return nodes;
+}
+
+/** Validates the response that the operator has entered, and says what retries will get. */
 function updateForm() {
-  const [status, body] = [byId("status").value, byId("body").value];
-  const reply = status ? `status ${status} with ${body ? "the body below" : "an empty body"}` : "409 response-not-stored";
-  byId("consequence").textContent = pending.executed
-    ? `Retries will not reach your API. They will get ${reply}. If an operation did not run, it will stay undone.`
-    : "The next retry will be sent to your API. If an operation did run, or is still running, it will run twice. " +
-      "This cannot be undone.";
+  const status = byId("status").value;
+  const body = byId("body").value;
+
+  byId("consequence").textContent = consequence(pending.executed, status, body);
   byId("status").required = Boolean(body);
+
   try {
     if (body) JSON.parse(body);
     byId("body").setCustomValidity("");
@@ -47,48 +72,122 @@ function updateForm() {
   }
 }
 
-async function resolveAll({ records, executed }, change) {
-  const failures = [];
-  let resolved = 0;
-  for (const [index, record] of records.entries()) {
-    Object.assign(byId("progress"), { max: records.length, value: index });
-    try {
-      // `attempt` prevents the verdict from being applied to a later execution of the same key.
-      await request(`records/${record.id}/resolve`, { body: { ...change, executed, attempt: record.attempt } });
-      resolved += 1;
-    } catch (error) {
-      const isConflict = error.status === 404 || error.status === 409;
-      const result = isConflict
-        ? "Your verdict was not applied, because the record changed after you listed it. Another operator may have " +
-          "resolved it; see the audit log."
-        : `${error.message} Stopped with ${countRecords(records.length - index)} unconfirmed.`;
-      failures.push(element("li", {}, element("strong", {}, untrusted(displayName(record))), `: ${result}`));
-      if (!isConflict) break;
-    }
+function consequence(executed, status, body) {
+  if (!executed) {
+    return (
+      "The next retry will be sent to your API. If an operation did run, or is still running, " +
+      "it will run twice. This cannot be undone."
+    );
   }
-  byId("resolved").textContent = resolved ? `Marked ${countRecords(resolved)} as ${verdictName(executed)}.` : "";
-  byId("failures").replaceChildren(...failures);
+
+  const content = body ? "the body below" : "an empty body";
+  const reply = status ? `status ${status} with ${content}` : "409 response-not-stored";
+  return (
+    `Retries will not reach your API. They will get ${reply}. ` +
+    "If an operation did not run, it will stay undone."
+  );
 }
 
 /**
- * Returns those of `records` that share a reference with a record of another caller, who may have sent their order ID.
- * Lists the whole store, because the other record may be completed.
+ * Resolves the records one by one, and shows the results. `change` has the members that all of the
+ * requests share. A record that has changed is skipped, and any other error ends the batch.
  */
-async function sharingReference(records) {
-  const values = (record) => references(record).map(([, value]) => value.trim().toLowerCase());
-  const callers = new Map(records.flatMap(values).map((value) => [value, new Set()]));
-  for await (const page of callers.size ? recordPages({}) : []) {
-    for (const other of page.records) values(other).forEach((value) => callers.get(value)?.add(other.caller));
+async function resolveAll({ records, executed }, change) {
+  const failures = [];
+  let resolved = 0;
+
+  for (const [index, record] of records.entries()) {
+    byId("progress").max = records.length;
+    byId("progress").value = index;
+
+    // `attempt` prevents the verdict from being applied to a later execution of the same key.
+    const body = { ...change, executed, attempt: record.attempt };
+    try {
+      await request(`records/${record.id}/resolve`, { body });
+      resolved += 1;
+    } catch (error) {
+      const hasChanged = error.status === 404 || error.status === 409;
+      if (hasChanged) {
+        failures.push(failureItem(record, RECORD_CHANGED));
+        continue;
+      }
+
+      const remaining = countRecords(records.length - index);
+      const message = `${error.message} Stopped with ${remaining} unconfirmed.`;
+      failures.push(failureItem(record, message));
+      break;
+    }
   }
-  return records.filter((record) => values(record).some((value) => callers.get(value).add(record.caller).size > 1));
+
+  const summary = `Marked ${countRecords(resolved)} as ${verdictName(executed)}.`;
+  byId("resolved").textContent = resolved ? summary : "";
+  byId("failures").replaceChildren(...failures);
 }
 
-/** Returns why `records` must not get a response, or an empty string. */
+function failureItem(record, message) {
+  const name = element("strong", {}, untrusted(displayName(record)));
+  return element("li", {}, name, `: ${message}`);
+}
+
+function normalizedReferences(record) {
+  return referenceValues(record).map((value) => value.trim().toLowerCase());
+}
+
+/**
+ * Returns those of `records` that share a reference with a record of another caller, who may have
+ * sent their order ID. Lists the whole store, because the other record may be completed.
+ */
+async function sharingReference(records) {
+  const callersByReference = new Map();
+  for (const reference of records.flatMap(normalizedReferences)) {
+    callersByReference.set(reference, new Set());
+  }
+  if (!callersByReference.size) return [];
+
+  for await (const page of recordPages({})) {
+    for (const other of page.records) {
+      for (const reference of normalizedReferences(other)) {
+        callersByReference.get(reference)?.add(other.caller);
+      }
+    }
+  }
+
+  const sharing = [];
+  for (const record of records) {
+    for (const reference of normalizedReferences(record)) {
+      // The listing may no longer have included this record.
+      const callers = callersByReference.get(reference);
+      callers.add(record.caller);
+
+      if (callers.size > 1) {
+        sharing.push(record);
+        break;
+      }
+    }
+  }
+  return sharing;
+}
+
+/**
+ * Returns why `records` must not get a response, or an empty string. If a reference is shared, this
+ * also shows the checkbox with which the operator can override the refusal.
+ */
 async function refusal(records) {
-  const shared = await sharingReference(records);
+  let shared;
+  try {
+    shared = await sharingReference(records);
+  } catch (error) {
+    return error.message;
+  }
+
   byId("force-field").hidden = !shared.length;
+  if (!shared.length) return "";
+
   const names = shared.map(displayName).join(", ");
-  return names && `Another caller has a record with the same reference. Check whose operation this is: ${names}`;
+  return (
+    "Another caller has a record with the same reference. " +
+    `Check whose operation this is: ${names}`
+  );
 }
 
 function setBusy(isBusy) {
@@ -98,16 +197,26 @@ function setBusy(isBusy) {
 
 dialog.addEventListener("submit", async (event) => {
   event.preventDefault();
-  const [status, body] = [byId("status").value, byId("body").value];
+  const status = byId("status").value;
+  const body = byId("body").value;
   setBusy(true);
-  const error = status && !byId("force").checked ? await refusal(pending.records).catch(({ message }) => message) : "";
+
+  const needsCheck = status && !byId("force").checked;
+  const error = needsCheck ? await refusal(pending.records) : "";
   byId("resolve-error").textContent = error;
-  if (error) return setBusy(false);
-  await resolveAll(pending, {
-    reason: byId("reason").value,
-    ...(status && { status: Number(status) }),
-    ...(body && { body, content_type: "application/json" }),
-  });
+  if (error) {
+    setBusy(false);
+    return;
+  }
+
+  const change = { reason: byId("reason").value };
+  if (status) change.status = Number(status);
+  if (body) {
+    change.body = body;
+    change.content_type = "application/json";
+  }
+  await resolveAll(pending, change);
+
   setBusy(false);
   dialog.close();
   dispatchEvent(new Event("resolved"));
